@@ -321,6 +321,21 @@ spec:
                   cut-over. Default: none. Example: `{url: "redis://old:6379", secretName: old}`.
                 nullable: true
                 properties:
+                  accept:
+                    description: |-
+                      The losses that do not stop the migration. A warning in the status names each one when it applies. Default:
+                      none. Example: `[TooLittleMemory]`.
+                    items:
+                      description: A loss that stops a migration unless `follow.accept` names it.
+                      enum:
+                      - TooLittleMemory
+                      - LargeKeys
+                      - Buckets
+                      - SourceFull
+                      - SourceLost
+                      type: string
+                    maxItems: 16
+                    type: array
                   holdSeconds:
                     description: |-
                       How long an attempt to cut over may hold requests, in seconds from 1 to 30. After that, members forward them
@@ -1428,7 +1443,9 @@ spec:
                     properties:
                       busy:
                         default: 0
-                        description: The number of keys that were not compared, because they changed during every attempt or exceed 64 MiB.
+                        description: |-
+                          The number of keys that were not compared, because they changed during every attempt, or exceed 64 MiB or
+                          what the source's free memory allows.
                         format: int64
                         type: integer
                       different:
@@ -1453,13 +1470,36 @@ spec:
                         default: false
                         description: Whether it has ended.
                         type: boolean
+                      obstacles:
+                        description: 'After a dry run: what refuses a cut-over unless a flag allows it.'
+                        items:
+                          description: What holds up a migration.
+                          properties:
+                            message:
+                              description: A human-readable explanation.
+                              type: string
+                            reason:
+                              description: The cause, in one word.
+                              type: string
+                          required:
+                          - message
+                          - reason
+                          type: object
+                        type: array
                       passed:
                         default: false
                         description: Whether it has ended without an error or a difference.
                         type: boolean
+                      repaired:
+                        description: The number of keys that differed and were copied again.
+                        format: int64
+                        nullable: true
+                        type: integer
                       request:
                         default: ''
-                        description: The value of the annotation `ringmaster.dev/verify` when it began. A new value starts another comparison.
+                        description: |-
+                          The value of the annotation `ringmaster.dev/verify` when it began. A new value starts another comparison. One
+                          that begins with `repair` copies differing keys again, and one that begins with `dry-run` also lists `obstacles`.
                         type: string
                     type: object
                   warnings:

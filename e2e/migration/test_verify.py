@@ -79,7 +79,7 @@ def test_only_real_differences_are_reported_and_they_stop_the_cut_over(servers, 
     assert set(found["examples"][: found["different"]]) == expected
 
     source.node().eval(UNREPLICATED, 0, "DEL", *(f"{{page}}{n}" for n in range(1_200)))
-    assert target.playground.attempt("cut-over", "--ignore-clients").returncode != 0
+    assert target.playground.attempt("cut-over", "--ignore-clients", "--accept", "LargeKeys").returncode != 0
     assert target.report()["verification"]["different"] == len(expected) + 1_200
     assert 'The key "huge" is too large to be compared.' in target.report()["verification"]["examples"]
     assert target.bridge()["stage"] == "Forwarding"

@@ -1,4 +1,4 @@
-//! The bridge: a Job that fills a cluster from RDB files, or from a running Redis, Valkey or memcached.
+//! The bridge: a Job that fills a cluster from RDB or append-only files, or from a running Redis, Valkey or memcached.
 //!
 //! It keeps no state, and no client's request passes through it. So it may be killed and started again at any time.
 
@@ -18,11 +18,14 @@ mod scan;
 mod server;
 mod sink;
 mod verify;
+mod warnings;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringmaster_node::verify::KeyName;
+use ringmaster_plan::crd::Loss;
 use ringmaster_ring::{BridgePhase, BridgeProblem, BridgeReport, FollowRequests, Ring, SourceUrl};
 use ringmaster_source::SourceError;
 pub(crate) use run::run;
@@ -61,6 +64,7 @@ struct Bridge {
     /// Read again every [`POLL`].
     ring: watch::Sender<Arc<Ring>>,
     report: watch::Sender<BridgeReport>,
+    warnings: Mutex<warnings::Warnings>,
 }
 
 impl Bridge {
@@ -91,15 +95,12 @@ impl Bridge {
         self.report.send_modify(change);
     }
 
-    /// Tells the user once about something that does not stop the work.
-    fn warn(&self, warning: String) {
-        const WARNINGS_MAX: usize = 32;
-        self.report(|report| {
-            if report.warnings.len() < WARNINGS_MAX && !report.warnings.contains(&warning) {
-                tracing::warn!("{warning}");
-                report.warnings.push(warning);
-            }
-        });
+    fn accepts(&self, loss: Loss) -> bool {
+        self.wanted().is_some_and(|wanted| wanted.accepts(loss.name()))
+    }
+
+    fn copy_request(&self) -> Option<String> {
+        self.ring().settings.following.as_ref()?.wanted.copy_request().map(str::to_owned)
     }
 
     fn skips(&self, key: &[u8]) -> bool {
@@ -112,6 +113,8 @@ impl Bridge {
 struct Barrier {
     /// For a verification or the cut-over. Otherwise it only measures the lag, and may leave out costly steps.
     is_exact: bool,
+    /// Keys that differ, and are copied again first.
+    repairs: Vec<KeyName>,
     reached: oneshot::Sender<()>,
 }
 
@@ -126,8 +129,16 @@ impl Barriers {
     }
 
     async fn reach(&self, is_exact: bool) -> Result<(), Failure> {
+        self.request(is_exact, Vec::new()).await
+    }
+
+    async fn repair(&self, keys: Vec<KeyName>) -> Result<(), Failure> {
+        self.request(true, keys).await
+    }
+
+    async fn request(&self, is_exact: bool, repairs: Vec<KeyName>) -> Result<(), Failure> {
         let (reached, answer) = oneshot::channel();
-        drop(self.0.send(Barrier { is_exact, reached }));
+        drop(self.0.send(Barrier { is_exact, repairs, reached }));
         answer.await.map_err(|_| Failure::new("NotCaughtUp", "the copy has not caught up with the source"))
     }
 }

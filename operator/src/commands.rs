@@ -31,7 +31,7 @@ pub(crate) use check::{Check, check};
 pub(crate) use cli::{Cli, cli};
 #[cfg(feature = "export")]
 pub(crate) use export::{Export, export};
-pub(crate) use migration::{CutOver, Verify, cut_over, verify};
+pub(crate) use migration::{CopyAgain, CutOver, Verify, copy_again, cut_over, verify};
 pub(crate) use plan::{Plan, plan};
 pub(crate) use port_forward::{PortForward, port_forward};
 pub(crate) use promote::{Promote, promote};

@@ -82,6 +82,8 @@ enum Command {
     VerifyBackup(backup::Verify),
     /// Compare every key of a cluster with the Redis or Valkey that it follows.
     Verify(commands::Verify),
+    /// Make a cluster that follows a Redis or Valkey replace its copy with a new one.
+    CopyAgain(commands::CopyAgain),
     /// Make a cluster that follows a Redis or Valkey serve its own data. The request is withdrawn if this fails.
     CutOver(commands::CutOver),
     /// Write all shards of a cluster to standard output, as one RDB file for Redis or Valkey.
@@ -131,6 +133,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "node")]
         Command::VerifyBackup(options) => backup::verify(&options),
         Command::Verify(options) => commands::verify(options),
+        Command::CopyAgain(options) => commands::copy_again(options),
         Command::CutOver(options) => commands::cut_over(options),
         #[cfg(feature = "export")]
         Command::Export(options) => commands::export(options),

@@ -1,35 +1,59 @@
-//! `verify` and `cut-over`, on Kubernetes and in the playground. They only edit the resource and watch its status.
+//! `verify`, `copy-again` and `cut-over`, on Kubernetes and in the playground. They only edit the resource and watch its status.
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
-use ringmaster_plan::crd::{CacheCluster, Follow, FollowProblem, FollowStatus, Serve, Stage};
-use ringmaster_plan::{CAUGHT_UP, Timestamp, names};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use ringmaster_plan::crd::{CacheCluster, Follow, FollowProblem, FollowStatus, Loss, Serve, Stage, VerificationStatus};
+use ringmaster_plan::{CAUGHT_UP, Timestamp, counted, names};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 const POLL: Duration = Duration::from_millis(200);
-/// The bridge tries again by itself after any other problem with a cut-over.
-const NEED_THE_USER: [&str; 3] = ["ClientsAtSource", "VerifyFailed", "CannotFence"];
+pub(crate) const CLIENTS_AT_SOURCE: &str = "ClientsAtSource";
+pub(crate) const CANNOT_FENCE: &str = "CannotFence";
+/// The bridge tries again by itself after a problem with a cut-over that is none of these, and no [`Loss`].
+const NEED_THE_USER: [&str; 4] = [CLIENTS_AT_SOURCE, "VerifyFailed", CANNOT_FENCE, "CopyIncomplete"];
+const TOO_LATE: &str = "the cluster has cut over, so its data is no longer a copy of the source";
 /// For this long, the status may still show why an earlier cut-over failed.
 const STALE_FOR: Duration = Duration::from_secs(10);
 /// How long to wait for a problem to pass, for a withdrawal, and for the fence.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
-pub(crate) struct WaitOptions {
+struct WaitOptions {
     /// How long to wait for the result, in seconds.
     #[arg(long, default_value_t = 1_800, value_parser = clap::value_parser!(u32).range(1..))]
     timeout_seconds: u32,
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct VerifyOptions {
+    /// Copy the keys that differ from the source again.
+    #[arg(long)]
+    repair: bool,
+    #[command(flatten)]
+    wait: WaitOptions,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct CutOverOptions {
+    /// Verify, and list what would change for the applications and what refuses the cut-over. Exits with 1 if anything
+    /// does.
+    #[arg(long, conflicts_with = "source_lost")]
+    dry_run: bool,
+    /// Cut over despite this loss, which a warning has named. Can be repeated.
+    #[arg(long, value_name = "LOSS", value_parser = loss_parser())]
+    accept: Vec<Loss>,
+    /// Serve the copy as it is if the source is down or has lost its data. Writes that were not copied yet are lost.
+    #[arg(long)]
+    source_lost: bool,
     /// Cut over even if the source cannot be paused or made to reject writes. Writes that bypass the cluster may be
     /// lost.
     #[arg(long)]
@@ -39,6 +63,28 @@ pub(crate) struct CutOverOptions {
     ignore_clients: bool,
     #[command(flatten)]
     wait: WaitOptions,
+}
+
+fn loss_parser() -> impl TypedValueParser<Value = Loss> {
+    PossibleValuesParser::new(Loss::ALL.map(Loss::name)).try_map(|name| loss_named(&name).ok_or("no such loss"))
+}
+
+fn loss_named(name: &str) -> Option<Loss> {
+    Loss::ALL.into_iter().find(|loss| loss.name() == name)
+}
+
+impl CutOverOptions {
+    /// The spec's `follow` with these flags.
+    fn added_to(&self, follow: &Follow) -> Follow {
+        let source_lost = self.source_lost.then_some(&Loss::SourceLost);
+        let accept: BTreeSet<&Loss> = follow.accept.iter().chain(&self.accept).chain(source_lost).collect();
+        Follow {
+            unfenced: self.unfenced || follow.unfenced,
+            ignore_clients: self.ignore_clients || follow.ignore_clients,
+            accept: accept.into_iter().copied().collect(),
+            ..follow.clone()
+        }
+    }
 }
 
 /// A change of a `CacheCluster` that follows.
@@ -53,10 +99,15 @@ pub(crate) enum Edit {
         serve: Serve,
         unfenced: bool,
         ignore_clients: bool,
+        accept: Vec<Loss>,
     },
 }
 
 impl Edit {
+    fn serve(serve: Serve, Follow { unfenced, ignore_clients, accept, .. }: Follow) -> Self {
+        Self::Serve { serve, unfenced, ignore_clients, accept }
+    }
+
     /// Does what the API server would do.
     pub(crate) fn apply(self, cluster: &mut CacheCluster) {
         match (self, &mut cluster.spec.follow) {
@@ -65,7 +116,8 @@ impl Edit {
                 annotations.remove(&key);
                 annotations.extend(value.map(|value| (key, value)));
             }
-            (Self::Serve { serve, unfenced, ignore_clients }, Some(follow)) => {
+            (Self::Serve { serve, unfenced, ignore_clients, accept }, Some(follow)) => {
+                follow.accept = accept;
                 (follow.serve, follow.unfenced, follow.ignore_clients) = (serve, unfenced, ignore_clients);
                 *cluster.metadata.generation.get_or_insert_default() += 1;
             }
@@ -80,10 +132,42 @@ pub(crate) trait ClusterStore {
     async fn edit(&self, edit: Edit) -> anyhow::Result<()>;
 }
 
-pub(crate) async fn verify(store: &impl ClusterStore, wait: &WaitOptions) -> anyhow::Result<()> {
-    const TOO_LATE: &str = "the cluster has cut over, so its data is no longer a copy of the source";
+pub(crate) async fn verify(store: &impl ClusterStore, options: &VerifyOptions) -> anyhow::Result<()> {
+    let result = compare(store, &options.wait, if options.repair { names::VERIFY_REPAIR } else { "" }).await?;
+    let hint = if result.different > 0 && !options.repair { "\nTo copy these keys again, add --repair." } else { "" };
+    ensure!(result.passed, "{result}{hint}");
+    println!("{result}");
+    Ok(())
+}
+
+pub(crate) async fn copy_again(store: &impl ClusterStore) -> anyhow::Result<()> {
     ensure!(Migration::read(store).await?.status.stage != Stage::Serving, TOO_LATE);
-    let request = Timestamp::now().to_string();
+    let (key, value) = (names::ANNOTATION_COPY_AGAIN.to_owned(), Some(Timestamp::now().to_string()));
+    store.edit(Edit::Annotate { key, value }).await?;
+    println!("The bridge will replace the copy with a new one. Requests go to the source meanwhile.");
+    Ok(())
+}
+
+async fn dry_run(store: &impl ClusterStore, follow: &Follow, wait: &WaitOptions) -> anyhow::Result<()> {
+    let result = compare(store, wait, names::VERIFY_DRY_RUN).await?;
+    print!("{}", describe(&store.read().await?));
+    let is_allowed = |reason: &str| match reason {
+        CANNOT_FENCE => follow.unfenced,
+        CLIENTS_AT_SOURCE => follow.ignore_clients,
+        _ => follow.accept.iter().any(|loss| loss.name() == reason),
+    };
+    let mut refusals: Vec<String> =
+        result.obstacles.iter().filter(|it| !is_allowed(&it.reason)).map(ToString::to_string).collect();
+    refusals.extend((!result.passed).then(|| "the verification has failed".to_owned()));
+    ensure!(refusals.is_empty(), "the cut-over would be refused:\n  {}", refusals.join("\n  "));
+    println!("Nothing refuses the cut-over.");
+    Ok(())
+}
+
+/// Asks for a verification whose request begins with `kind`, and waits for its result.
+async fn compare(store: &impl ClusterStore, wait: &WaitOptions, kind: &str) -> anyhow::Result<VerificationStatus> {
+    ensure!(Migration::read(store).await?.status.stage != Stage::Serving, TOO_LATE);
+    let request = format!("{kind} {}", Timestamp::now()).trim().to_owned();
     let annotate = |value| store.edit(Edit::Annotate { key: names::ANNOTATION_VERIFY.to_owned(), value });
     let interrupted = crate::signals::interruption()?;
     annotate(Some(request.clone())).await?;
@@ -100,18 +184,19 @@ pub(crate) async fn verify(store: &impl ClusterStore, wait: &WaitOptions) -> any
     if Migration::read(store).await.is_ok_and(|now| now.verify_request == request) {
         drop(annotate(None).await);
     }
-    let result = result?;
-    ensure!(result.passed, "{result}");
-    println!("{result}");
-    Ok(())
+    result
 }
 
 /// If this fails, the request is withdrawn, or the error says that it could not be.
 pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions) -> anyhow::Result<()> {
     let before = Migration::read(store).await?;
-    let unfenced = options.unfenced || before.follow.unfenced;
-    let ignore_clients = options.ignore_clients || before.follow.ignore_clients;
-    let request = Edit::Serve { serve: Serve::Here, unfenced, ignore_clients };
+    let follow = options.added_to(&before.follow);
+    if options.dry_run {
+        return dry_run(store, &follow, &options.wait).await;
+    }
+    let unfenced = follow.unfenced || follow.accept.contains(&Loss::SourceLost);
+    before.status.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+    let request = Edit::serve(Serve::Here, follow);
     let interrupted = crate::signals::interruption()?;
     // Not interrupted, or the request could overtake its withdrawal.
     let outcome = match store.edit(request.clone()).await {
@@ -145,7 +230,9 @@ async fn wait_until_serving(
     let outcome = |Migration { follow, status, .. }: &Migration| {
         stale.take_if(|stale| status.cut_over_problem.as_ref() != Some(stale) || began.elapsed() > STALE_FOR);
         let problem = status.cut_over_problem.as_ref().filter(|_| stale.is_none());
-        match problem.filter(|problem| NEED_THE_USER.contains(&problem.reason.as_str())) {
+        match problem
+            .filter(|problem| NEED_THE_USER.contains(&&*problem.reason) || loss_named(&problem.reason).is_some())
+        {
             _ if status.stage == Stage::Serving => Ok(Some(())),
             _ if follow.serve == Serve::Source => {
                 bail!("spec.follow.serve was set back to Source: if a GitOps tool manages it, change it there")
@@ -159,7 +246,7 @@ async fn wait_until_serving(
 
 /// Returns the stage once it can no longer change: the cut-over may have been faster.
 async fn withdraw(store: &impl ClusterStore, before: &Follow) -> Stage {
-    let edit = Edit::Serve { serve: Serve::Source, unfenced: before.unfenced, ignore_clients: before.ignore_clients };
+    let edit = Edit::serve(Serve::Source, before.clone());
     loop {
         match Migration::read(store).await {
             Ok(now) if now.status.stage == Stage::Serving => return Stage::Serving,
@@ -191,12 +278,16 @@ fn summary(status: &FollowStatus) -> String {
     let held = status.held_ms.map(|ms| format!(" Requests were held for {ms} ms.")).unwrap_or_default();
     let fence = match status.fenced {
         true => {
-            "The source rejects writes. To use it again, remove follow, and set its min-replicas-to-write back (default: 0)."
+            "The source rejects writes. To use it again, remove follow, and set its min-replicas-to-write back: to 0, unless the status names another value."
         }
         false => "The source is not known to reject writes: make sure that no application uses it.",
     };
     let problem = status.problem.as_ref().map(|problem| format!("\n{problem}")).unwrap_or_default();
-    format!("The cluster has cut over, and serves its own data.{held}\n{fence}{problem}")
+    let busy = status.verification.as_ref().map(|it| it.busy).filter(|busy| *busy > 0);
+    let busy = busy
+        .map(|busy| format!(" The verification left out {}.", counted(busy, "busy or large key")))
+        .unwrap_or_default();
+    format!("The cluster has cut over, and serves its own data.{held}{busy}\n{fence}{problem}")
 }
 
 /// Shows the progress until there is an outcome, the time is up, or a problem has lasted too long.

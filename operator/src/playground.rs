@@ -35,7 +35,7 @@ use world::World;
 use crate::loopback;
 use crate::manifest::{self, Documents};
 use crate::metrics::{self, Metrics};
-use crate::migration::{CutOverOptions, WaitOptions, cut_over, verify};
+use crate::migration::{CutOverOptions, VerifyOptions, copy_again, cut_over, verify};
 use crate::recovery::Consent;
 use crate::top::{KeyNames, TopOptions};
 use crate::view::LivePage;
@@ -115,10 +115,12 @@ enum Command {
     /// Write the running playground's data to standard output, as one RDB file for Redis or Valkey.
     Export(crate::export::ExportOptions),
     /// Compare every key of the running playground with the server in its `spec.follow`.
-    Verify(WaitOptions),
+    Verify(VerifyOptions),
+    /// Replace the running playground's copy of the server in its `spec.follow` with a new one.
+    CopyAgain,
     /// Make the running playground serve its own data, and no longer forward to the server in its `spec.follow`.
     CutOver(CutOverOptions),
-    /// Erase the playground's copy of a source that has come back empty, and keep following that source.
+    /// Erase the playground's copy of a source that has come back empty or outdated, and keep following that source.
     AcceptEmpty,
     /// Print the process ID and the report of the playground's bridge, and the stage of the migration, as JSON.
     Bridge,
@@ -144,7 +146,8 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
         Some(Command::PowerCut) => Order::PowerCut,
         Some(Command::Backup(options)) => return runtime.block_on(backups::take(options)),
         Some(Command::Export(options)) => return runtime.block_on(backups::export(&options)),
-        Some(Command::Verify(wait)) => return runtime.block_on(verify(&RunningPlayground, &wait)),
+        Some(Command::Verify(options)) => return runtime.block_on(verify(&RunningPlayground, &options)),
+        Some(Command::CopyAgain) => return runtime.block_on(copy_again(&RunningPlayground)),
         Some(Command::CutOver(options)) => return runtime.block_on(cut_over(&RunningPlayground, &options)),
         Some(Command::AcceptEmpty) => return runtime.block_on(migration::accept_empty()),
         Some(Command::Top(options)) => {

@@ -61,6 +61,16 @@ pub struct Verification {
     pub examples: Vec<String>,
     /// Why it could not finish.
     pub error: Option<String>,
+    /// Keys that differed and were copied again.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub repaired: u64,
+    /// After a dry run: what refuses a cut-over unless the user allows it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub obstacles: Vec<BridgeProblem>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl Verification {

@@ -39,7 +39,8 @@ pub enum FollowStage {
     Serving { writes: SourceWrites },
 }
 
-/// How many write commands each primary of the source had executed at the cut-over, by its `run_id`.
+/// How many write commands each primary of the source had executed at the cut-over, by its `run_id`. The key
+/// `min-replicas-to-write` holds the value that the fence has replaced.
 pub type SourceWrites = BTreeMap<String, u64>;
 
 /// What the resource asks of the bridge, which has no access to the API server.
@@ -54,14 +55,32 @@ pub struct FollowRequests {
     pub hold_ms: u32,
     /// Each new value asks for a verification, whose result carries the value.
     pub verify: String,
-    /// The ID of a source that came back empty, if the user has agreed to erase our copy.
-    pub accept_empty: String,
+    /// Further requests, separated by spaces: what the user has agreed to lose, and [`COPY_REQUEST`]. They share a field
+    /// that members of every version keep.
+    #[serde(rename = "acceptEmpty")]
+    pub words: String,
+}
+
+/// Begins the word that asks for a new copy whenever it changes.
+pub const COPY_REQUEST: &str = "copy=";
+
+impl FollowRequests {
+    /// `what` is the name of a loss, or the ID of a source that may erase our copy.
+    #[must_use]
+    pub fn accepts(&self, what: &str) -> bool {
+        self.words.split(' ').any(|word| word == what)
+    }
+
+    #[must_use]
+    pub fn copy_request(&self) -> Option<&str> {
+        self.words.split(' ').find_map(|word| word.strip_prefix(COPY_REQUEST))
+    }
 }
 
 impl Default for FollowRequests {
     fn default() -> Self {
-        let (verify, accept_empty) = Default::default();
-        Self { cut_over: false, unfenced: false, ignore_clients: false, hold_ms: 2_000, verify, accept_empty }
+        let (verify, words) = Default::default();
+        Self { cut_over: false, unfenced: false, ignore_clients: false, hold_ms: 2_000, verify, words }
     }
 }
 

@@ -38,7 +38,7 @@ pub use canary::*;
 pub use definition::definitions;
 pub use embedded::Embedded;
 pub use expose::{Expose, ExposeType};
-pub use follow::{Follow, FollowProblem, FollowStatus, Sentinel, Serve, Stage, VerificationStatus};
+pub use follow::{Follow, FollowProblem, FollowStatus, Loss, Sentinel, Serve, Stage, VerificationStatus};
 pub use maintenance::{Day, Maintenance, OnCordon, OnNoRoom, Window};
 pub use network::{NetworkPolicySettings, ServiceSettings};
 pub(crate) use pod::OWN_LABELS;

@@ -27,6 +27,11 @@ pub const ANNOTATION_RECIPE: &str = "ringmaster.dev/recipe";
 pub const ANNOTATION_VERIFY: &str = "ringmaster.dev/verify";
 /// On a `CacheCluster` that follows: the ID of a source that came back empty, and whose copy may be erased.
 pub const ANNOTATION_ACCEPT_EMPTY: &str = "ringmaster.dev/accept-empty";
+/// On a `CacheCluster` that follows: every change of it starts a full copy.
+pub const ANNOTATION_COPY_AGAIN: &str = "ringmaster.dev/copy-again";
+/// How a value of [`ANNOTATION_VERIFY`] begins that asks for a repair, and one that asks for a cut-over's obstacles.
+pub const VERIFY_REPAIR: &str = "repair";
+pub const VERIFY_DRY_RUN: &str = "dry-run";
 /// By this Kubernetes' Cluster Autoscaler knows which local volumes may be lost.
 pub const ANNOTATION_SAFE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 /// What a member holds: [`HOLDS_DATA`] or, at a witness, [`HOLDS_VOTE`].

@@ -1,19 +1,24 @@
-//! Tells the user what will not carry over, before anything is copied. Only what is certain to break is a failure.
+//! Finds what will change for the applications. Only what is certain to break the copy is a failure.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::convert::Infallible;
+use std::time::Duration;
 
-use redis::cmd;
-use ringmaster_engine::lookup;
+use redis::{Value, cmd};
+use ringmaster_engine::{Flags, lookup};
 use ringmaster_node::verify::Summary;
+use ringmaster_plan::crd::Loss;
 use ringmaster_ring::DATABASES;
-use ringmaster_source::Source;
+use ringmaster_source::{Source, SourceShard};
 
 use super::fence::{FENCED, MIN_REPLICAS};
-use super::server::{Info, Server};
-use super::{Bridge, inspect};
+use super::server::{Info, Server, has_key, shown};
+use super::{Bridge, inspect, sink};
 use crate::backup::{Failure, with_attempts};
 
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Servers often disable these, so that no application can run them by mistake.
+const OFTEN_DISABLED: [&str; 4] = ["flushall", "flushdb", "keys", "swapdb"];
 const LISTED_MAX: usize = 20;
 /// Valkey's default.
 const BACKLOG_BYTES_MIN: u64 = 10 << 20;
@@ -30,22 +35,59 @@ const SETTINGS: [(&str, &str); 4] = [
     ("busy-reply-threshold", "5000"),
 ];
 
-pub(super) async fn run(bridge: &Arc<Bridge>, source: &Arc<Source>) -> Result<(), Failure> {
-    let mut infos = Vec::new();
-    for shard in source.discover().await?.shards {
+/// Keeps the warnings current. The copier reports failures.
+pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        drop(run(bridge, source).await);
+    }
+}
+
+/// Puts its findings into the report. Returns those that are losses, also if the user has accepted them.
+pub(super) async fn run(bridge: &Bridge, source: &Source) -> Result<Vec<Failure>, Failure> {
+    let topology = source.discover().await?;
+    let ours = with_attempts(|_| inspect::summaries(bridge)).await?;
+    let (mut check, mut infos) = (Check { bridge, warnings: Vec::new(), losses: Vec::new() }, Vec::new());
+    for shard in &topology.shards {
         let server = Server::connect(source, &shard.primary).await?;
         infos.push(server.info().await?);
         check_fence(bridge, &server).await?;
-        check_users(bridge, &server).await?;
-        check_settings(bridge, &server).await?;
+        check.users(&server).await?;
+        check.settings(&server).await?;
+        check.disabled_commands(&server).await?;
+        check.long_strings(&server, shard, &ours).await?;
+        check.ringmaster(&server).await?;
     }
-    bridge.report(|report| report.keys_total = infos.iter().map(Info::keys).sum());
-    let ours = with_attempts(|_| inspect::summaries(bridge)).await?;
-    check_features(bridge, &infos);
-    infos.iter().for_each(|info| check_policies(bridge, info, &ours));
-    check_databases(bridge, &infos)?;
-    check_memory(bridge, &infos, &ours);
-    Ok(())
+    if bridge.report.borrow().keys_total == 0 {
+        bridge.report(|report| report.keys_total = infos.iter().map(Info::keys).sum());
+    }
+    check.features(&infos);
+    if !topology.is_cluster {
+        check.scripts(&infos).await?;
+    }
+    if source.login()?.is_some() && ours.iter().filter_map(|shard| shard.limits).any(|limits| !limits.needs_login) {
+        check.warn("The source needs a password, but this cluster lets anybody use its data: set spec.auth.".into());
+    }
+    infos.iter().for_each(|info| check.policies(info, &ours));
+    let databases = check.databases(&infos);
+    check.memory(&infos, &ours);
+    bridge.replace_findings(check.warnings);
+    databases.map(|()| check.losses)
+}
+
+/// A shard takes a little more than its limit while it follows, and would give that up after the cut-over.
+pub(super) fn excess(bridge: &Bridge, ours: &[Summary]) -> Option<Failure> {
+    let shards = bridge.ring().epochs().into_keys().zip(ours);
+    let full = shards.filter(|(_, shard)| shard.limits.is_some_and(|limits| limits.excess_bytes > 0));
+    let message = format!(
+        "Shard {} holds more than memory.max, so it would evict keys or refuse writes after the cut-over. Raise memory.max",
+        listed(full.map(|(id, _)| id))?
+    );
+    Some(loss(Loss::TooLittleMemory, &message))
+}
+
+fn loss(loss: Loss, message: &str) -> Failure {
+    Failure::new(loss.name(), format!("{message}, or cut over with --accept {}.", loss.name()))
 }
 
 /// A resource that is created again after its cut-over must not return to the data from before it.
@@ -62,48 +104,201 @@ async fn check_fence(bridge: &Bridge, server: &Server) -> Result<(), Failure> {
     Err(Failure::new("SourceUnsuitable", message))
 }
 
-async fn check_users(bridge: &Bridge, server: &Server) -> Result<(), Failure> {
-    let Some(users) = server.optional::<Vec<Vec<u8>>>(cmd("ACL").arg("USERS")).await? else {
-        bridge.warn("The source does not list its users: add those of your applications to spec.auth.users.".into());
-        return Ok(());
-    };
-    let (ring, users) = (bridge.ring(), users.iter().map(|user| String::from_utf8_lossy(user).into_owned()));
-    if let Some(users) = listed(users.filter(|user| user != "default" && !ring.users.users.contains_key(user))) {
-        bridge.warn(format!("Users are not copied; add those of your applications to spec.auth.users: {users}."));
-    }
-    Ok(())
+struct Check<'a> {
+    bridge: &'a Bridge,
+    warnings: Vec<String>,
+    losses: Vec<Failure>,
 }
 
-async fn check_settings(bridge: &Bridge, server: &Server) -> Result<(), Failure> {
-    let (mut changed, mut is_readable) = (Vec::new(), false);
-    for (name, default) in SETTINGS {
-        let value = server.setting(name).await?;
-        is_readable |= value.is_some();
-        let value = value.filter(|value| value != default && !bridge.ring().config.settings.contains_key(name));
-        changed.extend(value.map(|value| format!("{name}: {value}")));
+impl Check<'_> {
+    fn warn(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
     }
-    if let Some(changed) = listed(changed) {
-        bridge.warn(format!("Settings are not copied; add those that applications need to spec.config: {changed}."));
-    } else if !is_readable {
-        bridge.warn("The source does not show its settings: add those that applications need to spec.config.".into());
-    }
-    Ok(())
-}
 
-fn check_features(bridge: &Bridge, infos: &[Info]) {
-    let modules = infos.iter().flat_map(Info::modules).filter(|name| !BUILT_IN_MODULES.contains(name));
-    if let Some(modules) = listed(modules) {
-        bridge.warn(format!(
-            "The source has modules, whose values stop the copy unless skipKeys covers them: {modules}."
+    /// A single copy has no cut-over.
+    fn lose(&mut self, loss: Option<Failure>) {
+        if let Some(loss) = loss.filter(|_| self.bridge.wanted().is_some()) {
+            self.warn(loss.message.clone());
+            self.losses.push(loss);
+        }
+    }
+
+    async fn users(&mut self, server: &Server) -> Result<(), Failure> {
+        let Some(users) = server.optional::<Vec<Vec<u8>>>(cmd("ACL").arg("USERS")).await? else {
+            self.warn("The source does not list its users: add those of your applications to spec.auth.users.".into());
+            return Ok(());
+        };
+        let (ring, users) = (self.bridge.ring(), users.iter().map(|user| String::from_utf8_lossy(user).into_owned()));
+        if let Some(users) = listed(users.filter(|user| user != "default" && !ring.users.users.contains_key(user))) {
+            self.warn(format!("Users are not copied; add those of your applications to spec.auth.users: {users}."));
+        }
+        Ok(())
+    }
+
+    async fn settings(&mut self, server: &Server) -> Result<(), Failure> {
+        let (mut changed, mut is_readable) = (Vec::new(), false);
+        for (name, default) in SETTINGS {
+            let value = server.setting(name).await?;
+            is_readable |= value.is_some();
+            let value =
+                value.filter(|value| value != default && !self.bridge.ring().config.settings.contains_key(name));
+            changed.extend(value.map(|value| format!("{name}: {value}")));
+        }
+        if let Some(changed) = listed(changed) {
+            self.warn(format!("Settings are not copied; add those that applications need to spec.config: {changed}."));
+        } else if !is_readable {
+            self.warn("The source does not show its settings: add those that applications need to spec.config.".into());
+        }
+        Ok(())
+    }
+
+    fn features(&mut self, infos: &[Info]) {
+        let modules = infos.iter().flat_map(Info::modules).filter(|name| !BUILT_IN_MODULES.contains(name));
+        if let Some(modules) = listed(modules) {
+            self.warn(format!(
+                "The source has modules, whose values stop the copy unless skipKeys covers them: {modules}."
+            ));
+        }
+        let used = || infos.iter().flat_map(Info::calls).map(|(name, _)| name);
+        if let Some(lacking) =
+            listed(used().filter(|name| is_lacking(name)).map(|name| name.to_uppercase().replace('|', " ")))
+        {
+            self.warn(format!("The source has run commands that Ringmaster lacks; check who sends them: {lacking}."));
+        } else if used().next().is_none() {
+            self.warn(
+                "The source has no INFO commandstats: check that Ringmaster has the commands that you use.".into(),
+            );
+        }
+    }
+
+    fn policies(&mut self, info: &Info, ours: &[Summary]) {
+        let ring = self.bridge.ring();
+        if let Some((theirs, Summary { eviction, .. })) = info.text("maxmemory_policy").zip(ours.first())
+            && theirs != eviction
+        {
+            self.warn(format!("The source's maxmemory-policy is {theirs}, but spec.memory.policy is {eviction}."));
+        }
+        if info.number("aof_enabled") == Some(1) && !ring.members.values().any(|member| member.has_disk()) {
+            self.warn("The source has an append-only file, but this cluster has no spec.storage.".into());
+        }
+        // The field is there only while min-replicas-to-write is in force.
+        if info.text("min_slaves_good_slaves").is_some() {
+            self.warn(
+            "The source sets min-replicas-to-write, and counts the bridge as a replica although it cannot take over. \
+             The equivalent here is spec.consistency.minInSync."
+                .into(),
+        );
+        }
+        let backlog =
+            info.number("repl_backlog_size").filter(|_| ring.settings.following.is_some() && !info.is_ringmaster());
+        if let Some(bytes) = backlog.filter(|bytes| *bytes < BACKLOG_BYTES_MIN) {
+            self.warn(format!(
+            "The source's repl-backlog-size is {} KiB, so a short interruption costs a full copy: raise it to hold a \
+             minute of writes.",
+            bytes >> 10
         ));
+        }
     }
-    let used = || infos.iter().flat_map(Info::calls).map(|(name, _)| name);
-    if let Some(lacking) =
-        listed(used().filter(|name| is_lacking(name)).map(|name| name.to_uppercase().replace('|', " ")))
-    {
-        bridge.warn(format!("The source has run commands that Ringmaster lacks; check who sends them: {lacking}."));
-    } else if used().next().is_none() {
-        bridge.warn("The source has no INFO commandstats: check that Ringmaster has the commands that you use.".into());
+
+    fn databases(&mut self, infos: &[Info]) -> Result<(), Failure> {
+        let beyond = infos.iter().flat_map(Info::databases).map(|(db, _)| db).filter(|db| *db >= u64::from(DATABASES));
+        let Some(beyond) = listed(beyond) else { return Ok(()) };
+        let message = format!(
+            "The source has keys in database {beyond}, but Ringmaster has databases 0 to {}: move those keys, or cover \
+         them with skipKeys.",
+            DATABASES - 1
+        );
+        if self.bridge.task.skip_keys.is_empty() {
+            return Err(Failure::new("SourceUnsuitable", message));
+        }
+        self.warn(message);
+        Ok(())
+    }
+
+    /// The same data takes another amount of memory here, so the source's figure only brings a warning.
+    fn memory(&mut self, infos: &[Info], ours: &[Summary]) {
+        let data_bytes = |info: &Info| {
+            let other = ["used_memory_startup", "mem_replication_backlog", "mem_clients_slaves", "mem_clients_normal"];
+            other
+                .iter()
+                .filter_map(|name| info.number(name))
+                .fold(info.number("used_memory").unwrap_or(0), u64::saturating_sub)
+        };
+        self.lose(excess(self.bridge, ours));
+        let needed: u64 = infos.iter().map(data_bytes).sum();
+        let capacity: Option<u64> = ours.iter().map(|shard| shard.capacity_bytes).sum();
+        if let Some(capacity) = capacity.filter(|capacity| *capacity < needed) {
+            self.warn(format!(
+                "The source uses more than the {} MiB that this cluster holds: raise memory.max, or the copy may stop.",
+                capacity >> 20
+            ));
+        }
+    }
+
+    async fn disabled_commands(&mut self, server: &Server) -> Result<(), Failure> {
+        let known: Vec<Value> =
+            server.optional(cmd("COMMAND").arg("INFO").arg(&OFTEN_DISABLED)).await?.unwrap_or_default();
+        let ring = self.bridge.ring();
+        let rules = ring.users.users.get("default").map_or(String::new(), |user| user.rules.0.to_ascii_lowercase());
+        let disabled = OFTEN_DISABLED.iter().zip(known).filter(|(_, known)| *known == Value::Nil);
+        let denials = disabled.map(|(name, _)| format!("-{name}"));
+        if let Some(denials) = listed(denials.filter(|denial| !rules.split(' ').any(|rule| rule == denial))) {
+            self.warn(format!(
+            "The source has disabled commands that will work after the cut-over. To deny them, add these rules to the user default in spec.auth.users: {denials}."
+        ));
+        }
+        Ok(())
+    }
+
+    async fn long_strings(&mut self, server: &Server, shard: &SourceShard, ours: &[Summary]) -> Result<(), Failure> {
+        let Some(max) = ours.iter().filter_map(|shard| Some(shard.limits?.string_bytes_max)).min() else {
+            return Ok(());
+        };
+        let mut keys = self.bridge.long_values(max);
+        keys.retain(|key| has_key(shard, &key.name));
+        let lengths = server.for_each::<Value>(&keys, |pipeline, key| pipeline.ignore_errors().cmd("STRLEN").arg(key));
+        let is_too_long = |length: &Value| matches!(length, Value::Int(length) if length.unsigned_abs() > max);
+        let too_long = keys.iter().zip(lengths.await?).find(|(_, length)| is_too_long(length));
+        self.lose(too_long.map(|(key, _)| {
+            let (key, mib) = (shown(key), max >> 20);
+            let message = format!(
+                "{key} is longer than the {mib} MiB that a client can read or change here. Raise memory.clients"
+            );
+            loss(Loss::LargeKeys, &message)
+        }));
+        Ok(())
+    }
+
+    async fn ringmaster(&mut self, server: &Server) -> Result<(), Failure> {
+        if !server.is_ringmaster {
+            return Ok(());
+        }
+        self.warn("Tags, refill tokens and memcached flags are not copied.".into());
+        let said = server.barrier(None).await?;
+        self.lose(listed(said.text("buckets").unwrap_or_default().split_whitespace()).map(|buckets| {
+            let message =
+                format!("Buckets are not copied, and the fence stops their writes too: {buckets}. Move them first");
+            loss(Loss::Buckets, &message)
+        }));
+        Ok(())
+    }
+
+    /// A source without cluster mode lets a script use any key, so forwarding proves nothing about scripts.
+    async fn scripts(&mut self, infos: &[Info]) -> Result<(), Failure> {
+        let is_script = |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::SCRIPT));
+        let has_run = infos.iter().flat_map(Info::calls).any(|(name, _)| is_script(name));
+        let shard = self.bridge.ring().epochs().into_keys().next().filter(|_| has_run);
+        if let Some(shard) = shard
+            && sink::progress(self.bridge, shard, &[]).await?.cluster_mode
+        {
+            self.warn(
+            "The source runs scripts, which may use any key there. After the cut-over, each can use only the slot of its KEYS: test them in cluster mode, or use clusterMode: false."
+                .into(),
+        );
+        }
+        Ok(())
     }
 }
 
@@ -114,70 +309,8 @@ fn is_lacking(name: &str) -> bool {
     !is_known && !ADMINISTRATION.split(' ').any(|known| known == command)
 }
 
-fn check_policies(bridge: &Bridge, info: &Info, ours: &[Summary]) {
-    let ring = bridge.ring();
-    if let Some((theirs, Summary { eviction, .. })) = info.text("maxmemory_policy").zip(ours.first())
-        && theirs != eviction
-    {
-        bridge.warn(format!("The source's maxmemory-policy is {theirs}, but spec.memory.policy is {eviction}."));
-    }
-    if info.number("aof_enabled") == Some(1) && !ring.members.values().any(|member| member.has_disk()) {
-        bridge.warn("The source has an append-only file, but this cluster has no spec.storage.".into());
-    }
-    // The field is there only while min-replicas-to-write is in force.
-    if info.text("min_slaves_good_slaves").is_some() {
-        bridge.warn(
-            "The source sets min-replicas-to-write, and counts the bridge as a replica although it cannot take over. \
-             The equivalent here is spec.consistency.minInSync."
-                .into(),
-        );
-    }
-    let backlog = info.number("repl_backlog_size").filter(|_| ring.settings.following.is_some());
-    if let Some(bytes) = backlog.filter(|bytes| *bytes < BACKLOG_BYTES_MIN) {
-        bridge.warn(format!(
-            "The source's repl-backlog-size is {} KiB, so a short interruption costs a full copy: raise it to hold a \
-             minute of writes.",
-            bytes >> 10
-        ));
-    }
-}
-
-fn check_databases(bridge: &Bridge, infos: &[Info]) -> Result<(), Failure> {
-    let beyond = infos.iter().flat_map(Info::databases).map(|(db, _)| db).filter(|db| *db >= u64::from(DATABASES));
-    let Some(beyond) = listed(beyond) else { return Ok(()) };
-    let message = format!(
-        "The source has keys in database {beyond}, but Ringmaster has databases 0 to {}: move those keys, or cover \
-         them with skipKeys.",
-        DATABASES - 1
-    );
-    if bridge.task.skip_keys.is_empty() {
-        return Err(Failure::new("SourceUnsuitable", message));
-    }
-    bridge.warn(message);
-    Ok(())
-}
-
-/// The same data takes another amount of memory here, so this only warns.
-fn check_memory(bridge: &Bridge, infos: &[Info], ours: &[Summary]) {
-    let data_bytes = |info: &Info| {
-        let other = ["used_memory_startup", "mem_replication_backlog", "mem_clients_slaves", "mem_clients_normal"];
-        other
-            .iter()
-            .filter_map(|name| info.number(name))
-            .fold(info.number("used_memory").unwrap_or(0), u64::saturating_sub)
-    };
-    let needed: u64 = infos.iter().map(data_bytes).sum();
-    let capacity: Option<u64> = ours.iter().map(|shard| shard.capacity_bytes).sum();
-    if let Some(capacity) = capacity.filter(|capacity| *capacity < needed) {
-        bridge.warn(format!(
-            "The source uses more than the {} MiB that this cluster holds: raise memory.max, or the copy may stop.",
-            capacity >> 20
-        ));
-    }
-}
-
 /// The items in order and without repeats, or `None` if there are none.
-fn listed<T: Ord + ToString>(items: impl IntoIterator<Item = T>) -> Option<String> {
+pub(super) fn listed<T: Ord + ToString>(items: impl IntoIterator<Item = T>) -> Option<String> {
     let all: BTreeSet<T> = items.into_iter().collect();
     let mut shown: Vec<_> =
         all.iter().take(LISTED_MAX).map(|item| item.to_string().escape_debug().to_string()).collect();

@@ -4,18 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures::future::{join_all, try_join_all};
 use redis::{RedisResult, cmd};
 use ringmaster_engine::{Keys, lookup};
-use ringmaster_source::{CLIENT_NAME, Source};
+use ringmaster_source::{CLIENT_NAME, Connection, Source};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
 
 use super::Bridge;
 use super::fence::Servers;
+use super::server::Info;
 
 const LISTED_MAX: usize = 20;
 /// `CLIENT LIST` stalls a server with many clients for some milliseconds.
 const LIST_EVERY: Duration = Duration::from_secs(5);
 /// A younger connection that has not touched a key is taken for a health probe.
 const PROBE_AGE_S: u64 = 2;
+const COUNT_FOR: Duration = Duration::from_secs(1);
+/// `MONITOR` slows a busy server, so it ends after this time or this much output.
+const MONITOR_FOR: Duration = Duration::from_secs(2);
+const MONITOR_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
     loop {
@@ -24,15 +32,63 @@ pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
             Err(_) => Vec::new(),
         };
         bridge.report(|report| report.clients_at_source = clients);
-        tokio::time::sleep(LIST_EVERY).await;
+        sleep(LIST_EVERY).await;
     }
 }
 
 /// Their hosts, with their names if they have any.
 pub(super) async fn list(servers: &Servers) -> RedisResult<Vec<String>> {
-    let lists: Vec<String> = servers.ask_all(cmd("CLIENT").arg("LIST")).await?;
+    let lists = try_join_all(servers.all.values().map(client_list)).await?;
     let found: BTreeSet<String> = lists.iter().flat_map(|list| list.lines()).filter_map(application).collect();
     Ok(found.into_iter().take(LISTED_MAX).collect())
+}
+
+/// The hosts of applications that connect for each request, which a list hardly ever shows. A server that forbids the
+/// commands for this shows none.
+pub(super) async fn list_brief(source: &Source, servers: &Servers) -> Vec<String> {
+    let found = join_all(servers.all.iter().map(|(address, server)| watch_brief(source, address, server))).await;
+    found.into_iter().flatten().flatten().collect::<BTreeSet<_>>().into_iter().take(LISTED_MAX).collect()
+}
+
+async fn watch_brief(source: &Source, address: &str, server: &Connection) -> Option<Vec<String>> {
+    let before = unnamed_connections(server).await?;
+    sleep(COUNT_FOR).await;
+    if unnamed_connections(server).await? <= before {
+        return None;
+    }
+    // Only their commands tell applications from health probes.
+    let (mut listed, mut output) = (client_list(server).await.ok()?, Vec::new());
+    let mut stream = source.open(address).await.ok()?;
+    stream.write_all(&cmd("MONITOR").get_packed_command()).await.and(stream.flush().await).ok()?;
+    drop(timeout(MONITOR_FOR, stream.take(MONITOR_BYTES_MAX).read_to_end(&mut output)).await);
+    listed += &client_list(server).await.ok()?;
+    Some(brief_applications(&String::from_utf8_lossy(&output), &listed))
+}
+
+/// How many connections a server has accepted, without ours, which all set a name.
+async fn unnamed_connections(server: &Connection) -> Option<u64> {
+    let info = Info::new(&cmd("INFO").arg("ALL").query_async::<Vec<u8>>(&mut server.clone()).await.ok()?);
+    let named = info.calls().find(|(name, _)| *name == "client|setname").map_or(0, |(_, calls)| calls);
+    Some(info.number("total_connections_received")?.saturating_sub(named))
+}
+
+/// Reads lines such as `+1.5 [0 10.0.0.9:4312] "incr" "orders"`, except those of the connections in `listed`.
+fn brief_applications(monitored: &str, listed: &str) -> Vec<String> {
+    let lines = monitored.lines().filter_map(|line| line.split_once(" [")?.1.split_once(' ')?.1.split_once("] \""));
+    let mut known: BTreeSet<&str> = listed.split(' ').filter_map(|field| field.strip_prefix("addr=")).collect();
+    known.extend(lines.clone().filter(|(_, command)| command.contains(CLIENT_NAME)).map(|(address, _)| address));
+    let strangers =
+        lines.filter(|(address, command)| !known.contains(address) && command.split('"').next().is_some_and(uses_keys));
+    strangers.filter_map(|(address, _)| Some(format!("{} (connects briefly)", address.rsplit_once(':')?.0))).collect()
+}
+
+async fn client_list(server: &Connection) -> RedisResult<String> {
+    cmd("CLIENT").arg("LIST").query_async(&mut server.clone()).await
+}
+
+/// The bridge's own check sends `MEMORY USAGE` and `STRLEN`, and Redis 6 does not show that it has set our name.
+fn uses_keys(command: &str) -> bool {
+    lookup(command.as_bytes()).is_some_and(|spec| spec.keys != Keys::None && !matches!(spec.name, "memory" | "strlen"))
 }
 
 fn application(line: &str) -> Option<String> {
@@ -41,15 +97,27 @@ fn application(line: &str) -> Option<String> {
     let (host, name) = (field("addr").rsplit_once(':')?.0, field("name"));
     let is_replication = field("flags").contains(['S', 'M']);
     let is_tool = name == CLIENT_NAME || name == "redis_exporter" || name.starts_with("sentinel-");
-    let is_probe = field("age").parse().is_ok_and(|age: u64| age < PROBE_AGE_S)
-        && lookup(field("cmd").as_bytes()).is_none_or(|spec| spec.keys == Keys::None);
+    let is_probe = field("age").parse().is_ok_and(|age: u64| age < PROBE_AGE_S) && !uses_keys(field("cmd"));
     let described = if name.is_empty() { host.to_owned() } else { format!("{host} ({name:.64})") };
     (!is_replication && !is_tool && !is_probe).then_some(described)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::application;
+    use super::{application, brief_applications};
+
+    #[test]
+    fn a_brief_connection_is_an_application_if_it_uses_a_key_and_is_not_ours() {
+        let monitored = r#"+OK
++1.5 [0 10.0.0.1:1] "ping"
++1.5 [0 10.0.0.2:2] "get" "forwarded"
++1.5 [0 lua] "get" "in a script"
++1.5 [0 10.0.0.3:3] "CLIENT" "SETNAME" "ringmaster-follow"
++1.5 [0 10.0.0.3:3] "DUMP" "key"
++1.5 [3 [::1]:4] "INCR" "orders"
++1.5 [0 10.0"#;
+        assert_eq!(brief_applications(monitored, "id=7 addr=10.0.0.2:2 name="), ["[::1] (connects briefly)"]);
+    }
 
     #[test]
     fn an_idle_pool_is_an_application_and_a_probe_is_not() {

@@ -4,18 +4,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use ringmaster_ring::{Command, FollowRequests, FollowStage, Ring, SETTLED_AFTER, SourceUrl};
+use ringmaster_plan::crd::Loss;
+use ringmaster_ring::{Command, FollowRequests, FollowStage, Ring, SETTLED_AFTER, SlotRange, SourceUrl};
 use ringmaster_source::Source;
 use tokio::time::{sleep, timeout};
 
 use super::fence::Servers;
-use super::{Barriers, Bridge, clients, millis};
+use super::{Barriers, Bridge, check, clients, empty, inspect, millis, sink};
 use crate::backup::Failure;
+use crate::migration::{CANNOT_FENCE, CLIENTS_AT_SOURCE};
 
 /// The lag may be at most this part of the hold.
 const LAG_DIVISOR: u64 = 4;
 /// The source stays paused this much longer than the hold may last, which leaves time to fence it.
 const FENCE_WITHIN: Duration = Duration::from_secs(1);
+/// How long a source must stay out of reach to count as lost.
+const LOST_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) struct CutOver<'a> {
     pub(super) bridge: &'a Bridge,
@@ -32,44 +36,122 @@ impl CutOver<'_> {
             return Err(Failure::new("NotCaughtUp", format!("the copy is more than {lag_max} ms behind the source")));
         }
         let servers = Servers::connect(self.source).await?;
-        self.unless_unfenced(servers.check_rights().await)?;
-        if !self.wanted.ignore_clients {
-            let left = self.unless_unfenced(clients::list(&servers).await)?;
-            self.bridge.report(|report| report.clients_at_source.clone_from(&left));
-            if !left.is_empty() {
-                let message = format!(
-                    "applications are still connected to the source: {}. Move them, or use --ignore-clients",
-                    left.join(", ")
-                );
-                return Err(Failure::new("ClientsAtSource", message));
-            }
-        }
+        self.refuse(self.obstacles(&servers).await?)?;
         Ok(servers)
     }
 
-    pub(super) async fn run(&self, verified: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    /// Everything that refuses a cut-over unless the user allows it.
+    pub(super) async fn dry_run(&self) -> Result<Vec<Failure>, Failure> {
+        let servers = Servers::connect(self.source).await?;
+        Ok(self.obstacles(&servers).await?.into_iter().chain(self.brief_clients(&servers).await).collect())
+    }
+
+    async fn obstacles(&self, servers: &Servers) -> Result<Vec<Failure>, Failure> {
+        let mut found = check::run(self.bridge, self.source).await?;
+        found.extend(servers.check_rights().await.err().map(cannot_fence).transpose()?);
+        if !self.wanted.ignore_clients {
+            let left = clients::list(servers).await;
+            self.bridge.report(|report| report.clients_at_source = left.clone().unwrap_or_default());
+            found.extend(left.map_or_else(|error| cannot_fence(error).map(Some), |left| Ok(still_connected(&left)))?);
+        }
+        if let Some(replicas) = check::listed(&servers.silent) {
+            self.bridge.warn(format!(
+                "These replicas of the source did not answer, so their clients are unknown: {replicas}."
+            ));
+        }
+        Ok(found)
+    }
+
+    async fn brief_clients(&self, servers: &Servers) -> Option<Failure> {
+        match self.wanted.ignore_clients {
+            true => None,
+            false => still_connected(&clients::list_brief(self.source, servers).await),
+        }
+    }
+
+    /// Fails with the first obstacle that the user has not allowed.
+    fn refuse(&self, obstacles: impl IntoIterator<Item = Failure>) -> Result<(), Failure> {
+        let is_allowed = |reason| self.wanted.accepts(reason) || reason == CANNOT_FENCE && self.wanted.unfenced;
+        obstacles.into_iter().find(|obstacle| !is_allowed(obstacle.reason)).map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn run(
+        &self,
+        servers: &Servers,
+        verified: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
+        self.refuse(self.brief_clients(servers).await)?;
         let (settled, verified) = tokio::join!(self.settle(), verified);
         let settled = verified.and(settled)?;
         let servers = self.check().await?;
         let ring = self.bridge.fresh_ring().await?;
         self.check_ring(&ring, &settled)?;
+        self.commit(&ring, &servers, self.barriers.reach(true)).await
+    }
 
+    /// Whether the user has agreed to serve the copy as it is, and the source cannot bring it up to date.
+    pub(super) async fn is_source_lost(&self) -> bool {
+        let problem = self.bridge.report.borrow().problem.clone();
+        match problem.as_ref().map(|problem| problem.reason.as_str()) {
+            _ if !self.wanted.accepts(Loss::SourceLost.name()) => false,
+            Some(empty::EMPTY | empty::REWOUND) => true,
+            // A broken connection to a source that runs has this reason too.
+            Some("SourceUnreachable") if Servers::connect(self.source).await.is_err() => {
+                sleep(LOST_AFTER).await;
+                Servers::connect(self.source).await.is_err()
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) async fn run_without_source(&self) -> Result<(), Failure> {
+        self.refuse(check::excess(self.bridge, &inspect::summaries(self.bridge).await?))?;
+        self.check_complete().await?;
+        let ring = self.bridge.fresh_ring().await?;
+        self.check_ring(&ring, &ring)?;
+        let complete = async {
+            // The last writes to those shards of the source that still run arrive meanwhile.
+            sleep(Duration::from_millis(u64::from(self.wanted.hold_ms) / LAG_DIVISOR)).await;
+            self.check_complete().await
+        };
+        self.commit(&ring, &Servers::default(), complete).await
+    }
+
+    async fn check_complete(&self) -> Result<(), Failure> {
+        for (shard, slots) in sink::parts(&self.bridge.ring(), &[SlotRange::ALL]) {
+            if !sink::has_copy(self.bridge, shard, slots, |at| at.slots.clone()).await? {
+                let message =
+                    format!("shard {shard} has no complete copy. To save what it has, run export --source-lost");
+                return Err(Failure::new("CopyIncomplete", message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Holds requests, and cuts over once `is_current` has shown that the copy has all that it will get.
+    async fn commit(
+        &self,
+        ring: &Ring,
+        servers: &Servers,
+        is_current: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
         let (reach, began) = (&self.bridge.reach, Instant::now());
         let limit = Duration::from_millis(self.wanted.hold_ms.into());
-        reach.configure(&ring, ring.settings.with_stage(FollowStage::Holding)).await?;
+        reach.configure(ring, ring.settings.with_stage(FollowStage::Holding)).await?;
         let late = || {
             Failure::new(
                 "HoldTooShort",
                 format!("the cut-over took more than {limit:?}; if that recurs, raise follow.holdSeconds"),
             )
         };
-        let switched = timeout(limit, self.switch(&ring, &servers, limit)).await.unwrap_or_else(|_| Err(late()));
+        let switched =
+            timeout(limit, self.switch(ring, servers, limit, is_current)).await.unwrap_or_else(|_| Err(late()));
         if let Err(failure) = switched {
             tracing::warn!("{failure}");
             // A commit whose answer was lost may have won. Only one of these two can.
             let resume =
                 Command::Configure { if_version: ring.settings_version.next(), settings: ring.settings.clone() };
-            if reach.propose(&ring, &resume).await.is_ok()
+            if reach.propose(ring, &resume).await.is_ok()
                 || self.bridge.fresh_ring().await?.settings.restoring.is_some()
             {
                 servers.unpause().await;
@@ -77,8 +159,11 @@ impl CutOver<'_> {
             }
         }
         let held_ms = millis(began.elapsed());
-        let is_fenced = servers.fence().await.is_ok();
-        servers.unpause().await;
+        let is_fenced = !servers.all.is_empty() && servers.fence().await.is_ok();
+        // A Ringmaster's primaries may learn of the fence a moment later than the member that has confirmed it.
+        if !servers.is_ringmaster {
+            servers.unpause().await;
+        }
         tracing::info!(held_ms, is_fenced, "the cluster serves its own data");
         self.bridge.report(|report| (report.held_ms, report.is_fenced) = (Some(held_ms), is_fenced));
         Ok(())
@@ -108,7 +193,13 @@ impl CutOver<'_> {
     }
 
     /// The steps during the hold. `ring` is from just before it.
-    async fn switch(&self, ring: &Ring, servers: &Servers, limit: Duration) -> Result<(), Failure> {
+    async fn switch(
+        &self,
+        ring: &Ring,
+        servers: &Servers,
+        limit: Duration,
+        is_current: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<(), Failure> {
         let (reach, if_version, if_epochs) = (&self.bridge.reach, ring.settings_version.next(), ring.epochs());
         try_join_all(if_epochs.clone().into_iter().map(|(shard, epoch)| async move {
             let (primary, hold) = (reach.primary(ring, shard)?, (if_version, epoch));
@@ -124,21 +215,26 @@ impl CutOver<'_> {
         .await?;
         self.unless_unfenced(servers.pause(limit + FENCE_WITHIN).await)?;
         let writes = self.unless_unfenced(servers.writes().await)?;
-        self.barriers.reach(true).await?;
+        is_current.await?;
         reach.propose(ring, &Command::CutOver { if_version, if_epochs, writes }).await
     }
 
     /// Tolerates a command that the source forbids, if the user has agreed to that.
     fn unless_unfenced<T: Default>(&self, result: redis::RedisResult<T>) -> Result<T, Failure> {
-        match result {
-            Err(error) if error.is_io_error() => Err(error.into()),
-            Err(error) if !self.wanted.unfenced => Err(Failure::new(
-                "CannotFence",
-                format!(
-                    "the source refuses a command that fences it ({error}). Make sure that no application writes to it, and use --unfenced"
-                ),
-            )),
-            result => Ok(result.unwrap_or_default()),
-        }
+        result.or_else(|error| self.refuse([cannot_fence(error)?]).map(|()| T::default()))
     }
+}
+
+/// Fails if the source has not answered at all.
+fn cannot_fence(error: redis::RedisError) -> Result<Failure, Failure> {
+    let message = format!(
+        "the source refuses a command that fences it ({error}). Make sure that no application writes to it, and use --unfenced"
+    );
+    if error.is_io_error() { Err(error.into()) } else { Ok(Failure::new(CANNOT_FENCE, message)) }
+}
+
+fn still_connected(clients: &[String]) -> Option<Failure> {
+    let list = clients.join(", ");
+    let message = format!("applications are still connected to the source: {list}. Move them, or use --ignore-clients");
+    (!clients.is_empty()).then(|| Failure::new(CLIENTS_AT_SOURCE, message))
 }

@@ -11,6 +11,9 @@ use super::server::Info;
 use super::sink::{self, Sink};
 use crate::backup::Failure;
 
+pub(super) const EMPTY: &str = "SourceEmpty";
+pub(super) const REWOUND: &str = "SourceRewound";
+
 /// Reads a server's `INFO`. Fails unless it is a primary that has loaded its data.
 pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info, Failure> {
     let reply: Vec<u8> = cmd("INFO").arg("ALL").query_async(&mut source.connect(address).await?).await?;
@@ -29,7 +32,7 @@ pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceS
     let id = server.text("run_id").unwrap_or("unknown").to_owned();
     let ours: u64 = sinks.iter().map(|sink| sink.found.keys).sum();
     let ring = bridge.ring();
-    if ours == 0 || ring.settings.following.as_ref().is_none_or(|following| following.wanted.accept_empty == id) {
+    if ours == 0 || ring.settings.following.as_ref().is_none_or(|following| following.wanted.accepts(&id)) {
         return Ok(server);
     }
     let mut held = Vec::new();
@@ -38,7 +41,18 @@ pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceS
         held.extend(parts.filter(|at| !at.slots.is_empty()).map(|at| (sink.shard, at)));
     }
     let positions: Vec<&SourcePosition> = held.iter().map(|(_, at)| at).collect();
-    if !positions.iter().any(|at| at.empty_server == id) && !has_lost(source, shard, &server, positions, ours).await? {
+    let is_rewound = positions.iter().any(|at| is_rewound(&server, at));
+    let is_kept = is_rewound || positions.iter().any(|at| at.empty_server == id);
+    let is_restarted =
+        server.was_never_replica() && positions.iter().any(|at| !at.server.is_empty() && at.server != id);
+    if !is_kept && !has_lost(source, shard, &server, positions, ours).await? {
+        if is_restarted {
+            bridge.warn(format!(
+                "The source at {} has restarted with {} keys, which replace our copy of {ours}. Writes that it had not saved are lost.",
+                shard.primary,
+                server.keys()
+            ));
+        }
         return Ok(server);
     }
     // The verdict must outlast this bridge, and the writes that refill the source.
@@ -46,12 +60,26 @@ pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceS
         let to = SourcePosition { empty_server: id.clone(), ..from.clone() };
         sink::send(bridge, shard, FollowSteps::default().into_piece(Some(&from), &to)).await?;
     }
+    let (reason, how) = match is_rewound {
+        true => (REWOUND, "from an older snapshot"),
+        false => (EMPTY, "without its data, or without most of it"),
+    };
     let message = format!(
-        "the source at {} has restarted without its data, or without most of it. Our copy of {ours} keys is kept. \
-         Restore the source; or, to erase our copy, annotate the CacheCluster with ringmaster.dev/accept-empty={id}",
+        "the source at {} has restarted {how}. Our copy of {ours} keys is kept. To serve it, run cut-over \
+         --source-lost. Otherwise restore the source; or, to erase our copy, annotate the CacheCluster with \
+         ringmaster.dev/accept-empty={id}",
         shard.primary
     );
-    Err(Failure::new("SourceEmpty", message))
+    Err(Failure::new(reason, message))
+}
+
+/// Whether a server has loaded a snapshot of our history that lacks some of our writes. A promoted replica may lack
+/// some too, but a failover must not stop the migration.
+fn is_rewound(server: &Info, at: &SourcePosition) -> bool {
+    server.was_never_replica()
+        && server.text("master_replid2") == Some(&at.history)
+        && at.written != sink::SCANNED
+        && server.number("second_repl_offset").is_some_and(|next| at.written >= next)
 }
 
 async fn has_lost(
@@ -62,6 +90,9 @@ async fn has_lost(
     ours: u64,
 ) -> Result<bool, Failure> {
     let has_few_keys = server.keys().saturating_mul(2) < ours;
+    if server.is_ringmaster() && has_lost_a_shard(server, ours) {
+        return Ok(true);
+    }
     held.retain(|at| !at.server.is_empty());
     if held.is_empty() {
         return Ok(has_few_keys);
@@ -78,10 +109,20 @@ async fn has_lost(
     Ok(held.iter().any(|at| has_few_keys || started_empty(server) && !histories.contains(&Some(&at.history))))
 }
 
+/// At its proxy port a Ringmaster looks like one process, also after one of its shards has restarted empty.
+fn has_lost_a_shard(server: &Info, ours: u64) -> bool {
+    const MISSING_KEYS_MIN: u64 = 100;
+    let has_flushed = server.calls().any(|(command, _)| command.starts_with("flush"));
+    !has_flushed && ours.saturating_sub(server.keys()) > MISSING_KEYS_MIN.max(ours / 10)
+}
+
 /// Whether a server began without data, however many keys clients have given it since.
 fn started_empty(server: &Info) -> bool {
     // A cluster's new node is given the keys of another.
     let has_imported = server.calls().any(|(command, _)| matches!(command, "restore-asking" | "cluster|syncslots"));
     // The count leaves out the commands in an append-only file.
-    server.number("rdb_last_load_keys_loaded") == Some(0) && server.number("aof_enabled") == Some(0) && !has_imported
+    server.number("rdb_last_load_keys_loaded") == Some(0)
+        && server.number("aof_enabled") == Some(0)
+        && !has_imported
+        && !server.is_ringmaster()
 }

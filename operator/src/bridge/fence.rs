@@ -1,11 +1,12 @@
 //! Keeps the source from acknowledging writes that the cluster would not get: paused during the cut-over, fenced after it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use redis::{Cmd, FromRedisValue, RedisResult, cmd};
 use ringmaster_engine::{Flags, lookup};
-use ringmaster_ring::{FollowStage, SourceWrites};
+use ringmaster_ring::{FollowStage, SourceKind, SourceWrites};
 use ringmaster_source::{Connection, Source};
 
 use super::server::Info;
@@ -22,9 +23,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Connections to the source's primaries, and to the replicas that answer.
+#[derive(Default)]
 pub(super) struct Servers {
     primaries: Vec<Connection>,
-    all: Vec<Connection>,
+    pub(super) all: BTreeMap<String, Connection>,
+    /// The addresses of replicas at which no such replica answers.
+    pub(super) silent: Vec<String>,
+    pub(super) is_ringmaster: bool,
 }
 
 impl Servers {
@@ -32,12 +37,22 @@ impl Servers {
         let topology = source.discover().await?;
         let mut opened = join_all(topology.servers().map(|address| source.connect(address))).await;
         opened.iter_mut().flatten().for_each(|server| server.set_response_timeout(REPLY_TIMEOUT));
-        let primaries = opened.iter().take(topology.shards.len()).cloned().collect::<Result<_, _>>()?;
-        Ok(Self { primaries, all: opened.into_iter().flatten().collect() })
-    }
-
-    pub(super) async fn ask_all<T: FromRedisValue>(&self, command: &Cmd) -> RedisResult<Vec<T>> {
-        ask(&self.all, command).await
+        let primaries: Vec<_> = opened.iter().take(topology.shards.len()).cloned().collect::<Result<_, _>>()?;
+        let mut servers = Self { primaries, ..Self::default() };
+        let first = servers.infos().await?.into_iter().next();
+        servers.is_ringmaster = first.as_ref().is_some_and(Info::is_ringmaster);
+        // Behind NAT, the address that a standalone server sees of its replica may lead to an unrelated server.
+        let is_standalone = !topology.is_cluster && source.url().kind == SourceKind::Redis;
+        let history = first.as_ref().and_then(|info| info.text("master_replid"));
+        for (index, (address, opened)) in topology.servers().zip(opened).enumerate() {
+            match opened {
+                Ok(server) if !is_standalone || index == 0 || replicates(&server, history).await => {
+                    servers.all.insert(address.clone(), server);
+                }
+                _ => servers.silent.push(address.clone()),
+            }
+        }
+        Ok(servers)
     }
 
     /// Tries the commands of a cut-over in forms that change nothing.
@@ -60,28 +75,19 @@ impl Servers {
 
     /// Replicas are fenced too, since they may be promoted.
     pub(super) async fn fence(&self) -> RedisResult<()> {
-        join_all(self.all.clone().into_iter().map(fence_one)).await.into_iter().collect()
+        join_all(self.all.values().cloned().map(fence_one)).await.into_iter().collect()
     }
 
     pub(super) async fn writes(&self) -> RedisResult<SourceWrites> {
-        Ok(self
-            .infos()
-            .await?
-            .iter()
-            .filter_map(|info| Some((info.text("run_id").map(str::to_owned)?, writes_in(info))))
-            .collect())
-    }
-
-    /// Whether a primary has executed a write since the counts in `known`, to which it adds new primaries.
-    async fn has_written(&self, known: &mut SourceWrites) -> RedisResult<bool> {
-        let mut has_written = false;
-        for info in self.infos().await? {
-            let (Some(id), writes) = (info.text("run_id").map(str::to_owned), writes_in(&info)) else { continue };
-            // A promoted replica has counted what it replicated. A restarted server began at 0.
-            let is_restarted = !known.is_empty() && info.number("total_net_repl_input_bytes") == Some(0);
-            has_written |= writes > *known.entry(id).or_insert(if is_restarted { 0 } else { writes });
+        let infos = self.infos().await?;
+        let counts = infos.iter().filter_map(|info| Some((info.text("run_id")?.to_owned(), writes_in(info))));
+        let mut writes: SourceWrites = counts.collect();
+        if let Some(mut primary) = self.primaries.first().cloned()
+            && let Ok(former @ 1..) = setting(&mut primary, MIN_REPLICAS).await
+        {
+            writes.insert(MIN_REPLICAS.to_owned(), former.into());
         }
-        Ok(has_written)
+        Ok(writes)
     }
 
     async fn infos(&self) -> RedisResult<Vec<Info>> {
@@ -93,18 +99,44 @@ impl Servers {
 /// Fences servers again that restart, and reports writes that got through. Returns when `spec.follow` is removed.
 pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
     let Some(FollowStage::Serving { mut writes }) = bridge.ring().settings.stage().cloned() else { return };
+    if let Some(former) = writes.remove(MIN_REPLICAS) {
+        bridge.warn(format!("Before the fence, the source's {MIN_REPLICAS} was {former}."));
+    }
+    let mut refused = u64::MAX;
     while bridge.ring().settings.following.is_some() {
         // A source that was shut down is no problem. Whoever has its addresses now must not get its password.
         if let Ok(servers) = Servers::connect(&source.by_url_only()).await {
             let is_fenced = servers.fence().await.is_ok();
             bridge.report(|report| report.is_fenced = is_fenced);
-            if servers.has_written(&mut writes).await.unwrap_or(false) {
+            let infos = servers.infos().await.unwrap_or_default();
+            let now = infos.iter().map(|info| info.errors("NOREPLICAS")).reduce(u64::saturating_add).unwrap_or(refused);
+            if std::mem::replace(&mut refused, now) < now {
+                bridge.warn("The source has refused writes since the cut-over: an application still uses it.".into());
+            }
+            if has_written(&infos, &mut writes) {
                 let message = "the source has executed writes since the cut-over, and the cluster does not have them: an application still uses the old address";
                 bridge.report(|report| report.problem = Some(Failure::new("SourceWritten", message).into()));
             }
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }
+}
+
+/// Whether a primary has executed a write since the counts in `known`, to which it adds new primaries.
+fn has_written(infos: &[Info], known: &mut SourceWrites) -> bool {
+    let mut has_written = false;
+    for info in infos {
+        let (Some(id), writes) = (info.text("run_id").map(str::to_owned), writes_in(info)) else { continue };
+        // A promoted replica has counted what it replicated. A restarted server began at 0.
+        let is_restarted = !known.is_empty() && info.was_never_replica();
+        has_written |= writes > *known.entry(id).or_insert(if is_restarted { 0 } else { writes });
+    }
+    has_written
+}
+
+async fn replicates(server: &Connection, history: Option<&str>) -> bool {
+    let reply = cmd("INFO").arg("replication").query_async::<Vec<u8>>(&mut server.clone()).await;
+    reply.is_ok_and(|reply| Info::new(&reply).text("master_replid") == history)
 }
 
 async fn fence_one(mut server: Connection) -> RedisResult<()> {

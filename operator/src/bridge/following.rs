@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ringmaster_plan::names::VERIFY_DRY_RUN;
 use ringmaster_ring::{BridgePhase, FollowRequests, Verification};
 use ringmaster_source::Source;
 use tokio::time::{sleep, timeout};
@@ -30,6 +31,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>) {
         never = keep_copying(bridge, source, &mut requests) => match never {},
         never = measure_lag(bridge, &barriers) => match never {},
         never = clients::watch(bridge, source) => match never {},
+        never = check::watch(bridge, source) => match never {},
     }
     bridge.report(|report| {
         (report.phase, report.lag_ms, report.cut_over_problem, report.problem) = (BridgePhase::Done, None, None, None)
@@ -78,6 +80,10 @@ async fn keep_copying(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut
         };
         let failure = tokio::select! {
             failure = copy(bridge, source, requests) => failure,
+            () = new_copy_request(bridge) => {
+                bridge.report(|report| (report.phase, report.lag_ms) = (BridgePhase::Checking, None));
+                continue;
+            }
             never = note_copy => never,
         };
         if bridge.is_following() && began.elapsed() > PAUSE_AFTER_COPY_MAX {
@@ -100,6 +106,13 @@ async fn keep_copying(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut
 /// Waits until the resource asks for something else, or the cluster serves.
 async fn change_of(bridge: &Bridge, wanted: Option<&FollowRequests>) {
     while bridge.wanted().as_ref() == wanted {
+        sleep(POLL).await;
+    }
+}
+
+async fn new_copy_request(bridge: &Bridge) {
+    let request = bridge.copy_request();
+    while bridge.copy_request() == request {
         sleep(POLL).await;
     }
 }
@@ -132,14 +145,18 @@ async fn obey(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &Barriers) {
             continue;
         }
         let cut_over = CutOver { bridge, source, barriers, wanted: &wanted };
-        let (failure, wait) = match cut_over.check().await {
-            Err(failure) => (Some(failure), PAUSE_MIN),
+        let checked = match cut_over.is_source_lost().await {
+            true => cut_over.run_without_source().await.map(|()| None),
+            false => cut_over.check().await.map(Some),
+        };
+        let (failure, wait) = match checked {
             // This scans the source or holds clients' requests, so it is repeated less and less often.
-            Ok(_) => {
+            Ok(Some(servers)) => {
                 bridge.report(|report| report.cut_over_problem = None);
                 pause = PAUSE_AFTER_COPY_MAX.min(pause * 2);
-                (cut_over.run(verifier.require(&wanted)).await.err(), pause)
+                (cut_over.run(&servers, verifier.require(&wanted)).await.err(), pause)
             }
+            ended => (ended.err(), PAUSE_MIN),
         };
         bridge.report(|report| report.cut_over_problem = failure.map(Into::into));
         drop(timeout(wait, change_of(bridge, Some(&wanted))).await);
@@ -161,7 +178,12 @@ struct Verifier<'a> {
 impl Verifier<'_> {
     async fn run(&mut self, wanted: &FollowRequests) -> Verification {
         self.request.clone_from(&wanted.verify);
-        let result = verify::run(self.bridge, self.source, self.barriers, wanted.verify.clone()).await;
+        let Self { bridge, source, barriers, .. } = *self;
+        let mut result = verify::run(bridge, source, barriers, wanted.verify.clone()).await;
+        if wanted.verify.starts_with(VERIFY_DRY_RUN) {
+            let obstacles = CutOver { bridge, source, barriers, wanted }.dry_run().await;
+            result.obstacles = obstacles.unwrap_or_else(|failure| vec![failure]).into_iter().map(Into::into).collect();
+        }
         self.passed = result.has_passed().then(Instant::now);
         self.bridge.report(|report| report.verification = Some(result.clone()));
         result
@@ -176,7 +198,10 @@ impl Verifier<'_> {
             Verification { error: Some(error), .. } => Err(Failure::new("VerifyInterrupted", error)),
             Verification { different, examples, .. } => Err(Failure::new(
                 "VerifyFailed",
-                format!("{different} keys differ from the source. {}", examples.join(" ")),
+                format!(
+                    "{different} keys differ from the source, which verify --repair copies again. {}",
+                    examples.join(" ")
+                ),
             )),
         }
     }

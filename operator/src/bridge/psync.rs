@@ -11,6 +11,8 @@
 mod barrier;
 mod copy;
 mod link;
+mod repair;
+mod replay;
 mod rewrite;
 mod router;
 mod spool;
@@ -25,6 +27,7 @@ use ringmaster_source::{Source, SourceTopology};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
+pub(super) use self::replay::Replay;
 use self::stream::Stream;
 use super::sink::ShownProblem;
 use super::{BarrierRequests, Bridge};

@@ -20,8 +20,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 pub(crate) async fn run(reach: Arc<Reach>, task: Task) -> Result<Figures, Failure> {
     let ring = with_attempts(|_| begin(&reach)).await?;
     let run = ring.settings.restoring.unwrap_or(u32::MAX);
-    let bridge =
-        Arc::new(Bridge { reach, task, run, ring: watch::Sender::new(ring), report: watch::Sender::default() });
+    let (report, warnings) = Default::default();
+    let bridge = Arc::new(Bridge { reach, task, run, ring: watch::Sender::new(ring), report, warnings });
     tokio::select! {
         done = work(&bridge) => done?,
         superseded = poll_ring(&bridge) => return Err(superseded),

@@ -1,4 +1,4 @@
-//! Follows a source that forbids PSYNC, with the commands of an ordinary client.
+//! Follows a source that forbids PSYNC, or another Ringmaster, with the commands of an ordinary client.
 //!
 //! It subscribes to keyspace notifications, scans all keys, and copies each key again when a notification names it.
 //! Writes that send no notification are found in the source's statistics: see [`silent`].
@@ -22,6 +22,7 @@ use ringmaster_source::{Source, SourceTopology};
 use tokio::time::{sleep, timeout};
 
 use super::loader::{blocking, compile};
+use super::server::has_key;
 use super::{BarrierRequests, Bridge, POLL};
 use crate::backup::Failure;
 
@@ -82,6 +83,7 @@ impl Follower<'_> {
         try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.erase())).await?;
         self.copy_libraries().await?;
         while try_join_all(self.copiers.iter_mut().map(Copier::copy_page)).await?.contains(&true) {}
+        try_join_all(self.copiers.iter_mut().map(|copier| copier.writer.complete())).await?;
         self.bridge.report(|report| report.phase = BridgePhase::Following);
         Ok(())
     }
@@ -93,6 +95,10 @@ impl Follower<'_> {
         barriers.retain(|barrier| !barrier.reached.is_closed());
         if barriers.is_empty() {
             return try_join_all(self.copiers.iter_mut().map(|copier| copier.copy_changes(false))).await.map(drop);
+        }
+        for (copier, shard) in self.copiers.iter_mut().zip(&self.topology.shards) {
+            let repairs = barriers.iter().flat_map(|barrier| &barrier.repairs);
+            copier.stale.extend(repairs.filter(|key| has_key(shard, &key.name)).cloned());
         }
         let is_exact = barriers.iter().any(|barrier| barrier.is_exact);
         let caught_up = try_join_all(self.copiers.iter_mut().map(|copier| copier.catch_up(is_exact)));

@@ -11,7 +11,8 @@ pub(super) use info::tests::garbled;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, cmd, from_redis_value};
 use ringmaster_engine::UnixMs;
 use ringmaster_node::verify::KeyName;
-use ringmaster_source::{Connection, Source};
+use ringmaster_ring::Slot;
+use ringmaster_source::{Connection, Source, SourceShard};
 
 use crate::backup::Failure;
 
@@ -20,6 +21,12 @@ pub(super) const PAGE_KEYS: usize = 500;
 const BATCH_BYTES: u64 = 4 << 20;
 /// The assumed size of a key where MEMORY USAGE is forbidden.
 const GUESSED_BYTES: u64 = 128 << 10;
+/// A full source gives this much to a reply at any time, as it does for its applications.
+const REPLY_BYTES_MIN: u64 = 256 << 10;
+/// It also gives this part of its `maxmemory` to a single value.
+const VALUE_DIVISOR: u64 = 256;
+/// `DUMP` holds up to this many copies of a value, which count against `maxmemory`.
+const DUMP_COPIES: u64 = 3;
 const SHOWN_KEY_BYTES: usize = 100;
 
 pub(super) struct Server {
@@ -27,7 +34,15 @@ pub(super) struct Server {
     pub(super) address: String,
     /// Redis before 7.0 has neither functions nor PEXPIRETIME.
     pub(super) is_before_7: bool,
+    pub(super) is_ringmaster: bool,
     tells_sizes: bool,
+}
+
+/// How much can be dumped without making the source evict keys or refuse writes.
+#[derive(Clone, Copy)]
+pub(super) struct Room {
+    batch_bytes: u64,
+    pub(super) value_bytes: u64,
 }
 
 pub(super) struct Dump {
@@ -44,8 +59,11 @@ pub(super) struct Cursor {
 impl Server {
     pub(super) async fn connect(source: &Source, address: &str) -> Result<Self, Failure> {
         let connection = source.connect(address).await?;
-        let mut server = Self { connection, address: address.to_owned(), is_before_7: false, tells_sizes: true };
-        server.is_before_7 = server.info().await?.major_version().is_some_and(|major| major < 7);
+        let address = address.to_owned();
+        let mut server = Self { connection, address, is_before_7: false, is_ringmaster: false, tells_sizes: true };
+        let info = server.section(&["server"]).await?;
+        server.is_before_7 = info.major_version().is_some_and(|major| major < 7);
+        server.is_ringmaster = info.is_ringmaster();
         // Reading every key would otherwise change which keys the source evicts.
         server.optional::<()>(cmd("CLIENT").arg("NO-TOUCH").arg("ON")).await?;
         let sized = server.connection.send_packed_command(cmd("MEMORY").arg("USAGE").arg("")).await?;
@@ -66,8 +84,42 @@ impl Server {
     }
 
     pub(super) async fn info(&self) -> Result<Info, Failure> {
-        let (text,): (Vec<u8>,) = self.run(redis::pipe().cmd("INFO").arg("ALL")).await?;
+        self.section(&["ALL"]).await
+    }
+
+    /// Has each primary of a Ringmaster send `token` behind its notifications. The reply is empty if it is too old.
+    pub(super) async fn barrier(&self, token: Option<&str>) -> Result<Info, Failure> {
+        self.section(&["follow"].into_iter().chain(token).collect::<Vec<_>>()).await
+    }
+
+    async fn section(&self, words: &[&str]) -> Result<Info, Failure> {
+        let (text,): (Vec<u8>,) = self.run(redis::pipe().cmd("INFO").arg(words)).await?;
         Ok(Info::new(&text))
+    }
+
+    /// It asks the source only if keys of these sizes could matter.
+    pub(super) async fn room(&self, sizes: &[u64]) -> Result<Room, Failure> {
+        let unlimited = Room { batch_bytes: BATCH_BYTES, value_bytes: u64::MAX };
+        if self.is_ringmaster || sizes.iter().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes)) <= REPLY_BYTES_MIN {
+            return Ok(unlimited);
+        }
+        let info = self.section(&["memory"]).await?;
+        let [max, used, uncounted] =
+            ["maxmemory", "used_memory", "mem_not_counted_for_evict"].map(|name| info.number(name).unwrap_or(0));
+        let free = (max.saturating_sub(used.saturating_sub(uncounted)) / DUMP_COPIES).max(REPLY_BYTES_MIN);
+        let limited = Room { batch_bytes: free.min(BATCH_BYTES), value_bytes: free.max(max / VALUE_DIVISOR) };
+        Ok(if max == 0 { unlimited } else { limited })
+    }
+
+    /// Reads a key together with the replication state that it belongs to. It needs Redis 7.0.
+    pub(super) async fn dump_in_stream(&self, key: &KeyName) -> Result<(Option<Dump>, Info), Failure> {
+        let mut pipeline = redis::pipe();
+        in_database(pipeline.atomic(), key.db, |pipeline| {
+            pipeline.cmd("DUMP").arg(&key.name).cmd("PEXPIRETIME").arg(&key.name).cmd("INFO").arg("replication");
+        });
+        let (payload, expiry, info): (Option<Vec<u8>>, i64, Vec<u8>) = self.run(&pipeline).await?;
+        let expires_at = u64::try_from(expiry).ok().map(UnixMs);
+        Ok((payload.map(|payload| Dump { payload, expires_at }), Info::new(&info)))
     }
 
     pub(super) async fn setting(&self, name: &str) -> Result<Option<String>, Failure> {
@@ -171,14 +223,20 @@ impl Server {
     }
 }
 
-/// Splits keys into batches whose values [`Server::dump`] can hold in memory together.
-pub(super) fn batches<'k>(keys: &'k [KeyName], sizes: &[u64]) -> Vec<&'k [KeyName]> {
-    let (mut sizes, mut bytes) = (sizes.iter().copied(), 0_u64);
-    let ends_batch = |_: &KeyName| {
-        bytes = bytes.saturating_add(sizes.next().unwrap_or(0));
-        bytes >= BATCH_BYTES && std::mem::take(&mut bytes) > 0
-    };
-    keys.split_inclusive(ends_batch).collect()
+impl Room {
+    /// Splits keys into batches whose values [`Server::dump`] can read together. A larger value is a batch by itself.
+    pub(super) fn batches<'k>(self, mut keys: &'k [KeyName], sizes: &[u64]) -> Vec<&'k [KeyName]> {
+        let (mut batches, mut count, mut bytes) = (Vec::new(), 0, 0_u64);
+        for size in sizes {
+            if count > 0 && bytes.saturating_add(*size) > self.batch_bytes {
+                batches.extend(keys.split_off(..count));
+                (count, bytes) = (0, 0);
+            }
+            (count, bytes) = (count + 1, bytes.saturating_add(*size));
+        }
+        batches.extend((!keys.is_empty()).then_some(keys));
+        batches
+    }
 }
 
 /// Tells a missing or forbidden command from a passing condition, such as a busy script.
@@ -199,6 +257,11 @@ fn in_database(pipeline: &mut Pipeline, db: u64, add: impl FnOnce(&mut Pipeline)
 fn parse<T: FromRedisValue>(reply: Option<Value>) -> Result<T, Failure> {
     let parsed = reply.and_then(|reply| from_redis_value(reply).ok());
     parsed.ok_or_else(|| Failure::new("SourceUnsuitable", "the source does not answer like Redis or Valkey"))
+}
+
+pub(super) fn has_key(shard: &SourceShard, key: &[u8]) -> bool {
+    let slot = Slot::of_key(key);
+    shard.slots.iter().any(|range| range.contains(slot))
 }
 
 /// A key as the subject of a sentence.

@@ -8,16 +8,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use hyper::{Method, StatusCode};
-use ringmaster_engine::{FollowSteps, LibraryChange, SourcePosition, SourceProgress, SourceState};
+use ringmaster_engine::{FollowSteps, LibraryChange, Pieces, SourcePosition, SourceProgress, SourceState};
+use ringmaster_node::verify::KeyName;
 use ringmaster_ring::{BridgeProblem, Ring, ShardId, SlotRange};
 use sha2::{Digest, Sha256};
 
 use super::Bridge;
-use super::server::Info;
+use super::loader::blocking;
+use super::server::{Dump, Info};
 use crate::backup::Failure;
 
 /// The reason for a replicated command that cannot be executed here.
 pub(super) const COMMAND_FAILED: &str = "CommandFailed";
+/// `SourcePosition::written` of a copy that was made with SCAN. No replication stream can continue it.
+pub(super) const SCANNED: u64 = u64::MAX;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A shard that takes nothing for this long is reported.
@@ -62,6 +66,11 @@ impl Sink {
             server: server.text("run_id").unwrap_or_default().to_owned(),
             ..SourcePosition::default()
         };
+        self.jump(steps, to).await
+    }
+
+    /// Takes a position, whatever the shard's was.
+    pub(super) async fn jump(&mut self, steps: FollowSteps, to: SourcePosition) -> Result<(), Failure> {
         send(&self.bridge, self.shard, steps.into_piece(None, &to)).await.map(|()| self.at = to)
     }
 
@@ -92,9 +101,63 @@ pub(super) fn common(these: &[SlotRange], those: &[SlotRange]) -> Vec<SlotRange>
     SlotRange::difference(these, &SlotRange::difference(these, those))
 }
 
-/// Identifies the patterns of skipped keys. Data that was copied with other patterns cannot be continued.
+/// Replaces keys, and deletes those without a dump. If `is_atomic`, a cut-over never finds a key half written.
+pub(super) async fn replace(
+    sinks: &mut [Sink],
+    keys: Vec<(KeyName, Option<Dump>)>,
+    is_atomic: bool,
+) -> Result<(), Failure> {
+    let mut pieces = pieces(sinks);
+    let decode = move || {
+        for (KeyName { db, name }, dump) in keys {
+            match dump {
+                Some(Dump { payload, expires_at }) => pieces.put_dump(db, &name, &payload, expires_at)?,
+                None => pieces.delete(db, &name)?,
+            }
+        }
+        Ok(pieces)
+    };
+    send_pieces(sinks, blocking(decode).await?, is_atomic).await
+}
+
+pub(super) fn pieces(sinks: &[Sink]) -> Pieces {
+    Pieces::new(sinks.iter().map(|sink| (sink.shard, &sink.at.slots[..])))
+}
+
+pub(super) async fn send_pieces(sinks: &mut [Sink], mut pieces: Pieces, is_atomic: bool) -> Result<(), Failure> {
+    let all = &pieces.take_all();
+    let sent = sinks.iter_mut().map(|sink| async move {
+        let own: Vec<_> = all.iter().filter(|(shard, _)| *shard == sink.shard).collect();
+        for record in own.chunks(if is_atomic { usize::MAX } else { 1 }) {
+            let mut steps = FollowSteps::default();
+            record.iter().for_each(|(_, piece)| steps.push_effects(piece));
+            sink.advance(steps, SourcePosition { offset: sink.at.offset + 1, ..sink.at.clone() }).await?;
+        }
+        Ok(())
+    });
+    try_join_all(sent).await.map(drop)
+}
+
+/// Whether the shard has a complete copy of these slots. `current_slots` says for which slots a position counts.
+pub(super) async fn has_copy(
+    bridge: &Bridge,
+    shard: ShardId,
+    mut missing: Vec<SlotRange>,
+    current_slots: impl Fn(&SourcePosition) -> Vec<SlotRange>,
+) -> Result<bool, Failure> {
+    let positions = progress(bridge, shard, &[]).await?.positions;
+    for at in positions.iter().filter(|at| at.state == SourceState::Following) {
+        missing = SlotRange::difference(&missing, &current_slots(at));
+    }
+    Ok(missing.is_empty())
+}
+
+/// Identifies the patterns of skipped keys, and the user's last request for a new copy. Data that was copied with others
+/// cannot be continued.
 pub(super) fn filter(bridge: &Bridge) -> u64 {
-    let digest = Sha256::digest(serde_json::json!(bridge.task.skip_keys).to_string());
+    let digest = Sha256::digest(
+        serde_json::json!(bridge.task.skip_keys).to_string() + &bridge.copy_request().unwrap_or_default(),
+    );
     u64::from_le_bytes(digest.first_chunk().copied().unwrap_or_default())
 }
 

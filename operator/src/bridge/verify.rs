@@ -15,7 +15,7 @@ use ringmaster_ring::{SlotRange, Verification};
 use ringmaster_source::Source;
 
 use super::loader::blocking;
-use super::server::{Dump, PAGE_KEYS, Server, batches, now, shown};
+use super::server::{Dump, PAGE_KEYS, Server, now, shown};
 use super::{Barriers, Bridge, inspect};
 use crate::backup::{Failure, with_attempts};
 
@@ -66,22 +66,38 @@ impl Verifier<'_> {
         while let Some(mut keys) = server.scan(&mut cursor).await? {
             keys.retain(|key| !bridge.skips(&key.name));
             let sizes = server.sizes(&keys).await?;
-            let (small, large): (Vec<_>, Vec<_>) =
-                keys.into_iter().zip(sizes).partition(|(_, bytes)| *bytes <= VALUE_BYTES_MAX);
-            large.iter().for_each(|(key, _)| self.note_busy(key, "is too large"));
-            let (keys, sizes): (Vec<_>, Vec<_>) = small.into_iter().unzip();
+            let (keys, sizes) = self.without_large(server, keys, sizes).await?;
             let now = now();
             let ours = with_attempts(|_| async { inspect::fingerprints(bridge, &bridge.ring(), &keys, now).await });
             let (theirs, ours) = tokio::try_join!(fingerprints(server, &keys, &sizes, now), ours)?;
             for ((key, theirs), ours) in keys.into_iter().zip(theirs).zip(ours) {
-                match difference(server, theirs, ours) {
-                    None => self.result.equal += u64::from(theirs.is_some()),
-                    Some(_) => drop(self.suspects.insert(key)),
+                match differences(server, theirs, ours).is_empty() {
+                    true => self.result.equal += u64::from(theirs.is_some()),
+                    false => drop(self.suspects.insert(key)),
                 }
             }
             self.end_page(server).await?;
         }
         Ok(())
+    }
+
+    /// Counts the keys as not compared whose dumps would harm the source.
+    async fn without_large(
+        &mut self,
+        server: &Server,
+        keys: Vec<KeyName>,
+        sizes: Vec<u64>,
+    ) -> Result<(Vec<KeyName>, Vec<u64>), Failure> {
+        let (room, mut small) = (server.room(&sizes).await?, (Vec::new(), Vec::new()));
+        for (key, bytes) in keys.into_iter().zip(sizes) {
+            self.bridge.note_size(key.db, &key.name, bytes);
+            match bytes {
+                _ if bytes > VALUE_BYTES_MAX => self.note_busy(&key, "is too large"),
+                _ if bytes > room.value_bytes => self.note_busy(&key, "needs too much of the source's free memory"),
+                _ => small.extend([(key, bytes)]),
+            }
+        }
+        Ok(small)
     }
 
     async fn find_extra_keys(&mut self, server: &Server, slots: &[SlotRange]) -> Result<(), Failure> {
@@ -184,7 +200,7 @@ async fn fingerprints(
     now: UnixMs,
 ) -> Result<Vec<Option<Fingerprint>>, Failure> {
     let mut all = Vec::with_capacity(keys.len());
-    for batch in batches(keys, sizes) {
+    for batch in server.room(sizes).await?.batches(keys, sizes) {
         let dumps = server.dump(batch).await?;
         let digest = move |dump: Option<Dump>| {
             dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&dump.payload, dump.expires_at, now))
@@ -201,12 +217,12 @@ async fn fingerprints(
     Ok(all)
 }
 
-/// How our copy of a key differs, as the end of a sentence about the key.
-fn difference(server: &Server, theirs: Option<Fingerprint>, ours: Option<Fingerprint>) -> Option<&'static str> {
+/// The ways in which our copy of a key differs, each as the end of a sentence about the key.
+fn differences(server: &Server, theirs: Option<Fingerprint>, ours: Option<Fingerprint>) -> Vec<&'static str> {
     let (Fingerprint { value, field_expiries, groups, expires_at_ms }, ours) = match (theirs, ours) {
-        (None, None) => return None,
-        (Some(_), None) => return Some("is missing here"),
-        (None, Some(_)) => return Some("exists only here"),
+        (None, None) => return Vec::new(),
+        (Some(_), None) => return vec!["is missing here"],
+        (None, Some(_)) => return vec!["exists only here"],
         (Some(theirs), Some(ours)) => (theirs, ours),
     };
     let has_same_expiry = match expires_at_ms.zip(ours.expires_at_ms) {
@@ -219,5 +235,5 @@ fn difference(server: &Server, theirs: Option<Fingerprint>, ours: Option<Fingerp
         (field_expiries == ours.field_expiries, "has different field expiries"),
         (groups == ours.groups, "has different consumer groups"),
     ];
-    parts.into_iter().find(|(is_same, _)| !is_same).map(|(_, how)| how)
+    parts.into_iter().filter(|(is_same, _)| !is_same).map(|(_, how)| how).collect()
 }

@@ -1,4 +1,4 @@
-//! `ringmaster verify` and `ringmaster cut-over` on Kubernetes.
+//! `ringmaster verify`, `ringmaster copy-again` and `ringmaster cut-over` on Kubernetes.
 
 use clap::Args;
 use kube::Client;
@@ -8,14 +8,14 @@ use serde_json::json;
 
 use super::{Target, blocking, client, read};
 use crate::cluster::within;
-use crate::migration::{self, ClusterStore, CutOverOptions, Edit, WaitOptions};
+use crate::migration::{self, ClusterStore, CutOverOptions, Edit, VerifyOptions};
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    wait: WaitOptions,
+    options: VerifyOptions,
 }
 
 #[derive(Debug, Args)]
@@ -26,8 +26,18 @@ pub(crate) struct CutOver {
     options: CutOverOptions,
 }
 
-pub(crate) fn verify(Verify { target, wait }: Verify) -> anyhow::Result<()> {
-    blocking(async { migration::verify(&ApiServer { client: client().await?, target }, &wait).await })
+#[derive(Debug, Args)]
+pub(crate) struct CopyAgain {
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(crate) fn copy_again(CopyAgain { target }: CopyAgain) -> anyhow::Result<()> {
+    blocking(async { migration::copy_again(&ApiServer { client: client().await?, target }).await })
+}
+
+pub(crate) fn verify(Verify { target, options }: Verify) -> anyhow::Result<()> {
+    blocking(async { migration::verify(&ApiServer { client: client().await?, target }, &options).await })
 }
 
 pub(crate) fn cut_over(CutOver { target, options }: CutOver) -> anyhow::Result<()> {
@@ -47,9 +57,12 @@ impl ClusterStore for ApiServer {
     async fn edit(&self, edit: Edit) -> anyhow::Result<()> {
         let patch = Patch::Merge(match edit {
             Edit::Annotate { key, value } => json!({"metadata": {"annotations": {key: value}}}),
-            Edit::Serve { serve, unfenced, ignore_clients } => {
+            Edit::Serve { serve, unfenced, ignore_clients, accept } => {
                 let [unfenced, ignore_clients] = [unfenced, ignore_clients].map(|is_set| is_set.then_some(true));
-                json!({"spec": {"follow": {"serve": serve, "unfenced": unfenced, "ignoreClients": ignore_clients}}})
+                let accept = Some(accept).filter(|accept| !accept.is_empty());
+                let follow =
+                    json!({"serve": serve, "unfenced": unfenced, "ignoreClients": ignore_clients, "accept": accept});
+                json!({"spec": {"follow": follow}})
             }
         });
         let namespace = self.target.namespace.as_deref().unwrap_or(self.client.default_namespace());

@@ -27,6 +27,14 @@ impl<F: Fn(&CacheCluster, &mut FollowStatus)> ClusterStore for Scripted<F> {
 }
 
 const WAIT: WaitOptions = WaitOptions { timeout_seconds: 60 };
+const UNFENCED: CutOverOptions = CutOverOptions {
+    dry_run: false,
+    accept: Vec::new(),
+    source_lost: false,
+    unfenced: true,
+    ignore_clients: false,
+    wait: WAIT,
+};
 
 fn scripted<F: Fn(&CacheCluster, &mut FollowStatus)>(operator: F) -> Scripted<F> {
     let spec = serde_json::from_value(json!({"shards": 1, "copies": 1, "follow": {"url": "redis://old"}})).unwrap();
@@ -44,7 +52,7 @@ fn problem(reason: &str) -> Option<FollowProblem> {
 /// The error of `cut-over --unfenced`, and what it leaves in the spec.
 async fn attempt(operator: impl Fn(&CacheCluster, &mut FollowStatus)) -> (Option<String>, Follow) {
     let store = scripted(operator);
-    let result = cut_over(&store, &CutOverOptions { unfenced: true, ignore_clients: false, wait: WAIT }).await;
+    let result = cut_over(&store, &UNFENCED).await;
     (result.err().map(|error| error.to_string()), store.cluster.into_inner().spec.follow.unwrap())
 }
 
@@ -89,6 +97,12 @@ async fn the_problem_of_an_earlier_cut_over_does_not_end_the_next_one() {
 async fn verify_does_not_take_an_earlier_result_for_its_own_and_removes_its_request() {
     let earlier = json!({"request": "earlier", "finished": true, "passed": true});
     let store = scripted(|_, status| status.verification = serde_json::from_value(earlier.clone()).unwrap());
-    assert!(verify(&store, &WAIT).await.unwrap_err().to_string().starts_with("timed out"));
+    assert!(
+        verify(&store, &VerifyOptions { repair: false, wait: WAIT })
+            .await
+            .unwrap_err()
+            .to_string()
+            .starts_with("timed out")
+    );
     assert_eq!(store.cluster.into_inner().metadata.annotations, Some([].into()));
 }

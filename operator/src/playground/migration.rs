@@ -11,7 +11,7 @@ use crate::migration::{ClusterStore, Edit};
 
 #[derive(Debug, Args)]
 pub(super) struct ImportOptions {
-    /// Start with the data of an RDB file, a folder of them, or any URL that `restoreFrom.url` accepts. The playground
+    /// Start with the data of an RDB or append-only file, a folder of them, or any URL that `restoreFrom.url` accepts. The playground
     /// exits if the import fails.
     #[arg(long = "import", value_name = "PATH|URL")]
     pub(super) origin: Option<String>,
@@ -54,6 +54,6 @@ pub(super) async fn accept_empty() -> anyhow::Result<()> {
     RunningPlayground
         .edit(Edit::Annotate { key: ANNOTATION_ACCEPT_EMPTY.to_owned(), value: Some(id.to_owned()) })
         .await?;
-    println!("The cluster erases its copy, and follows the empty source.");
+    println!("The cluster erases its copy, and follows the source as it is.");
     Ok(())
 }

@@ -47,6 +47,11 @@ pub struct Follow {
     /// Cut over even if applications are still connected to the source. Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_clients: bool,
+    /// The losses that do not stop the migration. A warning in the status names each one when it applies. Default:
+    /// none. Example: `[TooLittleMemory]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    pub accept: Vec<Loss>,
     /// How long an attempt to cut over may hold requests, in seconds from 1 to 30. After that, members forward them
     /// again. Default: `2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,6 +64,33 @@ pub enum Serve {
     #[default]
     Source,
     Here,
+}
+
+/// A loss that stops a migration unless `follow.accept` names it.
+#[derive(JsonSchema, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Loss {
+    TooLittleMemory,
+    LargeKeys,
+    Buckets,
+    SourceFull,
+    SourceLost,
+}
+
+impl Loss {
+    pub const ALL: [Self; 5] =
+        [Self::TooLittleMemory, Self::LargeKeys, Self::Buckets, Self::SourceFull, Self::SourceLost];
+
+    /// Its name in the spec, which is also the reason in the status.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::TooLittleMemory => "TooLittleMemory",
+            Self::LargeKeys => "LargeKeys",
+            Self::Buckets => "Buckets",
+            Self::SourceFull => "SourceFull",
+            Self::SourceLost => "SourceLost",
+        }
+    }
 }
 
 /// Answers for clients that are configured for Redis Sentinel.
@@ -147,7 +179,8 @@ impl fmt::Display for FollowProblem {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VerificationStatus {
-    /// The value of the annotation `ringmaster.dev/verify` when it began. A new value starts another comparison.
+    /// The value of the annotation `ringmaster.dev/verify` when it began. A new value starts another comparison. One
+    /// that begins with `repair` copies differing keys again, and one that begins with `dry-run` also lists `obstacles`.
     pub request: String,
     /// Whether it has ended.
     pub finished: bool,
@@ -157,8 +190,15 @@ pub struct VerificationStatus {
     pub equal: i64,
     /// The number of keys that differ, or that only one side has.
     pub different: i64,
-    /// The number of keys that were not compared, because they changed during every attempt or exceed 64 MiB.
+    /// The number of keys that were not compared, because they changed during every attempt, or exceed 64 MiB or
+    /// what the source's free memory allows.
     pub busy: i64,
+    /// The number of keys that differed and were copied again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repaired: Option<i64>,
+    /// After a dry run: what refuses a cut-over unless a flag allows it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub obstacles: Vec<FollowProblem>,
     /// Some of the different and busy keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub examples: Vec<String>,
@@ -169,7 +209,8 @@ pub struct VerificationStatus {
 
 impl fmt::Display for VerificationStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { request: _, finished, passed, equal, different, busy, examples, error } = self;
+        let Self { request: _, finished, passed, equal, different, busy, repaired, obstacles: _, examples, error } =
+            self;
         let state = match (finished, passed) {
             (false, _) => "running",
             (true, true) => "passed",
@@ -180,6 +221,7 @@ impl fmt::Display for VerificationStatus {
             f,
             "verification {state}: {equal} equal, {different} different, {busy} too busy or too large to compare"
         )?;
+        repaired.iter().try_for_each(|repaired| write!(f, ", {repaired} repaired"))?;
         let mut details = std::iter::once(error).chain(examples).filter(|line| !line.is_empty());
         details.try_for_each(|line| write!(f, "\n  {line}"))
     }

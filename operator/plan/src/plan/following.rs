@@ -4,7 +4,7 @@
 mod status;
 
 use kube::ResourceExt;
-use ringmaster_ring::{Feature, FollowRequests, FollowStage, Following, Generation, Ring, Settings};
+use ringmaster_ring::{COPY_REQUEST, Feature, FollowRequests, FollowStage, Following, Generation, Ring, Settings};
 
 use super::draft::Draft;
 use super::view::View;
@@ -83,7 +83,13 @@ fn requests(view: &View<'_>, follow: &Follow) -> FollowRequests {
     // An annotation may be far longer than anything that belongs in the ring.
     const LENGTH_MAX: usize = 1_024;
     let annotations = view.observed.cluster.annotations();
-    let annotation = |key: &str| annotations.get(key).map_or("", |text| text.trim()).chars().take(LENGTH_MAX).collect();
+    let annotation = |key: &str| -> String {
+        annotations.get(key).map_or("", |text| text.trim()).chars().take(LENGTH_MAX).collect()
+    };
+    let mut words = vec![annotation(names::ANNOTATION_ACCEPT_EMPTY)];
+    words.extend(follow.accept.iter().map(|loss| loss.name().to_owned()));
+    let copy = Some(annotation(names::ANNOTATION_COPY_AGAIN)).filter(|request| !request.is_empty());
+    words.extend(copy.map(|request| format!("{COPY_REQUEST}{}", request.replace(' ', "_"))));
     let hold_ms = follow.hold_seconds.map(|seconds| seconds.unsigned_abs().saturating_mul(1_000));
     FollowRequests {
         cut_over: follow.serve == Serve::Here,
@@ -91,7 +97,7 @@ fn requests(view: &View<'_>, follow: &Follow) -> FollowRequests {
         ignore_clients: follow.ignore_clients,
         hold_ms: hold_ms.unwrap_or(FollowRequests::default().hold_ms),
         verify: annotation(names::ANNOTATION_VERIFY),
-        accept_empty: annotation(names::ANNOTATION_ACCEPT_EMPTY),
+        words: words.join(" "),
     }
 }
 

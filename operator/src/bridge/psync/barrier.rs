@@ -5,20 +5,24 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use redis::cmd;
-use ringmaster_engine::SourceState;
+use ringmaster_engine::SourcePosition;
 use ringmaster_ring::{ShardId, SlotRange};
 use ringmaster_source::Connection;
 
 use super::Follower;
-use super::stream::{Point, Stream};
+use super::stream::{Point, Status, Stream};
 use crate::backup::Failure;
-use crate::bridge::server::Info;
+use crate::bridge::server::{Info, has_key};
 use crate::bridge::{Barrier, Bridge, sink};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<Stream>>, request: Barrier) {
-    let Barrier { is_exact, mut reached } = request;
+    let Barrier { is_exact, repairs, mut reached } = request;
+    for stream in &streams {
+        let own = repairs.iter().filter(|key| has_key(&stream.shard, &key.name)).cloned();
+        stream.status.send_modify(|status| status.repairs.extend(own));
+    }
     let proof = tokio::select! {
         proof = prove(&follower, &streams, is_exact) => proof,
         () = reached.closed() => return,
@@ -49,7 +53,8 @@ async fn prove(follower: &Follower, streams: &[Arc<Stream>], is_exact: bool) -> 
 async fn catch_up(stream: &Stream, is_exact: bool) -> Result<(Vec<SlotRange>, Point), Failure> {
     let point = read_point(stream, is_exact).await?;
     let is_behind = |at: &Point| at.history == point.history && at.offset < point.offset;
-    drop(stream.status.subscribe().wait_for(|status| !status.reached.as_ref().is_some_and(is_behind)).await);
+    let is_done = |status: &Status| status.repairs.is_empty() && !status.reached.as_ref().is_some_and(is_behind);
+    drop(stream.status.subscribe().wait_for(is_done).await);
     Ok((stream.shard.slots.clone(), point))
 }
 
@@ -80,17 +85,14 @@ async fn read_point(stream: &Stream, is_exact: bool) -> Result<Point, Failure> {
 async fn confirm(
     bridge: &Bridge,
     shard: ShardId,
-    mut missing: Vec<SlotRange>,
+    slots: Vec<SlotRange>,
     points: &[(Vec<SlotRange>, Point)],
 ) -> Result<(), Failure> {
-    for at in sink::progress(bridge, shard, &[]).await?.positions {
-        for (slots, point) in points {
-            if at.state == SourceState::Following && at.history == point.history && at.offset >= point.offset {
-                missing = SlotRange::difference(&missing, &sink::common(&at.slots, slots));
-            }
-        }
-    }
-    require(missing.is_empty(), "a shard lacks a part of the stream")
+    let current_slots = |at: &SourcePosition| {
+        let reached = points.iter().filter(|(_, point)| at.history == point.history && at.offset >= point.offset);
+        reached.flat_map(|(slots, _)| sink::common(&at.slots, slots)).collect()
+    };
+    require(sink::has_copy(bridge, shard, slots, current_slots).await?, "a shard lacks a part of the stream")
 }
 
 /// Fails while a cluster's primary migrates slots. Keys that it has sent away are then in neither stream's slots.

@@ -50,15 +50,13 @@ impl Link {
     }
 
     /// Asks for the stream behind a replication ID and offset, or else for a full copy.
-    pub(super) async fn start(&mut self, after: Option<(&str, u64)>, has_sentinels: bool) -> Result<Answer, Failure> {
+    pub(super) async fn start(&mut self, after: Option<(&str, u64)>) -> Result<Answer, Failure> {
         self.require(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
         // Without it Valkey 9 aborts a transfer at the first field expiry. Redis does not know the option.
         self.withdraws_version = self.ask(&["REPLCONF", "version", "9.0.0"]).await? == "+OK"
             && self.ask(&["CLIENT", "REPLY", "ON"]).await? == "+OK";
-        if has_sentinels {
-            // Sentinels adopt every replica in the primary's INFO for good, unless its port is out of range.
-            self.ask(&["REPLCONF", "listening-port", "65536"]).await?;
-        }
+        // Sentinels adopt every replica in the primary's INFO for good, unless its port is out of range.
+        self.ask(&["REPLCONF", "listening-port", "65536"]).await?;
         let (asked, next) = after.map_or(("?", "-1".to_owned()), |(id, offset)| (id, (offset + 1).to_string()));
         let reply = self.require(&["PSYNC", asked, &next]).await?;
         let (history, full_copy_at) = match reply.split(' ').collect::<Vec<_>>()[..] {
@@ -197,7 +195,7 @@ mod tests {
         let mut link = Link::new("source", Box::new(tokio::io::join(reader, tokio::io::sink())));
         let [file, commands] = [37, 5].map(|capacity| Spool::new(&std::env::temp_dir(), capacity).unwrap());
         let received = async {
-            link.start(None, false).await?;
+            link.start(None).await?;
             link.receive_file(&file).await?;
             link.receive_commands(&commands).await.unwrap_err();
             commands.close();
@@ -220,7 +218,7 @@ mod tests {
             let file: Vec<u8> = (0..rng.gen_range(1..200)).map(|_| rng.gen_range(0..b'm')).collect();
             let by_length = (format!("${}\r\n", file.len()), "", "*1\r\n$4\r\nPING\r\n");
             for (head, tail, commands) in [by_length, (format!("$EOF:{mark}\r\n"), &mark, "")] {
-                let head = format!("+OK\r\n-ERR unknown\r\n\n+FULLRESYNC id 7\r\n\n\n{head}");
+                let head = format!("+OK\r\n-ERR unknown\r\n+OK\r\n\n+FULLRESYNC id 7\r\n\n\n{head}");
                 let (mut sent, step) = ([head.as_bytes(), &file, tail.as_bytes()].concat(), rng.gen_range(1..99));
                 assert!(receive(sent[..rng.gen_range(0..sent.len())].to_vec(), step).await.is_err());
                 sent.extend(commands.bytes());
@@ -237,7 +235,10 @@ mod tests {
         for (reply, reason) in
             [("-NOPERM no", FORBIDDEN), ("-ERR unknown", FORBIDDEN), ("-LOADING", "SourceUnreachable")]
         {
-            assert_eq!(receive(format!("+OK\r\n-ERR\r\n{reply}\r\n").into(), 9).await.unwrap_err().reason, reason);
+            assert_eq!(
+                receive(format!("+OK\r\n-ERR\r\n+OK\r\n{reply}\r\n").into(), 9).await.unwrap_err().reason,
+                reason
+            );
         }
     }
 }

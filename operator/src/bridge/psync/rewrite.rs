@@ -4,12 +4,14 @@ use ringmaster_engine::{CommandSpec, LibraryChange, lookup, matches_glob, parse_
 use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
 
 use crate::backup::Failure;
+use crate::bridge::Bridge;
 use crate::bridge::loader::compile;
-use crate::bridge::sink::COMMAND_FAILED;
+use crate::bridge::sink::{COMMAND_FAILED, Sink};
 
 pub(super) const NEEDS_ONE_SERVER: &str = "NeedsOneServer";
 const LIBRARIES_BYTES_MAX: usize = 64 << 20;
 const SHOWN_BYTES_MAX: usize = 100;
+const SHOWN_NAME_BYTES: usize = 5;
 
 pub(super) struct Rules {
     pub(super) skip_keys: Vec<String>,
@@ -29,6 +31,13 @@ pub(super) enum Action<'a> {
 }
 
 impl Rules {
+    pub(super) fn of(bridge: &Bridge, sinks: &[Sink]) -> Self {
+        Self {
+            skip_keys: bridge.task.skip_keys.clone(),
+            cluster_mode: sinks.iter().any(|sink| sink.found.cluster_mode),
+        }
+    }
+
     pub(super) fn rewrite<'a>(&self, db: u64, args: &[&'a [u8]]) -> Result<Vec<Action<'a>>, Failure> {
         let Some((name, rest)) = args.split_first() else { return Ok(Vec::new()) };
         let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).map(Database::from_byte);
@@ -45,7 +54,10 @@ impl Rules {
             (name, _) => match lookup(name).filter(|_| !name.contains(&b'.')) {
                 Some(spec) => return self.data_command(spec, db, args),
                 None if rest.first().is_some_and(|key| self.skips(key)) => None,
-                None => return Err(failed(args, "Ringmaster cannot replay this command")),
+                None if name.contains(&b'.') => {
+                    return Err(failed(args, "Ringmaster cannot replay a module's command"));
+                }
+                None => return Err(unknown(args)),
             },
         };
         Ok(action.into_iter().collect())
@@ -68,7 +80,7 @@ impl Rules {
         let slot = keys.first().map(|key| Slot::of_key(key));
         let spans_slots = self.cluster_mode && keys.iter().skip(1).any(|key| Some(Slot::of_key(key)) != slot);
         if skipped == 0 && !spans_slots {
-            return Ok(vec![command(slot, without_trim_limit(spec.name, args))]);
+            return Ok(vec![command(slot, with_fields_last(spec.name, without_trim_limit(spec.name, args)))]);
         }
         let Some(parts) = split(spec.name, args, keys.len()) else {
             return match (spec.name, &keys[..]) {
@@ -125,6 +137,21 @@ fn without_trim_limit<'a>(name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     args
 }
 
+/// Redis 8.8 accepts the options of a hash command behind its fields, and may replicate them there.
+fn with_fields_last<'a>(name: &str, mut args: Vec<&'a [u8]>) -> Vec<&'a [u8]> {
+    let width = match name {
+        "hsetex" => 2,
+        "hgetex" | "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => 1,
+        _ => return args,
+    };
+    let start = args.iter().skip(2).position(|word| is(word, "fields")).map(|at| at + 2);
+    if let Some(rest @ [_, _, ..]) = start.and_then(|start| args.get_mut(start..)) {
+        let count = rest.get(1).and_then(|count| usize::try_from(parse_int(count)?).ok()).unwrap_or(usize::MAX);
+        rest.rotate_left(count.saturating_mul(width).saturating_add(2).min(rest.len()));
+    }
+    args
+}
+
 fn library_change(args: &[&[u8]]) -> Result<LibraryChange, String> {
     let (codes, flush) = match args {
         [what, ..] if is(what, "flush") => return Ok(LibraryChange::Flush),
@@ -153,6 +180,14 @@ fn is(word: &[u8], name: &str) -> bool {
 
 fn failed(args: &[&[u8]], why: &str) -> Failure {
     Failure::new(COMMAND_FAILED, format!("{} failed: {why}", shown(args)))
+}
+
+/// The name of a renamed command is a secret, so only its start is shown.
+fn unknown(args: &[&[u8]]) -> Failure {
+    let name = args.first().copied().unwrap_or_default();
+    let short = name.get(..SHOWN_NAME_BYTES).filter(|start| *start != name).map(|start| [start, b"..."].concat());
+    let args: Vec<&[u8]> = [short.as_deref().unwrap_or(name)].into_iter().chain(args.get(1).copied()).collect();
+    failed(&args, "Ringmaster lacks this command, or the source has renamed it")
 }
 
 fn needs_one_server(args: &[&[u8]], why: &str) -> Failure {

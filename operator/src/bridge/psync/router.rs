@@ -1,14 +1,16 @@
-//! Cuts a replication stream into pieces for our shards. A piece never ends inside a transaction.
+//! Cuts a replication stream or an append-only file into pieces for our shards. A piece never ends inside a transaction.
 
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BytesMut};
+use futures::future::join_all;
 use ringmaster_engine::{FollowSteps, ParseLimits, Parsed, RequestParser, SourcePosition, parse_int};
 use ringmaster_ring::Slot;
 
 use super::rewrite::{Action, Rules, destination};
 use crate::backup::Failure;
-use crate::bridge::sink::{COMMAND_FAILED, common};
+use crate::bridge::loader::blocking;
+use crate::bridge::sink::{COMMAND_FAILED, Sink, common};
 
 /// A piece is one record, and the record of a command such as `RENAME` holds a whole value.
 const STORED_VALUES_MAX: usize = 32;
@@ -18,6 +20,8 @@ pub(super) struct Router {
     parser: RequestParser,
     buffer: BytesMut,
     has_more: bool,
+    /// Pieces end at this offset, so that a repair can follow them.
+    pub(super) stop_at: Option<u64>,
     state: State,
 }
 
@@ -52,7 +56,7 @@ impl Router {
         let target = |at| Target { at, ready: FollowSteps::default(), open: FollowSteps::default() };
         let targets = positions.into_iter().map(target).collect();
         let state = State { rules, targets, offset, db, transaction: None, stored_values: 0, split: BTreeSet::new() };
-        Self { parser: RequestParser::new(), buffer: BytesMut::new(), has_more: false, state }
+        Self { parser: RequestParser::new(), buffer: BytesMut::new(), has_more: false, stop_at: None, state }
     }
 
     pub(super) fn feed(&mut self, bytes: &[u8]) {
@@ -64,9 +68,28 @@ impl Router {
         self.has_more
     }
 
+    pub(super) fn offset(&self) -> u64 {
+        self.state.offset
+    }
+
+    /// Whether the bytes that were fed end between commands, and outside a transaction.
+    pub(super) fn is_complete(&self) -> bool {
+        self.buffer.is_empty() && self.state.transaction.is_none()
+    }
+
+    /// Sends each shard its next piece.
+    pub(super) async fn send_next(mut self, sinks: &mut [Sink]) -> Result<Self, Failure> {
+        let (pieces, router) = blocking(move || Ok((self.next_pieces()?, self))).await?;
+        let mut sent = Vec::new();
+        for (sink, (steps, to)) in sinks.iter_mut().zip(pieces) {
+            sent.extend((sink.at != to).then(|| sink.advance(steps, to)));
+        }
+        join_all(sent).await.into_iter().collect::<Result<(), _>>().map(|()| router)
+    }
+
     /// For each shard, its next steps and the position that they reach.
-    pub(super) fn next_pieces(&mut self) -> Result<Vec<(FollowSteps, SourcePosition)>, Failure> {
-        let Self { parser, buffer, has_more, state } = self;
+    fn next_pieces(&mut self) -> Result<Vec<(FollowSteps, SourcePosition)>, Failure> {
+        let Self { parser, buffer, has_more, stop_at, state } = self;
         (*has_more, state.stored_values) = (false, 0);
         while !*has_more
             && let Parsed::Complete { consumed } =
@@ -75,7 +98,7 @@ impl Router {
             state.offset += consumed as u64;
             state.take(&parser.args(buffer).collect::<Vec<_>>())?;
             buffer.advance(consumed);
-            *has_more = state.stored_values >= STORED_VALUES_MAX;
+            *has_more = state.stored_values >= STORED_VALUES_MAX || Some(state.offset) == *stop_at;
         }
         if buffer.is_empty() {
             // It may have grown for a large value.
@@ -101,6 +124,8 @@ impl State {
     fn take(&mut self, args: &[&[u8]]) -> Result<(), Failure> {
         match args {
             [] => {}
+            // A timestamp in an append-only file.
+            [annotation] if annotation.starts_with(b"#") => {}
             [name] if name.eq_ignore_ascii_case(b"multi") => {
                 self.transaction = Some(Transaction { offset: self.offset, slot: None })
             }
@@ -172,7 +197,7 @@ impl Target {
 }
 
 fn unreadable(why: impl std::fmt::Display) -> Failure {
-    Failure::new(COMMAND_FAILED, format!("the source's replication stream cannot be read: {why}"))
+    Failure::new(COMMAND_FAILED, format!("the source's commands cannot be read: {why}"))
 }
 
 #[cfg(test)]

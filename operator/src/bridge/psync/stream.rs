@@ -4,14 +4,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
-use ringmaster_ring::SourceKind;
+use ringmaster_node::verify::KeyName;
 use ringmaster_source::{Connection, SourceShard, SourceTopology};
 use tokio::sync::{Mutex, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::link::{FORBIDDEN, Link};
+use super::repair::Repair;
 use super::rewrite::{NEEDS_ONE_SERVER, Rules};
 use super::router::Router;
 use super::spool::Spool;
@@ -31,6 +32,9 @@ const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 /// A primary that gains slots is copied again once they have stayed the same for this long.
 const SLOTS_SETTLE: Duration = Duration::from_secs(2);
 
+const STOPPED: &str =
+    "Following has once stopped at a command that fails here: make sure that no application still sends it.";
+
 pub(super) struct Stream {
     pub(super) follower: Arc<Follower>,
     pub(super) shard: SourceShard,
@@ -46,6 +50,8 @@ pub(super) struct Status {
     /// What all our shards have committed. `None` unless commands are being applied.
     pub(super) reached: Option<Point>,
     pub(super) problem: Option<Failure>,
+    /// Keys that are to be copied again. They are forgotten when the stream breaks.
+    pub(super) repairs: Vec<KeyName>,
 }
 
 /// A replication ID and offset.
@@ -61,18 +67,19 @@ struct Copies {
     /// Whether the last attempt asked for one.
     was_asked: bool,
     following_since: Option<Instant>,
+    /// When the next one may begin. Resuming costs the source nothing, and never waits.
+    next_at: Option<Instant>,
 }
 
 impl Copies {
-    fn next_pause(&mut self) -> Duration {
+    fn note_failure(&mut self) {
         if self.following_since.take().is_some_and(|since| since.elapsed() > COPY_PAUSE_MAX) {
             *self = Self::default();
         }
-        if !std::mem::take(&mut self.was_asked) {
-            return RETRY_PAUSE;
+        if std::mem::take(&mut self.was_asked) {
+            let pause = RETRY_PAUSE.saturating_mul(4_u32.saturating_pow(self.count)).min(COPY_PAUSE_MAX);
+            (self.count, self.next_at) = (self.count + 1, Some(Instant::now() + pause));
         }
-        self.count += 1;
-        RETRY_PAUSE.saturating_mul(4_u32.saturating_pow(self.count - 1)).min(COPY_PAUSE_MAX)
     }
 }
 
@@ -96,16 +103,30 @@ impl Stream {
             if matches!(failure.reason, COMMAND_FAILED | NEEDS_ONE_SERVER) {
                 return self.stop(failure).await;
             }
+            if failure.message.contains("failed: OOM") {
+                let message = &failure.message;
+                self.follower
+                    .bridge
+                    .warn(format!("Raise memory.max, or the application will get this error: {message}"));
+            }
             self.tell(None, Some(failure));
-            sleep(copies.next_pause()).await;
+            copies.note_failure();
+            sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// A full copy would get past the command, and hide that the application fails after the cut-over. So the copy is
-    /// left to the next bridge.
+    /// A full copy would get past the command, and hide that the application fails after the cut-over. So the user
+    /// must ask for it.
     async fn stop(&self, mut failure: Failure) -> Failure {
-        failure.message += ". Following has stopped. Add the key to skipKeys; or change the application, \
-            and restart the bridge to copy again";
+        let remedy = match failure.reason {
+            NEEDS_ONE_SERVER => {
+                "Create the cluster again with that setting; or change the application, and run copy-again"
+            }
+            _ if failure.message.contains("maximum allowed size") => "Raise memory.clients, and run copy-again",
+            _ => "Change the application, and run copy-again; or add its keys to skipKeys, which leaves them behind",
+        };
+        self.follower.bridge.warn(STOPPED.to_owned());
+        failure.message += &format!(". Following has stopped. {remedy}");
         for mut sink in Sink::open_all(&self.follower.bridge, &self.shard.slots).await.unwrap_or_default() {
             let to = SourcePosition { state: SourceState::Invalid, ..sink.at.clone() };
             // If this fails, the next bridge meets the same command.
@@ -119,7 +140,7 @@ impl Stream {
         if let Some(failure) = problem.as_ref().filter(|_| self.status.borrow().problem != problem) {
             tracing::warn!("{failure}");
         }
-        self.status.send_replace(Status { reached, problem });
+        self.status.send_replace(Status { reached, problem, repairs: Vec::new() });
         self.follower.changed.notify_one();
     }
 
@@ -156,6 +177,13 @@ impl Stream {
         let filter = sink::filter(bridge);
         let resumed: Option<Vec<_>> = sinks.iter().map(|sink| resume(&sink.at, &server, filter)).collect();
         let lowest = resumed.iter().flatten().map(|at| at.offset).min();
+        let oldest = server.number("repl_backlog_first_byte_offset").unwrap_or(0);
+        if let Some(at) = copies.next_at.filter(|_| lowest.is_none_or(|offset| offset + 1 < oldest)) {
+            sleep_until(at.into()).await;
+        }
+        if sinks.iter().any(|sink| sink.at.state == SourceState::Invalid && !sink.at.history.is_empty()) {
+            bridge.warn(STOPPED.to_owned());
+        }
         if lowest.is_none() {
             self.prepare_copy(&sinks).await?;
         }
@@ -163,9 +191,8 @@ impl Stream {
             Link::new(address, source.open(address).await?),
             server.text("master_replid").unwrap_or_default().to_owned(),
         );
-        let has_sentinels = matches!(source.url().kind, SourceKind::Sentinel(_));
         copies.was_asked = lowest.is_none();
-        let answer = link.start(lowest.map(|offset| (&history[..], offset)), has_sentinels).await?;
+        let answer = link.start(lowest.map(|offset| (&history[..], offset))).await?;
         let changed =
             || Failure::new("SourceUnreachable", format!("the source at {address} has just changed its history"));
         let Some(offset) = answer.full_copy_at else {
@@ -205,27 +232,30 @@ impl Stream {
     /// Returns when the spool has ended.
     async fn apply_commands(&self, spool: &Spool, sinks: &mut [Sink]) -> Result<(), Failure> {
         let bridge = &self.follower.bridge;
-        let cluster_mode = sinks.iter().any(|sink| sink.found.cluster_mode);
-        let rules = Rules { skip_keys: bridge.task.skip_keys.clone(), cluster_mode };
-        let mut router = Router::new(rules, sinks.iter().map(|sink| sink.at.clone()).collect());
+        let mut router = Router::new(Rules::of(bridge, sinks), sinks.iter().map(|sink| sink.at.clone()).collect());
         self.tell(lowest_point(sinks), None);
+        let mut repair = None;
         loop {
+            let key = self.status.borrow().repairs.first().cloned();
+            if let Some(key) = key.filter(|_| repair.is_none()) {
+                repair = Some(Repair::read(&self.follower.source, &self.shard.primary, key, sinks).await?);
+            }
+            if let Some(due) = repair.take_if(|repair| repair.offset <= router.offset()) {
+                due.apply(sinks).await?;
+                self.status.send_modify(|status| drop(status.repairs.remove(0)));
+                continue;
+            }
+            router.stop_at = repair.as_ref().map(|repair| repair.offset);
             if !router.has_more() {
-                while timeout(CONFIRM_EVERY, spool.readable()).await.is_err() {
+                if timeout(CONFIRM_EVERY, spool.readable()).await.is_err() {
                     try_join_all(sinks.iter().map(Sink::confirm)).await?;
+                    continue;
                 }
                 let Some(bytes) = spool.read().await? else { return Ok(()) };
                 router.feed(&bytes);
             }
-            let routed = tokio::task::spawn_blocking(move || (router.next_pieces(), router));
-            let pieces;
-            (pieces, router) = routed.await.map_err(super::crashed)?;
+            router = router.send_next(sinks).await?;
             router.take_warnings().into_iter().for_each(|warning| bridge.warn(warning));
-            let mut sent = Vec::new();
-            for (sink, (steps, to)) in sinks.iter_mut().zip(pieces?) {
-                sent.extend((sink.at != to).then(|| sink.advance(steps, to)));
-            }
-            join_all(sent).await.into_iter().collect::<Result<(), _>>()?;
             self.status.send_modify(|status| status.reached = lowest_point(sinks));
         }
     }
@@ -238,6 +268,9 @@ fn lowest_point(sinks: &[Sink]) -> Option<Point> {
 
 /// Before 7.0, Redis replicates relative times and whole scripts.
 fn check_version(address: &str, server: &Info) -> Result<(), Failure> {
+    if server.is_ringmaster() {
+        return Err(Failure::new(FORBIDDEN, "the source is a Ringmaster"));
+    }
     if server.major_version() >= Some(7) && server.text("master_replid").is_some() {
         return Ok(());
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use redis::Value;
 use ringmaster_node::verify::KeyName;
+use ringmaster_plan::crd::Loss;
 use ringmaster_source::{Source, SourceShard};
 
 use super::probe;
@@ -14,11 +15,13 @@ use super::subscription::Subscription;
 use super::writer::Writer;
 use crate::backup::Failure;
 use crate::bridge::Bridge;
-use crate::bridge::server::{Cursor, Dump, PAGE_KEYS, Server, batches, shown};
+use crate::bridge::server::{Cursor, Dump, PAGE_KEYS, Room, Server, shown};
+use crate::bridge::sink::ShownProblem;
 
 /// Dumping a key blocks the source. So a large one is copied only so often, except for an exact barrier.
-const LARGE_BYTES: usize = 1 << 20;
+const LARGE_BYTES: u64 = 1 << 20;
 const LARGE_EVERY: Duration = Duration::from_secs(10);
+const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
 const LARGE_NAMED_MAX: usize = 3;
 /// Copying more streams than this takes a noticeable part of the hold.
 const MANY_STREAMS: usize = 10_000;
@@ -33,7 +36,7 @@ pub(super) struct Copier {
     /// `None` for a single copy.
     live: Option<(Subscription, Counters)>,
     /// Keys that have changed since they were copied.
-    stale: BTreeSet<KeyName>,
+    pub(super) stale: BTreeSet<KeyName>,
     streams_with_groups: BTreeSet<KeyName>,
     /// When each large key was copied.
     large: BTreeMap<KeyName, Instant>,
@@ -77,7 +80,7 @@ impl Copier {
         if let Some((subscription, counters)) = &mut self.live {
             let heard_before = subscription.heard();
             let info = self.server.info().await?;
-            subscription.sync().await?;
+            subscription.sync(&self.server).await?;
             counters.update(&info, heard_before..subscription.heard())?;
             if is_exact {
                 probe::check_setting(&self.server).await?;
@@ -104,29 +107,59 @@ impl Copier {
 
     /// Returns the length of the dumps.
     async fn copy(&mut self, keys: &[KeyName], is_atomic: bool) -> Result<u64, Failure> {
-        let mut bytes = 0;
-        for batch in batches(keys, &self.server.sizes(keys).await?) {
+        let (mut bytes, sizes) = (0, self.server.sizes(keys).await?);
+        let mut estimates = sizes.iter();
+        for batch in self.wait_for_room(keys, &sizes).await?.batches(keys, &sizes) {
             let dumps: Vec<_> = batch.iter().cloned().zip(self.server.dump(batch).await?).collect();
-            bytes += dumps.iter().map(|(_, dump)| payload(dump.as_ref()).len() as u64).sum::<u64>();
+            for ((key, dump), estimate) in dumps.iter().zip(&mut estimates) {
+                let length = payload(dump.as_ref()).len() as u64;
+                bytes += length;
+                // A dump is compressed, but the time that it takes follows the value's size.
+                self.note_size(key, length.max(*estimate));
+            }
             if self.live.is_some() {
-                self.classify(&dumps).await?;
+                self.note_groups(&dumps).await?;
             }
             self.writer.replace(dumps, is_atomic).await?;
         }
         Ok(bytes)
     }
 
-    /// Notes which keys are large, and which are streams with groups. A new group sends a notification.
-    async fn classify(&mut self, dumps: &[(KeyName, Option<Dump>)]) -> Result<(), Failure> {
+    /// Waits until the source can dump the largest of these keys without evicting others.
+    async fn wait_for_room(&self, keys: &[KeyName], sizes: &[u64]) -> Result<Room, Failure> {
+        let (mut problem, loss) = (ShownProblem::new(&self.bridge), Loss::SourceFull);
+        loop {
+            let room = self.server.room(sizes).await?;
+            let too_large = keys.iter().zip(sizes).find(|(_, bytes)| **bytes > room.value_bytes);
+            let Some((key, _)) = too_large.filter(|_| !self.bridge.accepts(loss)) else { return Ok(room) };
+            let message = format!(
+                "{} cannot be read without making the source evict keys or refuse writes: raise its maxmemory, or add the key to skipKeys",
+                shown(key)
+            );
+            if self.live.is_none() {
+                return Err(Failure::new(loss.name(), message));
+            }
+            let message = format!("{message}, or add {} to follow.accept", loss.name());
+            problem.set(Some(Failure::new(loss.name(), message)));
+            tokio::time::sleep(ROOM_CHECK_EVERY).await;
+        }
+    }
+
+    fn note_size(&mut self, key: &KeyName, bytes: u64) {
+        if bytes < LARGE_BYTES {
+            self.large.remove(key);
+        } else {
+            self.large.insert(key.clone(), Instant::now());
+            self.bridge.note_size(key.db, &key.name, bytes);
+        }
+    }
+
+    /// Notes which keys are streams with groups. A new group sends a notification.
+    async fn note_groups(&mut self, dumps: &[(KeyName, Option<Dump>)]) -> Result<(), Failure> {
         let mut streams = Vec::new();
         for (key, dump) in dumps {
-            let payload = payload(dump.as_ref());
-            match payload.len() >= LARGE_BYTES {
-                true => self.large.insert(key.clone(), Instant::now()),
-                false => self.large.remove(key),
-            };
             self.streams_with_groups.remove(key);
-            if payload.first().is_some_and(|kind| STREAM_TYPES.contains(kind)) {
+            if payload(dump.as_ref()).first().is_some_and(|kind| STREAM_TYPES.contains(kind)) {
                 streams.push(key.clone());
             }
         }

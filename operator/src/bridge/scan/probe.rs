@@ -7,18 +7,18 @@ use std::sync::Arc;
 
 use redis::aio::{PubSub, PubSubSink, PubSubStream};
 use redis::{RedisConnectionInfo, RedisError};
-use ringmaster_ring::Slot;
-use ringmaster_source::{Source, SourceShard};
+use ringmaster_source::{BARRIER_CHANNEL, Source, SourceShard};
 use tokio::time::{sleep, timeout};
 
 use super::subscription::{Notification, REPLY_TIMEOUT, Subscription, arrived, broken};
 use super::{GATHER_FOR, NO_NOTIFICATIONS};
 use crate::backup::Failure;
 use crate::bridge::Bridge;
-use crate::bridge::server::Server;
+use crate::bridge::server::{Server, has_key};
 
-/// Either is enough. They are enabled by the flags `E` and `K`.
-const PATTERNS: [&str; 2] = ["__keyevent@*__:*", "__keyspace@*__:*"];
+const SETTING: &str = "notify-keyspace-events";
+/// Either is enough. Each has the flag that enables it.
+const PATTERNS: [(char, &str); 2] = [('E', "__keyevent@*__:*"), ('K', "__keyspace@*__:*")];
 /// The classes that are needed, which the flag `A` includes.
 const CLASSES: &str = "g$lshzxet";
 /// A command of each type, with its arguments after the key. Its event has the same name.
@@ -37,12 +37,20 @@ pub(super) async fn subscribe(
     server: &Server,
     shard: &SourceShard,
 ) -> Result<Subscription, Failure> {
+    if server.is_ringmaster && server.barrier(None).await?.number("primaries").is_none() {
+        let message = format!("the Ringmaster at {} is older than 0.3.0: upgrade its image", server.address);
+        return Err(Failure::new("SourceUnsuitable", message));
+    }
     check_setting(server).await?;
     let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
-    for pattern in PATTERNS {
+    for (flag, pattern) in PATTERNS {
         let (mut sink, mut messages) = PubSub::new(&settings, source.open(&shard.primary).await?).await?.split();
         let tried = async {
             sink.psubscribe(pattern).await.map_err(refused)?;
+            if server.is_ringmaster {
+                sink.subscribe(BARRIER_CHANNEL).await.map_err(refused)?;
+                return Ok(server.setting(SETTING).await?.is_some_and(|flags| flags.contains(flag)));
+            }
             probe(server, &key_in(shard), &mut sink, &mut messages).await
         };
         if timeout(REPLY_TIMEOUT, tried).await.map_err(|_| broken())?? {
@@ -57,7 +65,7 @@ pub(super) async fn check_setting(server: &Server) -> Result<(), Failure> {
     let is_enough = |flags: String| {
         flags.contains(['E', 'K']) && (flags.contains('A') || CLASSES.chars().all(|class| flags.contains(class)))
     };
-    if server.setting("notify-keyspace-events").await?.is_none_or(is_enough) { Ok(()) } else { Err(missing(server)) }
+    if server.setting(SETTING).await?.is_none_or(is_enough) { Ok(()) } else { Err(missing(server)) }
 }
 
 /// Returns whether all events arrive. It discards those of other keys, which the scan has yet to read.
@@ -93,7 +101,7 @@ async fn probe(
 fn key_in(shard: &SourceShard) -> String {
     loop {
         let key = format!("ringmaster:probe:{:032x}", rand::random::<u128>());
-        if shard.slots.iter().any(|range| range.contains(Slot::of_key(key.as_bytes()))) {
+        if has_key(shard, key.as_bytes()) {
             return key;
         }
     }

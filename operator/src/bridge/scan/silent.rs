@@ -24,6 +24,8 @@ const HARMLESS: &[&str] = &[
 ];
 
 pub(super) struct Counters {
+    /// The `run_id` of the server. The address of a Ringmaster leads to its next primary without a break.
+    process: Option<String>,
     last: Reading,
     /// How many notifications had arrived before the last reading.
     heard: u64,
@@ -47,7 +49,8 @@ impl Reading {
         Self {
             has_commandstats: !all.is_empty(),
             commands: info.number("total_commands_processed"),
-            changes: info.number("rdb_changes_since_last_save"),
+            // A Ringmaster also counts the changes in buckets, and tells us when notifications are lost.
+            changes: info.number("rdb_changes_since_last_save").filter(|_| !info.is_ringmaster()),
             flushes: calls(FLUSHES),
             group_changes: calls(GROUP_CHANGES),
             harmless: calls(HARMLESS),
@@ -63,14 +66,15 @@ impl Counters {
                 "Avoid FLUSHDB, FLUSHALL and SWAPDB until the cut-over: this source does not report them.".into(),
             );
         }
-        Self { last, heard: 0, have_groups_changed: false }
+        Self { process: info.text("run_id").map(str::to_owned), last, heard: 0, have_groups_changed: false }
     }
 
     /// Fails if the copy must start over. `heard` counts notifications: those that had arrived before `info` was
     /// requested, and at least those that were sent before it.
     pub(super) fn update(&mut self, info: &Info, heard: Range<u64>) -> Result<(), Failure> {
         let (last, now) = (self.last, Reading::of(info));
-        if info.text("role") == Some("slave") {
+        if info.text("role") == Some("slave") || info.is_ringmaster() && info.text("run_id") != self.process.as_deref()
+        {
             return Err(Failure::new("SourceChanged", "the source has failed over, so the copy starts over"));
         }
         // CONFIG RESETSTAT may hide a flush.

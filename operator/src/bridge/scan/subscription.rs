@@ -2,22 +2,26 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::{FutureExt, StreamExt};
 use redis::aio::{PubSubSink, PubSubStream};
 use ringmaster_node::verify::KeyName;
+use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
 use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 
 use super::GATHER_FOR;
 use crate::backup::Failure;
 use crate::bridge::Bridge;
+use crate::bridge::server::Server;
 
 /// The memory for keys that wait to be copied, and what each takes besides its name.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 const OVERHEAD_BYTES: usize = 64;
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+const BARRIER_POLL: Duration = Duration::from_millis(1);
 
 pub(super) struct Subscription {
     sink: PubSubSink,
@@ -31,6 +35,8 @@ struct Inbox {
     keys: BTreeSet<KeyName>,
     bytes: usize,
     heard: u64,
+    /// The token of the last barrier at a Ringmaster, and how many of its primaries have sent it.
+    barrier: (String, u64),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -42,15 +48,29 @@ pub(super) struct Notification<'a> {
 
 impl Subscription {
     pub(super) fn new(bridge: Arc<Bridge>, sink: PubSubSink, messages: PubSubStream) -> Self {
-        let inbox = Inbox { bridge, messages: Ok(messages), keys: BTreeSet::new(), bytes: 0, heard: 0 };
-        let inbox = Arc::new(Mutex::new(inbox));
+        let (keys, bytes, heard, barrier) = Default::default();
+        let inbox = Arc::new(Mutex::new(Inbox { bridge, messages: Ok(messages), keys, bytes, heard, barrier }));
         tokio::spawn(keep_collecting(Arc::downgrade(&inbox)));
         Self { sink, inbox }
     }
 
     /// Waits for the notifications of all writes that the source has executed so far.
-    pub(super) async fn sync(&mut self) -> Result<(), Failure> {
-        timeout(REPLY_TIMEOUT, self.sink.ping::<()>()).await.ok().and_then(Result::ok).ok_or_else(broken)
+    pub(super) async fn sync(&mut self, server: &Server) -> Result<(), Failure> {
+        if !server.is_ringmaster {
+            return timeout(REPLY_TIMEOUT, self.sink.ping::<()>()).await.ok().and_then(Result::ok).ok_or_else(broken);
+        }
+        // Its notifications pass through other threads and members, so a reply to PING could overtake them.
+        let (token, began) = (format!("{:x}", rand::random::<u128>()), Instant::now());
+        collected(&self.inbox).barrier = (token.clone(), 0);
+        let primaries = server.barrier(Some(&token)).await?.number("primaries").ok_or_else(broken)?;
+        while collected(&self.inbox).barrier.1 < primaries {
+            collected(&self.inbox).messages.as_ref().map_err(Failure::clone)?;
+            if began.elapsed() > BARRIER_TIMEOUT {
+                return Err(broken());
+            }
+            sleep(BARRIER_POLL).await;
+        }
+        Ok(())
     }
 
     /// The keys that were named since the last call.
@@ -92,6 +112,15 @@ pub(super) fn arrived(messages: &mut PubSubStream) -> Option<Result<redis::Msg, 
 impl Inbox {
     fn add(&mut self, message: &redis::Msg) -> Result<(), Failure> {
         let channel: Vec<u8> = message.get_channel()?;
+        if channel == BARRIER_CHANNEL.as_bytes() {
+            if message.get_payload_bytes() == EVENTS_LOST.as_bytes() {
+                return Err(Failure::new(
+                    "SourceChanged",
+                    "the source may have lost notifications, so the copy starts over",
+                ));
+            }
+            self.barrier.1 += u64::from(message.get_payload_bytes() == self.barrier.0.as_bytes());
+        }
         let Some(Notification { db, key, event }) = Notification::parse(&channel, message.get_payload_bytes()) else {
             return Ok(());
         };

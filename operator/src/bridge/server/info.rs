@@ -29,9 +29,27 @@ impl Info {
         self.databases().fold(0, |sum, (_, keys)| sum.saturating_add(keys))
     }
 
-    /// The commands that have run, each with its count of calls. A subcommand is named like `function|load`.
+    /// The commands that have succeeded, each with its count of calls. A subcommand is named like `function|load`.
     pub(crate) fn calls(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.counts("cmdstat_", "calls")
+        let count = |value, name| part(value, name).and_then(|count| count.parse().ok()).unwrap_or(0_u64);
+        let commands = self.fields().filter_map(|(field, value)| Some((field.strip_prefix("cmdstat_")?, value)));
+        commands
+            .map(move |(name, value)| (name, count(value, "calls").saturating_sub(count(value, "failed_calls"))))
+            .filter(|(_, calls)| *calls > 0)
+    }
+
+    /// How many error replies began with this code.
+    pub(crate) fn errors(&self, code: &str) -> u64 {
+        self.counts("errorstat_", "count").find(|(other, _)| *other == code).map_or(0, |(_, count)| count)
+    }
+
+    pub(crate) fn is_ringmaster(&self) -> bool {
+        self.text("ringmaster_version").is_some()
+    }
+
+    /// Whether the process has never been a replica, so that its data is from its own files or clients.
+    pub(crate) fn was_never_replica(&self) -> bool {
+        self.number("total_net_repl_input_bytes") == Some(0) && !self.is_ringmaster()
     }
 
     pub(crate) fn modules(&self) -> impl Iterator<Item = &str> {

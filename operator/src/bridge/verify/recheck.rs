@@ -3,12 +3,15 @@
 //! A round reads the source, waits for the copy to catch up, reads our keys, and reads the source again. A key that did
 //! not change meanwhile must be equal. Two equal readings do not prove that: a lock may have been taken and released
 //! between them. So the next round reads such keys under WATCH.
+//!
+//! Existence, value and expiry are judged separately, so a sliding expiry hides no missing key.
 
 use redis::Value;
 use ringmaster_node::verify::KeyName;
+use ringmaster_plan::names::VERIFY_REPAIR;
 use ringmaster_ring::BridgePhase;
 
-use super::{Verifier, difference, fingerprints};
+use super::{Verifier, differences, fingerprints};
 use crate::backup::{Failure, with_attempts};
 use crate::bridge::inspect;
 use crate::bridge::server::{Server, now, shown};
@@ -23,6 +26,7 @@ struct History {
     changes: u8,
     mismatches: u8,
     is_watched: bool,
+    is_repaired: bool,
 }
 
 enum Outcome {
@@ -30,12 +34,12 @@ enum Outcome {
         exists: bool,
     },
     Changed,
-    /// Both readings of the source agree, and ours differs in this way.
+    /// Both readings of the source agree in some part, and ours differs from them in this way.
     Mismatch(&'static str),
 }
 
 impl Verifier<'_> {
-    /// Counts every suspect as equal, different or busy.
+    /// Counts every suspect as equal, different or busy. A repair copies a different key once, and compares it again.
     pub(super) async fn settle(&mut self, server: &Server) -> Result<(), Failure> {
         let mut open: Vec<_> =
             std::mem::take(&mut self.suspects).into_iter().map(|key| (key, History::default())).collect();
@@ -45,6 +49,7 @@ impl Verifier<'_> {
             let watch = server.for_each::<Value>(&watched, |pipeline, key| pipeline.cmd("WATCH").arg(key)).await;
             let outcomes = with_attempts(|_| self.round(server, &keys)).await?;
             let is_proven = !watched.is_empty() && end_watch(server).await && watch.is_ok();
+            let mut repairs = Vec::new();
             for ((key, seen), outcome) in std::mem::take(&mut open).into_iter().zip(outcomes) {
                 match outcome {
                     Outcome::Equal { exists } => self.result.equal += u64::from(exists),
@@ -53,12 +58,20 @@ impl Verifier<'_> {
                         open.push((key, History { changes: seen.changes + 1, is_watched: false, ..seen }))
                     }
                     Outcome::Mismatch(how) if seen.is_watched && is_proven || seen.mismatches + 1 == MISMATCHES_MAX => {
-                        self.note_difference(format!("{} {how}.", shown(&key)));
+                        match self.result.request.starts_with(VERIFY_REPAIR) && !seen.is_repaired {
+                            true => repairs.push(key),
+                            false => self.note_difference(format!("{} {how}.", shown(&key))),
+                        }
                     }
                     Outcome::Mismatch(_) => {
                         open.push((key, History { mismatches: seen.mismatches + 1, is_watched: true, ..seen }));
                     }
                 }
+            }
+            if !repairs.is_empty() {
+                self.barriers.repair(repairs.clone()).await?;
+                self.result.repaired += repairs.len() as u64;
+                open.extend(repairs.into_iter().map(|key| (key, History { is_repaired: true, ..History::default() })));
             }
         }
         Ok(())
@@ -76,10 +89,12 @@ impl Verifier<'_> {
         }
         let after = fingerprints(server, keys, &sizes, now).await?;
         let outcomes = before.into_iter().zip(ours).zip(after).map(|((before, ours), after)| {
-            match difference(server, before, ours).and(difference(server, after, ours)) {
-                None => Outcome::Equal { exists: ours.is_some() },
-                Some(_) if difference(server, before, after).is_some() => Outcome::Changed,
+            let [from_before, from_after, changes] =
+                [(before, ours), (after, ours), (before, after)].map(|(one, other)| differences(server, one, other));
+            match from_before.iter().find(|how| from_after.contains(how) && !changes.contains(how)) {
+                _ if from_before.is_empty() || from_after.is_empty() => Outcome::Equal { exists: ours.is_some() },
                 Some(how) => Outcome::Mismatch(how),
+                None => Outcome::Changed,
             }
         });
         Ok(outcomes.collect())

@@ -48,7 +48,6 @@ pub(in crate::plan) fn report(view: &View<'_>) -> Option<FollowStatus> {
 }
 
 fn of_bridge(report: &BridgeReport, stage: Stage) -> FollowStatus {
-    let problem = |BridgeProblem { reason, message }| FollowProblem { reason, message };
     let is_in = |phase| stage != Stage::Serving && report.phase == phase && report.problem.is_none();
     let clients: BTreeSet<&String> = report.clients_at_source.iter().collect();
     let round_up = |lag_ms: u64| magnitude(lag_ms.max(LAG_MS_MIN) - 1).saturating_mul(10);
@@ -66,8 +65,13 @@ fn of_bridge(report: &BridgeReport, stage: Stage) -> FollowStatus {
     }
 }
 
+fn problem(BridgeProblem { reason, message }: BridgeProblem) -> FollowProblem {
+    FollowProblem { reason, message }
+}
+
 fn of_verification(verification: &Verification) -> VerificationStatus {
-    let Verification { request, is_finished, equal, different, busy, examples, error } = verification.clone();
+    let Verification { request, is_finished, equal, different, busy, examples, error, repaired, obstacles } =
+        verification.clone();
     let finished = is_finished || error.is_some();
     let count = |count| signed(if finished { count } else { first_digit(count) });
     VerificationStatus {
@@ -77,6 +81,8 @@ fn of_verification(verification: &Verification) -> VerificationStatus {
         equal: count(equal),
         different: count(different),
         busy: count(busy),
+        repaired: (repaired > 0).then(|| count(repaired)),
+        obstacles: obstacles.into_iter().map(problem).collect(),
         examples: if finished { examples } else { Vec::new() },
         error: error.unwrap_or_default(),
     }

@@ -1,0 +1,44 @@
+//! Copies one key again while the stream runs. Its dump is written at the very offset at which it was read, so no
+//! command is lost or applied twice.
+
+use futures::future::try_join_all;
+use ringmaster_engine::{FollowSteps, SourcePosition, SourceState};
+use ringmaster_node::verify::KeyName;
+use ringmaster_source::Source;
+
+use crate::backup::Failure;
+use crate::bridge::server::{Dump, Server};
+use crate::bridge::sink::{self, Sink};
+
+pub(super) struct Repair {
+    key: KeyName,
+    dump: Option<Dump>,
+    pub(super) offset: u64,
+}
+
+impl Repair {
+    pub(super) async fn read(source: &Source, address: &str, key: KeyName, sinks: &[Sink]) -> Result<Self, Failure> {
+        let (dump, server) = Server::connect(source, address).await?.dump_in_stream(&key).await?;
+        let is_followed = sinks.iter().all(|sink| server.text("master_replid") == Some(&sink.at.history));
+        match server.number("master_repl_offset").filter(|_| is_followed) {
+            Some(offset) => Ok(Self { key, dump, offset }),
+            None => Err(Failure::new("SourceChanged", format!("the source at {address} has failed over"))),
+        }
+    }
+
+    /// The shards leave their position meanwhile, because a piece that reaches the present one counts as a repeat.
+    pub(super) async fn apply(self, sinks: &mut [Sink]) -> Result<(), Failure> {
+        let positions: Vec<SourcePosition> = sinks.iter().map(|sink| sink.at.clone()).collect();
+        let away = sinks.iter_mut().map(|sink| {
+            let offset = rand::random::<u64>() >> 1;
+            sink.advance(
+                FollowSteps::default(),
+                SourcePosition { state: SourceState::Copying, offset, ..sink.at.clone() },
+            )
+        });
+        try_join_all(away).await?;
+        sink::replace(sinks, vec![(self.key, self.dump)], true).await?;
+        let back = sinks.iter_mut().zip(positions).map(|(sink, at)| sink.advance(FollowSteps::default(), at));
+        try_join_all(back).await.map(drop)
+    }
+}

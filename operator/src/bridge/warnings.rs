@@ -1,0 +1,67 @@
+//! The report's warnings: those about events, which stay, and the findings of the last check, which go with their cause.
+
+use std::collections::BTreeSet;
+use std::sync::{MutexGuard, PoisonError};
+
+use ringmaster_node::verify::KeyName;
+
+use super::Bridge;
+
+const LASTING_MAX: usize = 32;
+/// The check asks the source for the length of each.
+const LONG_VALUES_MAX: usize = 1_000;
+
+#[derive(Default)]
+pub(super) struct Warnings {
+    lasting: Vec<String>,
+    found: Vec<String>,
+    /// The longest string that clients can use here, once a member has told it.
+    string_bytes_max: Option<u64>,
+    /// Keys whose values may be longer than that.
+    long_values: BTreeSet<KeyName>,
+}
+
+impl Bridge {
+    /// Tells the user once about something that does not stop the work.
+    pub(super) fn warn(&self, warning: String) {
+        let mut warnings = self.warnings();
+        if warnings.lasting.len() < LASTING_MAX && !warnings.lasting.contains(&warning) {
+            warnings.lasting.push(warning);
+            self.publish(&warnings);
+        }
+    }
+
+    pub(super) fn replace_findings(&self, found: Vec<String>) {
+        let mut warnings = self.warnings();
+        warnings.found = found;
+        self.publish(&warnings);
+    }
+
+    /// Remembers a key if a rough estimate of its size comes near the limit for strings.
+    pub(super) fn note_size(&self, db: u64, name: &[u8], bytes: u64) {
+        let mut warnings = self.warnings();
+        if warnings.string_bytes_max.is_some_and(|max| bytes > max / 2) && warnings.long_values.len() < LONG_VALUES_MAX
+        {
+            warnings.long_values.insert(KeyName { db, name: name.to_vec() });
+        }
+    }
+
+    /// Sets the limit for strings, and returns the keys that may exceed it.
+    pub(super) fn long_values(&self, string_bytes_max: u64) -> Vec<KeyName> {
+        let mut warnings = self.warnings();
+        warnings.string_bytes_max = Some(string_bytes_max);
+        warnings.long_values.iter().cloned().collect()
+    }
+
+    fn warnings(&self) -> MutexGuard<'_, Warnings> {
+        self.warnings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish(&self, warnings: &Warnings) {
+        let all = [&warnings.found[..], &warnings.lasting].concat();
+        self.report.send_if_modified(|report| {
+            all.iter().filter(|warning| !report.warnings.contains(warning)).for_each(|new| tracing::warn!("{new}"));
+            std::mem::replace(&mut report.warnings, all) != report.warnings
+        });
+    }
+}
