@@ -108,17 +108,21 @@ def test_a_folder_with_the_compressed_files_of_a_cluster_is_merged(servers, targ
     # redis-cli leaves the mark of a diskless transfer on its standard output.
     (folder / "a.rdb").write_bytes(first + b"0123456789" * 4)
     (folder / "b.rdb.gz").write_bytes(gzip.compress(second))
-    (folder / "c.rdb.zst").write_bytes(zstd_frame(third))
+    # As from pzstd, which begins with a skippable frame.
+    (folder / "c.rdb.zst").write_bytes(b"\x50\x2a\x4d\x18\4\0\0\0size" + zstd_frame(third))
     (folder / "temp-12.rdb").write_bytes(first[:100])
     (folder / "nodes.conf").write_text("other files are ignored")
-    assert_same(source, targets.importing(folder, shards=2))
+    target = targets.importing(folder, shards=2)
+    assert_same(source, target)
+    target.until(lambda: "temp-12.rdb" in target.output())
+    assert "nodes.conf" not in target.output()
 
 
 def zstd_frame(data):
-    """A frame of uncompressed blocks, as in RFC 8878."""
+    """A frame of uncompressed blocks, as in RFC 8878, with the window of `zstd --long=28`."""
     blocks = (data[at : at + 1024] for at in range(0, len(data), 1024))
     body = b"".join((len(block) << 3).to_bytes(3, "little") + block for block in blocks)
-    return b"\x28\xb5\x2f\xfd\0\0" + body + b"\x01\0\0"
+    return b"\x28\xb5\x2f\xfd\0\x90" + body + b"\x01\0\0"
 
 
 def test_a_cut_file_serves_nothing_until_it_is_replaced(large, servers, targets, tmp_path):
@@ -144,8 +148,8 @@ COMMAND = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
     [
         (lambda file: file.replace(b"value 77", b"value 78"), "wrong checksum"),
         (lambda file: b"VALKEY081" + file[9:], "RDB version 81 is newer"),
-        (lambda file: file + COMMAND, "append-only file"),
-        slow(lambda _: COMMAND, "append-only file"),
+        (lambda file: file + COMMAND, "more data follows"),
+        slow(lambda _: COMMAND + b"garbage here\r\n", "lacks this command"),
         slow(lambda _: b"", "cut off after 0 bytes"),
         slow(lambda file: gzip.compress(file)[:-1_000], "cut off"),
         slow(lambda file: file + file, "more data follows"),
@@ -159,13 +163,6 @@ def test_a_bad_file_is_refused_with_its_cause(filled, targets, tmp_path, spoil, 
     path.write_bytes(spoil(filled("valkey9").save().read_bytes()))
     said = targets.importing(path, wait=False).playground.failure()
     assert f"{path}: " in said and cause in said, said
-
-
-@pytest.mark.slow
-def test_the_folder_of_an_append_only_file_is_refused(servers, targets):
-    source = servers.standalone("redis7", "appendonly yes")
-    source.call("SET", "after the base", 1)
-    assert "append-only file" in targets.importing(source.folder / "appendonlydir", wait=False).playground.failure()
 
 
 @pytest.mark.slow
@@ -217,6 +214,8 @@ def s3_secret(large, tmp_path_factory):
             ask_filer("POST", "")
             for name in "daily/node%20%5B1%5D.rdb", "snapshot":
                 ask_filer("PUT", name, large.save().read_bytes())
+            ask_filer("PUT", "data/appendonlydir/a.aof.manifest", b"file a.aof.1.base.rdb seq 1 type b\n")
+            ask_filer("PUT", "data/appendonlydir/a.aof.1.base.rdb", large.save().read_bytes())
             endpoint = f"http://{HOST}:{ports['s3.port']}"
             yield {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": endpoint}
         finally:
@@ -224,7 +223,7 @@ def s3_secret(large, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["daily", "daily/node [1].rdb", "snapshot"])
+@pytest.mark.parametrize("path", ["daily", "daily/node [1].rdb", "snapshot", "data", "data/appendonlydir/a.aof.manifest"])
 def test_a_file_or_a_folder_is_imported_from_s3(large, s3_secret, targets, path):
     assert_same(large, targets.start(restoreFrom={"url": f"s3://old/{path}", "secretName": "source"}, secret=s3_secret))
 

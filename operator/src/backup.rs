@@ -26,7 +26,7 @@ use ringmaster_ring::ShardId;
 use crate::members::MemberError;
 
 pub(crate) use job::{JobOptions, Verify, job, verify};
-pub(crate) use objects::{RdbObject, holds_rdb, is_rdb_name};
+pub(crate) use objects::{RdbObject, holds_rdb, is_aof_folder, is_data_name, plain_name};
 pub(crate) use reach::Reach;
 pub(crate) use restore::restore;
 pub(crate) use shard_writer::ShardWriter;

@@ -1,4 +1,4 @@
-//! RDB files in S3. Other programs wrote them, so they have any name and any size.
+//! Files to import from S3. Other programs wrote them, so they have any name and any size.
 
 use std::time::Duration;
 
@@ -16,23 +16,39 @@ use super::{Credentials, Failure};
 const RANGE_BYTES: usize = 4 << 20;
 const RANGES_AT_A_TIME: usize = 4;
 
-/// Whether a URL names RDB files rather than a backup. If it names nothing, its ending decides.
+/// Whether a URL names files to import rather than a backup. If it names nothing, its ending decides.
 pub(crate) async fn holds_rdb(url: &str, credentials: &Credentials) -> Result<bool, Failure> {
     let Ok(at) = url.parse::<Location>() else { return Ok(true) };
     match Storage::open(&at.bucket, credentials, RETRIED_BRIEFLY_FOR)?.get(&at.child(INDEX)).await {
         Ok(Some(_)) => Ok(false),
         // The credentials may be good for this one object alone.
-        _ if is_rdb_name(url) => Ok(true),
-        Ok(None) => Ok(RdbObject::find(url, credentials).await.is_ok_and(|found| !found.is_empty())),
+        _ if is_data_name(url) => Ok(true),
+        Ok(None) => {
+            let has_data = |file: &RdbObject| file.at.to_string() == url || is_data_name(&file.at.to_string());
+            Ok(RdbObject::find(url, credentials).await.is_ok_and(|(files, _)| files.iter().any(has_data)))
+        }
         Err(failure) => Err(failure),
     }
 }
 
-/// Whether a file in a folder is imported. A server writes `temp-PID.rdb` while it saves.
-pub(crate) fn is_rdb_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    let is_unfinished = name.strip_prefix("temp-").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
-    [".rdb", ".rdb.gz", ".rdb.zst"].iter().any(|end| name.ends_with(end)) && !is_unfinished && !name.starts_with('.')
+/// The last part of a path in lower case, without the ending of a compression.
+pub(crate) fn plain_name(path: &str) -> String {
+    let name = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
+    [".gz", ".gzip", ".zst", ".zstd"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name).to_owned()
+}
+
+/// Whether a file is named like an RDB file, an append-only file or its manifest. A server writes `temp-PID.rdb` and
+/// others like it while it saves.
+pub(crate) fn is_data_name(path: &str) -> bool {
+    let name = plain_name(path);
+    let is_temporary = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit()) || !rest.ends_with(".rdb");
+    let is_unfinished = name.strip_prefix("temp-").is_some_and(is_temporary);
+    [".rdb", ".aof", ".manifest"].iter().any(|end| name.ends_with(end)) && !is_unfinished && !name.starts_with('.')
+}
+
+/// Whether a folder is named like the one in which a server keeps the parts of its append-only file.
+pub(crate) fn is_aof_folder(path: &str) -> bool {
+    ["append", "aof"].iter().any(|word| plain_name(path).contains(word))
 }
 
 pub(crate) struct RdbObject {
@@ -42,8 +58,8 @@ pub(crate) struct RdbObject {
 }
 
 impl RdbObject {
-    /// The object at `url`, or else the RDB files right in that folder.
-    pub(crate) async fn find(url: &str, credentials: &Credentials) -> Result<Vec<Self>, Failure> {
+    /// The object at `url`; or else those in that folder and in its `appendonlydir`, with the names of its other folders.
+    pub(crate) async fn find(url: &str, credentials: &Credentials) -> Result<(Vec<Self>, Vec<String>), Failure> {
         let invalid = || Failure::new("InvalidSpec", "the URL must have the form s3://bucket/path");
         let rest = url.strip_prefix("s3://").ok_or_else(invalid)?;
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -55,25 +71,32 @@ impl RdbObject {
         let object = |meta: ObjectMeta| Self { storage: storage.clone(), at: root.child(meta.location.as_ref()), meta };
         if !is_folder {
             match impatient.head(&path).await {
-                Ok(meta) => return Ok(vec![object(meta)]),
-                Err(error) if is_rdb_name(url) && !matches!(error, object_store::Error::NotFound { .. }) => {
+                Ok(meta) => return Ok((vec![object(meta)], Vec::new())),
+                Err(error) if is_data_name(url) && !matches!(error, object_store::Error::NotFound { .. }) => {
                     return Err(failure("read", &at, &error));
                 }
                 // A policy for `folder/*` does not cover `folder`.
                 Err(_) => {}
             }
         }
-        let listed = impatient.list_with_delimiter(Some(&path)).await.map_err(|error| failure("list", &at, &error))?;
-        Ok(listed
-            .objects
-            .into_iter()
-            .filter(|meta| meta.location.filename().is_some_and(is_rdb_name))
-            .map(object)
-            .collect())
+        let list =
+            async |path| impatient.list_with_delimiter(Some(&path)).await.map_err(|error| failure("list", &at, &error));
+        let (mut listed, mut others) = (list(path).await?, Vec::new());
+        for folder in listed.common_prefixes {
+            match is_aof_folder(folder.as_ref()) {
+                true => listed.objects.extend(list(folder).await?.objects),
+                false => others.push(folder.to_string()),
+            }
+        }
+        Ok((listed.objects.into_iter().map(object).collect(), others))
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.meta.size
+    }
+
+    pub(crate) fn modified_s(&self) -> i64 {
+        self.meta.last_modified.timestamp()
     }
 
     /// The contents, in order. It fails if the object is replaced meanwhile.

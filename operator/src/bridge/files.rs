@@ -1,103 +1,161 @@
-//! Imports RDB files, in one pass for all shards. A thread parses while the loader sends.
+//! Imports RDB files or an append-only file, in one pass for all shards. A thread parses while the loader sends.
 //!
 //! ```text
-//! disk or S3 ─ gzip, zstd ─ RdbReader ─ Pieces ─ Loader ─▶ primaries
+//! disk or S3 ─ gzip, zstd ─┬─ RdbReader ─ Pieces ─ Loader ─┬─▶ primaries
+//!                          └─ commands ─── Replay ─────────┘
 //! ```
 
+mod choice;
 mod format;
 mod listing;
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use ringmaster_engine::{Pieces, RdbReader, UnixMs};
+use ringmaster_engine::{BadRdb, Pieces, RdbReader, UnixMs};
 use ringmaster_ring::{BridgePhase, ShardId};
 use tokio::sync::mpsc;
 
+use self::choice::Role;
 use self::listing::File;
 use super::Bridge;
 use super::loader::{Loader, blocking, compile};
+use super::psync::Replay;
 use crate::backup::Failure;
 
 const KEYS_PER_REPORT: u64 = 1_024;
 
-type PieceSender = mpsc::Sender<(ShardId, Bytes)>;
+enum Parsed {
+    Piece(ShardId, Bytes),
+    /// The next bytes of the commands that follow all pieces.
+    Commands(Vec<u8>),
+}
 
 pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
-    let files = listing::list(&bridge.task.origin).await?;
+    let (role, files) = choice::choose(bridge).await?;
     bridge.report(|report| {
         (report.phase, report.keys_done, report.bytes_done) = (BridgePhase::Copying, 0, 0);
         report.bytes_total = files.iter().map(|file| file.bytes).sum();
     });
     let mut loader = Loader::begin(bridge).await?;
-    for file in &files {
-        let keys = import_file(bridge, file, &mut loader).await?;
-        tracing::info!("read {keys} keys from {}", file.name);
+    for (index, file @ File { name, .. }) in files.iter().enumerate() {
+        let imported = import_file(bridge, file, role, &mut loader).await;
+        match imported.map_err(|Failure { reason, message }| Failure::new(reason, format!("{name}: {message}")))? {
+            true => tracing::info!("read {name}"),
+            // A crash leaves this, and a server loads it too.
+            false if files.iter().skip(index + 1).all(|later| later.bytes == 0) => {
+                bridge.warn(format!("{name} ends within a command or a transaction, which is left out."));
+            }
+            false => return Err(Failure::new("RdbCut", format!("{name} ends within a command or a transaction"))),
+        }
     }
     loader.flush().await
 }
 
-async fn import_file(bridge: &Arc<Bridge>, file: &File, loader: &mut Loader) -> Result<u64, Failure> {
+/// Returns whether the file's last command was complete.
+async fn import_file(bridge: &Arc<Bridge>, file: &File, role: Role, loader: &mut Loader) -> Result<bool, Failure> {
     let (input, download) = file.open().await?;
     let (sender, mut receiver) = mpsc::channel(1);
-    let (bridge, pieces) = (Arc::clone(bridge), Pieces::of_ring(&loader.ring));
-    let (name, is_in_folder) = (file.name.clone(), file.is_in_folder);
-    let parse = blocking(move || {
-        let parsed = parse(&bridge, input, is_in_folder, pieces, &sender);
-        parsed.map_err(|Failure { reason, message }| Failure::new(reason, format!("{name}: {message}")))
-    });
+    let (reader, pieces) = (Arc::clone(bridge), Pieces::of_ring(&loader.ring));
+    let parse = blocking(move || parse(&reader, input, role, pieces, &sender));
     let send = async {
-        while let Some((shard, piece)) = receiver.recv().await {
-            loader.send(shard, piece).await?;
+        let mut replay = None;
+        while let Some(parsed) = receiver.recv().await {
+            match (parsed, replay.take()) {
+                (Parsed::Piece(shard, piece), _) => loader.send(shard, piece).await?,
+                (Parsed::Commands(bytes), Some(begun)) => replay = Some(Replay::feed(begun, &bytes).await?),
+                (Parsed::Commands(bytes), None) => {
+                    loader.flush().await?;
+                    replay = Some(Replay::begin(bridge).await?.feed(&bytes).await?);
+                }
+            }
         }
-        Ok(())
+        Ok(replay.is_none_or(|replay| replay.is_complete()))
     };
-    tokio::try_join!(download, parse, send).map(|((), keys, ())| keys)
+    tokio::try_join!(download, parse, send).map(|((), (), is_complete)| is_complete)
 }
 
 fn parse(
     bridge: &Bridge,
     input: impl Read,
-    is_in_folder: bool,
-    mut pieces: Pieces,
-    sender: &PieceSender,
-) -> Result<u64, Failure> {
+    role: Role,
+    pieces: Pieces,
+    sender: &mpsc::Sender<Parsed>,
+) -> Result<(), Failure> {
     let mut input = format::unpack(Progress { input, bridge, sender })?;
-    let mut reader = RdbReader::new(&mut *input)?;
+    let send = |parsed| sender.blocking_send(parsed).map_err(|closed| Failure::of_member(&closed));
+    let is_empty = input.fill_buf().map_err(BadRdb::Io)?.is_empty();
+    let has_no_snapshot = match role {
+        Role::Named => format::has_commands(&mut input)?,
+        Role::Snapshot => false,
+        Role::AppendOnly => is_empty || format::has_commands(&mut input)?,
+    };
+    if !has_no_snapshot && !parse_snapshot(bridge, &mut input, role, pieces, &send)? {
+        return Ok(());
+    }
+    loop {
+        let bytes = input.fill_buf().map_err(BadRdb::Io)?.to_vec();
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        input.consume(bytes.len());
+        send(Parsed::Commands(bytes))?;
+    }
+}
+
+/// Returns whether commands follow it.
+fn parse_snapshot(
+    bridge: &Bridge,
+    input: &mut dyn BufRead,
+    role: Role,
+    mut pieces: Pieces,
+    send: &dyn Fn(Parsed) -> Result<(), Failure>,
+) -> Result<bool, Failure> {
+    let mut reader = RdbReader::new(input)?;
     // This reads the auxiliary fields.
     reader.is_empty()?;
-    let is_aof = ["aof-base", "aof-preamble"].iter().any(|name| reader.aux(name) == Some("1"));
-    if is_aof && is_in_folder {
-        return Err(format::append_only());
-    } else if is_aof {
+    let [is_base, is_preamble] = ["aof-base", "aof-preamble"].map(|name| reader.aux(name) == Some("1"));
+    let is_aof = is_base || is_preamble || role == Role::AppendOnly;
+    if is_aof && role == Role::Snapshot {
+        return Err(format::part_of_append_only());
+    }
+    // A later command may extend a lifetime that has ended by now.
+    let now = UNIX_EPOCH.elapsed().ok().filter(|_| !is_aof).map(|since| UnixMs(since.as_millis() as u64));
+    copy(bridge, &mut reader, &mut pieces, now, &mut |shard, piece| send(Parsed::Piece(shard, piece)))?;
+    let offset = reader.offset();
+    if is_aof && format::has_commands(input)? {
+        return Ok(true);
+    }
+    if is_base && role == Role::Named {
         bridge
             .warn("The file is the base of an append-only file, and lacks the writes since that was rewritten.".into());
     }
-    let now = UNIX_EPOCH.elapsed().ok().map(|since| UnixMs(since.as_millis() as u64));
-    let send = &mut |shard, piece| sender.blocking_send((shard, piece)).map_err(|closed| Failure::of_member(&closed));
-    let keys = copy(bridge, &mut reader, &mut pieces, now, send)?;
-    let offset = reader.offset();
-    format::check_end(input, offset).map(|()| keys)
+    format::check_end(input, offset).map(|()| false)
 }
 
 /// Passes the rest of a file to `send`, except for skipped keys and those that have expired at `now`. It blocks.
-/// Returns the number of keys, which it also adds to the report.
 pub(super) fn copy(
     bridge: &Bridge,
     reader: &mut RdbReader<'_>,
     pieces: &mut Pieces,
     now: Option<UnixMs>,
     send: &mut dyn FnMut(ShardId, Bytes) -> Result<(), Failure>,
-) -> Result<u64, Failure> {
-    let (mut keys, mut expired, mut skipped) = (0u64, 0u64, 0u64);
+) -> Result<(), Failure> {
+    let (mut keys, mut expired, mut skipped, mut name) = (0u64, 0u64, 0u64, Vec::new());
     while let Some(key) = reader.next_key()? {
         if key.expires_at.zip(now).is_some_and(|(at, now)| at < now) {
             expired += 1;
         } else if bridge.skips(key.name) {
             skipped += 1;
-        } else if copy_value(reader, pieces, send)? {
+        } else {
+            let db = key.db;
+            key.name.clone_into(&mut name);
+            let Some(bytes) = copy_value(reader, pieces, send)? else { continue };
+            if bytes > 0 {
+                bridge.note_size(db, &name, bytes);
+            }
             keys += 1;
             if keys.is_multiple_of(KEYS_PER_REPORT) {
                 bridge.report(|report| report.keys_done += KEYS_PER_REPORT);
@@ -110,34 +168,34 @@ pub(super) fn copy(
     }
     pieces.take_all().into_iter().try_for_each(|(shard, piece)| send(shard, piece))?;
     bridge.report(|report| report.keys_done += keys % KEYS_PER_REPORT);
-    if expired + skipped > 0 {
-        tracing::info!("left out {expired} expired keys, and {skipped} that match skipKeys");
-    }
-    Ok(keys)
+    tracing::info!("read {keys} keys, and left out {expired} expired ones and {skipped} that match skipKeys");
+    Ok(())
 }
 
+/// Returns how many bytes were sent meanwhile, or `None` if there was no value to copy.
 fn copy_value(
     reader: &mut RdbReader<'_>,
     pieces: &mut Pieces,
     send: &mut dyn FnMut(ShardId, Bytes) -> Result<(), Failure>,
-) -> Result<bool, Failure> {
-    let mut sent = Ok(());
+) -> Result<Option<u64>, Failure> {
+    let (mut sent, mut bytes) = (Ok(()), 0);
     let read = reader.read_value(pieces, &mut |shard, piece| {
         if sent.is_ok() {
+            bytes += piece.len() as u64;
             sent = send(shard, piece);
             // Other threads free the pieces. The allocator would let about a hundred of them pile up.
             ringmaster_node::heap::collect();
         }
     });
     sent?;
-    Ok(read?)
+    Ok(read?.then_some(bytes))
 }
 
 /// Reports how much has been read, and ends the reading when the import is dropped.
 struct Progress<'a, R> {
     input: R,
     bridge: &'a Bridge,
-    sender: &'a PieceSender,
+    sender: &'a mpsc::Sender<Parsed>,
 }
 
 impl<R: Read> Read for Progress<'_, R> {

@@ -1,4 +1,4 @@
-//! What surrounds the RDB data of a file: compression, and bytes after its end. The contents decide, not the name.
+//! What surrounds the data of a file: compression, and bytes after its end. The contents decide, not the name.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -9,6 +9,8 @@ use crate::backup::Failure;
 const BUFFER_BYTES: usize = 128 << 10;
 /// `redis-cli --rdb -` cannot remove the mark that ends a diskless transfer.
 const MARK_BYTES: usize = 40;
+/// The most that `zstd --long` uses. A window takes no more memory than the data that has passed through it.
+const WINDOW_LOG_MAX: u32 = 31;
 /// Formats that are only recognized: each with the offset and the bytes of its signature.
 const ARCHIVES: [(&str, usize, &[u8]); 5] = [
     ("bzip2", 0, b"BZh"),
@@ -22,7 +24,12 @@ pub(super) fn unpack<'a>(input: impl Read + 'a) -> Result<Box<dyn BufRead + 'a>,
     let mut input = buffered(input);
     let mut input = match input.fill_buf().map_err(BadRdb::Io)? {
         [0x1f, 0x8b, ..] => buffered(flate2::bufread::MultiGzDecoder::new(input)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => buffered(zstd::Decoder::with_buffer(input).map_err(BadRdb::Io)?),
+        // pzstd begins with a skippable frame.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+            let mut decoder = zstd::Decoder::with_buffer(input).map_err(BadRdb::Io)?;
+            decoder.window_log_max(WINDOW_LOG_MAX).map_err(BadRdb::Io)?;
+            buffered(decoder)
+        }
         _ => input,
     };
     let start = input.fill_buf().map_err(BadRdb::Io)?;
@@ -36,7 +43,7 @@ pub(super) fn unpack<'a>(input: impl Read + 'a) -> Result<Box<dyn BufRead + 'a>,
             format!("this file is packed with {name}: unpack it first, or use gzip or zstd"),
         ));
     }
-    if is_append_only(start) { Err(append_only()) } else { Ok(input) }
+    Ok(input)
 }
 
 /// Fails if data follows the end of the RDB data at `offset`, since it would be lost.
@@ -45,21 +52,19 @@ pub(super) fn check_end(input: impl Read, offset: u64) -> Result<(), Failure> {
     input.take(MARK_BYTES as u64 + 1).read_to_end(&mut rest).map_err(BadRdb::Io)?;
     if rest.is_empty() || rest.len() == MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit) {
         Ok(())
-    } else if is_append_only(&rest) {
-        Err(append_only())
     } else {
         Err(BadRdb::Damaged { offset, what: "more data follows its end".into() }.into())
     }
 }
 
-pub(super) fn append_only() -> Failure {
-    let message = "this is an append-only file (AOF), or part of one: run SAVE on a server that has loaded it, and import its dump.rdb";
+pub(super) fn part_of_append_only() -> Failure {
+    let message = "this is only a part of an append-only file (AOF): import its whole folder, with the manifest";
     Failure::new("NotRdb", message)
 }
 
-/// A command, a timestamp, or a line of a manifest.
-fn is_append_only(start: &[u8]) -> bool {
-    matches!(start, [b'*', b'1'..=b'9', ..]) || start.starts_with(b"#TS:") || start.starts_with(b"file ")
+/// Whether a command or a timestamp comes next.
+pub(super) fn has_commands(input: &mut dyn BufRead) -> Result<bool, Failure> {
+    Ok(matches!(input.fill_buf().map_err(BadRdb::Io)?, [b'*', ..] | [b'#'] | [b'#', b'T', ..]))
 }
 
 fn buffered<'a>(input: impl Read + 'a) -> Box<dyn BufRead + 'a> {

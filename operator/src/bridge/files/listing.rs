@@ -1,6 +1,7 @@
 //! Finds the files of an import on disk or in S3, and opens them for a blocking thread.
 
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, Bytes};
@@ -8,15 +9,15 @@ use futures::future::{self, BoxFuture};
 use futures::{FutureExt, TryStreamExt};
 use tokio::sync::mpsc;
 
-use crate::backup::{Failure, RdbObject, is_rdb_name};
+use crate::backup::{Failure, RdbObject, is_aof_folder};
 use crate::bridge::Origin;
 use crate::bridge::loader::blocking;
 
 pub(super) struct File {
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// The user has named its folder, and not the file itself.
-    pub(super) is_in_folder: bool,
+    /// In seconds since 1970.
+    pub(super) modified_s: i64,
     place: Place,
 }
 
@@ -25,43 +26,59 @@ enum Place {
     Bucket(RdbObject),
 }
 
-/// At least one file, in the order of their names.
-pub(super) async fn list(origin: &Origin) -> Result<Vec<File>, Failure> {
-    let (name, mut files) = match origin {
-        Origin::Local(path) => {
-            let path = path.clone();
-            (path.display().to_string(), blocking(move || list_local(&path)).await?)
-        }
-        Origin::Bucket(url, credentials) => {
-            let file = |object: RdbObject| {
-                let name = object.at.to_string();
-                File { is_in_folder: name != *url, name, bytes: object.bytes(), place: Place::Bucket(object) }
-            };
-            (url.clone(), RdbObject::find(url, credentials).await?.into_iter().map(file).collect())
-        }
-        Origin::Server(..) => return Err(Failure::new("InvalidSpec", "a server has no files to import")),
-    };
-    if files.is_empty() {
-        let message = format!("{name} is neither a file nor a folder with files named *.rdb, *.rdb.gz or *.rdb.zst");
-        return Err(Failure::new("RdbMissing", message));
-    }
-    files.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(files)
+/// The file that the user has named, or all that is in a folder and in its `appendonlydir`.
+pub(super) struct Listing {
+    /// In the order of their names.
+    pub(super) files: Vec<File>,
+    pub(super) other_folders: Vec<String>,
 }
 
-fn list_local(root: &Path) -> Result<Vec<File>, Failure> {
-    let is_in_folder = root.is_dir();
-    let mut paths = vec![root.to_owned()];
-    if is_in_folder {
-        let listed = root.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-        paths = listed.map_err(|error| unreadable(root, &error))?;
-        paths.retain(|path| path.file_name().is_some_and(|name| is_rdb_name(&name.to_string_lossy())));
+/// `path` is the origin's own, or that of its folder.
+pub(super) async fn list(origin: &Origin, path: &str) -> Result<Listing, Failure> {
+    let (mut files, other_folders) = match origin {
+        Origin::Bucket(_, credentials) => {
+            let file = |object: RdbObject| File {
+                name: object.at.to_string(),
+                bytes: object.bytes(),
+                modified_s: object.modified_s(),
+                place: Place::Bucket(object),
+            };
+            let (objects, folders) = RdbObject::find(path, credentials).await?;
+            (objects.into_iter().map(file).collect(), folders)
+        }
+        _ => {
+            let path = PathBuf::from(path);
+            blocking(move || list_local(&path)).await?
+        }
+    };
+    files.sort_by(|one: &File, other| one.name.cmp(&other.name));
+    Ok(Listing { files, other_folders })
+}
+
+fn list_local(root: &Path) -> Result<(Vec<File>, Vec<String>), Failure> {
+    let entries = |folder: &Path| {
+        let listed = folder.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        listed.map_err(|error| unreadable(folder, &error))
+    };
+    let (mut paths, mut others) = (Vec::new(), Vec::new());
+    for path in if root.is_dir() { entries(root)? } else { vec![root.to_owned()] } {
+        match path.display().to_string() {
+            _ if !path.is_dir() => paths.push(path),
+            name if is_aof_folder(&name) => paths.extend(entries(&path)?),
+            name => others.push(name),
+        }
     }
     let file = |path: PathBuf| {
-        let bytes = path.metadata().map_err(|error| unreadable(&path, &error))?.len();
-        Ok(File { name: path.display().to_string(), bytes, is_in_folder, place: Place::Local(path) })
+        // A link that leads nowhere matters only if it is opened.
+        let about = path.metadata().or_else(|_| path.symlink_metadata()).map_err(|error| unreadable(&path, &error))?;
+        Ok(File {
+            name: path.display().to_string(),
+            bytes: about.len(),
+            modified_s: about.mtime(),
+            place: Place::Local(path),
+        })
     };
-    paths.into_iter().map(file).collect()
+    Ok((paths.into_iter().map(file).collect::<Result<_, Failure>>()?, others))
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {

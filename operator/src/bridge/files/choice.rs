@@ -1,0 +1,155 @@
+//! Decides which files of a folder are imported, and in which order. Like a server, it prefers an append-only file to a
+//! snapshot.
+
+use std::io::Read;
+
+use ringmaster_engine::{BadRdb, ParseLimits, Parsed, RequestParser};
+
+use super::format;
+use super::listing::{self, File, Listing};
+use crate::backup::{Failure, is_data_name, plain_name};
+use crate::bridge::check::listed;
+use crate::bridge::loader::blocking;
+use crate::bridge::{Bridge, Origin};
+
+const MANIFEST_BYTES_MAX: u64 = 1 << 20;
+/// A server leaves its append-only file behind when that is turned off. Copying a folder takes less time than this.
+const OUTDATED_AFTER_S: i64 = 3_600;
+/// The endings of what a server's folder holds besides data.
+const WITHOUT_DATA: [&str; 9] =
+    [".acl", ".conf", ".log", ".md5", ".pid", ".sha256", ".sock", ".ds_store", "lost+found"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The user has named it, so its contents decide.
+    Named,
+    Snapshot,
+    /// An append-only file, or a part of one.
+    AppendOnly,
+}
+
+/// At least one file. A warning names the others.
+pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure> {
+    let origin = &bridge.task.origin;
+    let path = match origin {
+        Origin::Local(path) => path.display().to_string(),
+        Origin::Bucket(url, _) => url.clone(),
+        Origin::Server(..) => return Err(Failure::new("InvalidSpec", "a server has no files to import")),
+    };
+    let Listing { mut files, other_folders } = listing::list(origin, &path).await?;
+    if let [file] = &files[..]
+        && file.name == path
+    {
+        if plain_name(&path).ends_with(".incr.aof") {
+            return Err(format::part_of_append_only());
+        }
+        if !is_manifest(file) {
+            return Ok((Role::Named, files));
+        }
+        let folder = path.rsplit_once('/').map_or("./".to_owned(), |(folder, _)| format!("{folder}/"));
+        let mut beside = listing::list(origin, &folder).await?.files;
+        return Ok((Role::AppendOnly, take_parts(file, &folder, &mut beside).await?));
+    }
+    let (role, chosen) = take_data(&path, &mut files).await?;
+    let left = files.into_iter().filter(|file| file.bytes > 0).map(|file| file.name).chain(other_folders);
+    let left = left.filter(|name| !WITHOUT_DATA.iter().any(|end| plain_name(name).ends_with(end)));
+    if let Some(left) = listed(left) {
+        let what = if role == Role::AppendOnly { "append-only file" } else { "RDB files" };
+        bridge.warn(format!("The import reads the folder's {what}, and leaves out: {left}."));
+    }
+    Ok((role, chosen))
+}
+
+/// Takes the files to import out of those of a folder.
+async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<File>), Failure> {
+    let mut logs = Vec::new();
+    for manifest in files.extract_if(.., |file| is_manifest(file)).collect::<Vec<_>>() {
+        let folder = manifest.name.rsplit_once('/').map_or(String::new(), |(folder, _)| format!("{folder}/"));
+        logs.push(take_parts(&manifest, &folder, files).await?);
+    }
+    let is_part = |file: &File| [".base.", ".incr."].iter().any(|word| plain_name(&file.name).contains(word));
+    if logs.is_empty() && files.iter().any(|file| is_data_name(&file.name) && is_part(file)) {
+        return Err(format::part_of_append_only());
+    }
+    let is_whole =
+        |file: &File, end| is_data_name(&file.name) && plain_name(&file.name).ends_with(end) && !is_part(file);
+    logs.extend(files.extract_if(.., |file| is_whole(file, ".aof") && file.bytes > 0).map(|file| vec![file]));
+    let snapshots = || files.iter().filter(|file| is_whole(file, ".rdb"));
+    let [saved_s, appended_s] =
+        [snapshots().map(|file| file.modified_s).max(), logs.iter().flatten().map(|file| file.modified_s).max()];
+    let is_log_current = saved_s.zip(appended_s).is_none_or(|(saved, appended)| saved - appended < OUTDATED_AFTER_S);
+    match (logs.pop(), logs.len(), snapshots().count()) {
+        (None, _, 0) => {
+            let message = format!("{folder} is neither a file nor a folder with RDB files or an append-only file");
+            Err(Failure::new("RdbMissing", message))
+        }
+        (None, ..) => Ok((Role::Snapshot, files.extract_if(.., |file| is_whole(file, ".rdb")).collect())),
+        (Some(parts), 0, 0 | 1) if is_log_current => Ok((Role::AppendOnly, parts)),
+        // One server's flush, or its deletion of a key that it had migrated, would erase another's keys.
+        (Some(_), ..) => {
+            let message = format!(
+                "{folder} has an append-only file beside the files of other servers, or a newer RDB file: name the file or folder to import, or keep only the RDB files"
+            );
+            Err(Failure::new("NotRdb", message))
+        }
+    }
+}
+
+fn is_manifest(file: &File) -> bool {
+    is_data_name(&file.name) && plain_name(&file.name).ends_with(".manifest")
+}
+
+/// Takes the files that a manifest names, which may have been compressed since.
+async fn take_parts(manifest: &File, folder: &str, files: &mut Vec<File>) -> Result<Vec<File>, Failure> {
+    let (input, download) = manifest.open().await?;
+    let read = blocking(move || {
+        let mut text = Vec::new();
+        format::unpack(input)?.take(MANIFEST_BYTES_MAX).read_to_end(&mut text).map_err(BadRdb::Io)?;
+        Ok(part_names(&text))
+    });
+    let unreadable = || Failure::new("RdbDamaged", format!("{} is no manifest of an append-only file", manifest.name));
+    let names = tokio::try_join!(download, read)?.1.ok_or_else(unreadable)?;
+    let take = |name: String| {
+        let path = format!("{folder}{name}");
+        let at =
+            files.iter().position(|file| file.name.starts_with(&path) && plain_name(&file.name) == plain_name(&path));
+        let message = || format!("{path} is missing, which is a part of the append-only file {}", manifest.name);
+        at.map(|at| files.remove(at)).ok_or_else(|| Failure::new("RdbMissing", message()))
+    };
+    names.into_iter().map(take).collect()
+}
+
+/// Reads lines such as `file NAME seq 1 type b`, which are quoted like inline commands. The base comes first.
+fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
+    let mut parts = Vec::new();
+    let lines = manifest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(manifest).split(|byte| *byte == b'\n');
+    for line in lines.map(<[u8]>::trim_ascii).filter(|line| !line.is_empty() && !line.starts_with(b"#")) {
+        let (mut parser, line) = (RequestParser::new(), [line, b"\n"].concat());
+        let Ok(Parsed::Complete { .. }) = parser.advance(&line, &ParseLimits::AUTHENTICATED) else { return None };
+        let words: Vec<&[u8]> = parser.args(&line).collect();
+        let value = |name: &[u8]| words.as_chunks().0.iter().find(|[key, _]| *key == name).map(|[_, value]| *value);
+        let name = String::from_utf8(value(b"file")?.to_vec()).ok()?;
+        match value(b"type")? {
+            b"b" => parts.insert(0, name),
+            b"i" => parts.push(name),
+            // The server was about to delete it.
+            b"h" => {}
+            _ => return None,
+        }
+    }
+    Some(parts).filter(|parts| !parts.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::part_names;
+    use crate::bridge::server::garbled;
+
+    #[test]
+    fn a_manifest_names_its_base_first_and_garbage_names_no_more_than_its_lines() {
+        let manifest = b"# a comment\r\nfile old seq 1 type h\r\nfile \"a b.incr\" seq 2 type i startoffset 7\nfile base seq 2 type b";
+        assert_eq!(part_names(manifest).unwrap(), ["base", "a b.incr"]);
+        assert_eq!([part_names(b""), part_names(b"file a seq 1")], [None, None]);
+        assert!(garbled(manifest).all(|text| part_names(&text).is_none_or(|names| names.len() <= 3)));
+    }
+}
