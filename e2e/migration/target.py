@@ -3,7 +3,7 @@
 import json
 import pathlib
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import redis
@@ -100,6 +100,7 @@ class Targets:
         password: str | None = None,
         secret: dict[str, str] | None = None,
         wait: bool = True,
+        buckets: Iterable[str] = (),
         **spec: Any,
     ) -> Target:
         """`secret` becomes the Secret `source`. Other keywords are fields of the spec."""
@@ -116,6 +117,8 @@ class Targets:
             defaults["auth"] = {"passwordSecret": {"name": "password"}}
             documents.append(resource("v1", "Secret", "password", stringData={"password": password}))
         documents.append(resource("cache.ringmaster.dev/v1alpha1", "CacheCluster", "target", spec=defaults | spec))
+        for bucket in buckets:
+            documents.append(resource("cache.ringmaster.dev/v1alpha1", "CacheBucket", bucket, spec={"cluster": "target"}))
         with tempfile.NamedTemporaryFile("w", dir=self.folder, suffix=".yaml", delete=False) as manifest:
             manifest.write("\n---\n".join(documents))
         target = Target(self.start_playground("-f", manifest.name, *arguments, wait=False), is_cluster, password)

@@ -1,0 +1,130 @@
+"""What would show only after the cut-over shows before it, and the source is never harmed."""
+
+import contextlib
+import os
+import threading
+
+import pytest
+import redis
+from dataset import pipelined
+from replacement import until
+from servers import HOST, Endpoint
+
+NO_PSYNC = ['rename-command PSYNC ""', "notify-keyspace-events EA"]
+
+
+def warnings(target):
+    return "\n".join(target.report()["warnings"])
+
+
+def refusal(target, *flags):
+    result = target.playground.attempt("cut-over", *flags)
+    assert result.returncode == 1, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+@contextlib.contextmanager
+def repeating(action, every_s):
+    ended = threading.Event()
+
+    def repeat():
+        while not ended.wait(every_s):
+            with contextlib.suppress(redis.RedisError):
+                action()
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+def test_a_copy_above_its_limit_is_cut_over_only_if_that_is_accepted(servers, targets):
+    source = servers.standalone()
+    target = targets.following(source, memory={"max": "32Mi"})
+    fill = [("SET", f"k{number}", "x" * 1_000) for number in range(34_000)]
+    pipelined(source.node(), fill)
+    target.until(lambda: "--accept TooLittleMemory" in warnings(target))
+    for flags in [], ["--dry-run"]:
+        assert "TooLittleMemory: Shard 0" in refusal(target, "--ignore-clients", *flags)
+    pipelined(source.node(), [("DEL", key) for _, key, _ in fill[:9_000]])
+    target.until(lambda: "TooLittleMemory" not in warnings(target))
+    pipelined(source.node(), fill)
+    target.until(lambda: "TooLittleMemory" in warnings(target))
+    assert "Nothing refuses" in target.cut_over("--dry-run", "--accept", "TooLittleMemory")
+    assert source.call("SET", "not fenced", 1)
+    target.cut_over("--accept", "TooLittleMemory")
+
+
+def test_forwarding_into_two_shards_keeps_the_refusals_of_both_sides(servers, targets):
+    source = servers.standalone("valkey9", 'rename-command FLUSHALL ""', password="old")
+    source.node().mset({str(number): number for number in range(100)})
+    target = targets.following(source, shards=2)
+    proxy = Endpoint(target.playground.named(r"Without cluster support: \S+:(\d+)"))
+    for words, error in [(["FLUSHALL"], "unknown command"), (["SORT", "ids", "BY", "w_*"], "Cluster mode")]:
+        with pytest.raises(redis.ResponseError, match=error):
+            proxy.call(*words)
+    assert source.call("DBSIZE") == 100
+    assert proxy.call("EVAL", "return redis.call('GET', '7')", 0) == b"7"
+    target.until(lambda: all(part in warnings(target) for part in ["-flushall.", "runs scripts", "set spec.auth"]))
+    assert proxy.call("FLUSHDB") and source.call("DBSIZE") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lines", [[], NO_PSYNC], ids=["psync", "scan"])
+def test_a_large_key_does_not_make_a_nearly_full_source_evict(servers, targets, lines):
+    source = servers.standalone("valkey9", "maxmemory-policy allkeys-lru", *lines)
+    pipelined(source.node(), [("SET", f"session:{number}", "x" * 1_000) for number in range(30_000)])
+    pipelined(source.node(), [("HSET", "catalog", number, os.urandom(1_000)) for number in range(15_000)])
+    limit = int(source.info("memory")["used_memory"] / 0.9)
+    source.call("CONFIG", "SET", "maxmemory", limit)
+    target = targets.following(source, wait=False)
+    if lines:
+        assert target.problem()["reason"] == "SourceFull"
+        source.call("CONFIG", "SET", "maxmemory", 0)
+    target.caught_up()
+    source.call("CONFIG", "SET", "maxmemory", limit)
+    assert "left out 1 busy or large key" in target.cut_over()
+    assert (source.info("stats")["evicted_keys"], target.call("HLEN", "catalog")) == (0, 15_000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lines", [[], NO_PSYNC], ids=["psync", "scan"])
+def test_a_string_that_clients_could_not_use_stops_the_cut_over(servers, targets, lines):
+    source = servers.standalone("valkey9", *lines)
+    source.call("SETBIT", "seen", 640_000_000, 1)
+    target = targets.following(source, memory={"max": "1Gi"})
+    target.until(lambda: '"seen"' in warnings(target) and "memory.clients" in warnings(target))
+    assert "LargeKeys" in refusal(target, "--ignore-clients")
+    source.call("DEL", "seen")
+    target.cut_over()
+
+
+@pytest.mark.slow
+def test_readers_at_a_replica_and_brief_writers_stop_the_cut_over_and_probes_do_not(servers, targets):
+    source = servers.standalone()
+    replica = servers.standalone("valkey9", f"replicaof {HOST} {source.port}")
+    until(replica.is_replicating, source.log)
+    source.call("CONFIG", "SET", "min-replicas-to-write", 1)
+    target = targets.following(source)
+    with replica.node(client_name="reader") as reader:
+        reader.get("price")
+        assert "(reader)" in refusal(target)
+    with repeating(lambda: source.call("INCR", "orders"), 0.1):
+        assert "ClientsAtSource" in refusal(target)
+    with repeating(lambda: source.call("PING"), 0.1):
+        target.cut_over(ignore_clients=False)
+    assert replica.call("CONFIG", "GET", "min-replicas-to-write")[1] == b"99"
+    with repeating(lambda: source.call("INCR", "orders"), 0.1):
+        target.until(lambda: "has refused writes" in warnings(target))
+    assert "min-replicas-to-write was 1" in warnings(target)
+
+
+@pytest.mark.slow
+def test_a_source_at_maxclients_is_not_blamed_on_the_password(servers, targets):
+    source = servers.standalone("valkey9", "maxclients 1", password="old")
+    with source.node() as only:
+        until(only.ping, source.log)
+        assert "Raise its maxclients" in targets.following(source, wait=False).problem()["message"]
