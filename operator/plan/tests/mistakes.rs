@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::jiff::SignedDuration;
 use proptest::prelude::*;
 use ringmaster_plan::crd::OnNoRoom;
-use ringmaster_plan::{build, plan};
+use ringmaster_plan::{Step, build, plan};
 use ringmaster_ring::{MemberId, ShardId};
 
 use crate::world::World;
@@ -176,6 +177,12 @@ fn a_pair_that_lost_both_copies_starts_empty_although_its_witness_survives() {
     pass(&mut world, 3);
     assert!(condition(&world, "DataLost").starts_with("True"));
     assert!(!condition(&world, "Degraded").contains("--force"));
+    pass(&mut world, 5);
+    // A witness that led the ring goes on saying so.
+    let mut observed = world.observed();
+    observed.statuses.values_mut().for_each(|status| status.ring_leader = Some(MemberId(3)));
+    let later = plan(&observed, world.now + SignedDuration::from_secs(10));
+    assert!(later.steps.iter().any(|note| matches!(note.step, Step::CreateIdentity(_))), "{:?}", later.steps);
     world.settle(150);
     assert!(condition(&world, "Ready").starts_with("True") && condition(&world, "DataLost").starts_with("True"));
     assert_eq!((world.formed, world.workloads.len()), (2, 3));

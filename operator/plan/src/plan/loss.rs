@@ -24,8 +24,12 @@ const LEADERLESS_S: i64 = 10;
 /// could bring back a vote or a copy.
 pub(super) fn has_nothing_left(view: &View<'_>, ring: &Ring) -> bool {
     let is_spent = |status: &MemberStatus| {
-        let could_lead = status.electorates.as_ref().is_some_and(|voters| could_win_election(view, voters));
-        !recovery::holds_data(status) && status.ring_leader.is_none() && !could_lead
+        // A leader that has lost its majority still calls itself the leader.
+        let could_lead = match &status.electorates {
+            Some(electorates) => could_win_election(view, electorates),
+            None => status.ring_leader.is_some(),
+        };
+        !recovery::holds_data(status) && !could_lead
     };
     view.lacks_quorum(ring)
         && view.observed.volumes.is_empty()
