@@ -12,7 +12,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use ringmaster_plan::crd::CacheClusterStatus;
-use ringmaster_plan::{Step, plan};
+use ringmaster_plan::{Step, plan, recover};
 use ringmaster_ring::{Command, MemberId, MemberStatus, Ring};
 
 use crate::kubernetes::Kubernetes;
@@ -102,7 +102,10 @@ impl World {
             Doing::Ask => self.ask_members(),
             Doing::List { statuses, ring } => {
                 let observed = self.kubernetes.observed(statuses, ring.map(|ring| Ring::clone(&ring)));
-                let plan = plan(&observed, Kubernetes::timestamp(self.now_ms));
+                let now = Kubernetes::timestamp(self.now_ms);
+                let plan = plan(&observed, now);
+                let is_advised = plan.status.conditions.iter().any(|it| it.message.contains("/ringmaster recover"));
+                self.recovery_refusal = is_advised.then(|| recover(&observed, &[], None, now).err()).flatten();
                 let steps = plan.steps.into_iter().map(|note| note.step).collect();
                 Doing::Act { steps, status: Box::new(plan.status), busy: plan.busy }
             }

@@ -23,7 +23,8 @@ impl World {
         let is_ready =
             status.conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True");
         let gives_up_data = says("set it to StartEmpty");
-        let gives_up_ring = says("--force") || says("delete the pods of all members");
+        let gives_up_ring =
+            says("--force") || self.recovery_refusal.iter().any(|why| why.contains("discards all data"));
         let waits = self.kubernetes.cluster.spec.consistency.on_data_loss == Some(crd::OnDataLoss::Wait);
         if gives_up_data && waits {
             self.trace.line(format_args!("the owner gives up the lost data"));

@@ -196,6 +196,8 @@ pub(crate) struct World {
     pub(crate) operators: Vec<Operator>,
     /// Until when the owner of the cluster deletes nothing again.
     pub(crate) owner_waits_until_ms: u64,
+    /// Why `ringmaster recover` would refuse, while the status recommends it.
+    pub(crate) recovery_refusal: Option<String>,
     /// When the newest ring was first seen.
     pub(crate) ring_changed_ms: u64,
     /// What ends when.
@@ -260,6 +262,7 @@ impl World {
             kubernetes,
             operators: vec![Operator::begins_at(0)],
             owner_waits_until_ms: 0,
+            recovery_refusal: None,
             ring_changed_ms: 0,
             endings: BTreeMap::new(),
             next_ending: 0,
