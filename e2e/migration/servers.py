@@ -17,6 +17,8 @@ from replacement import until
 KINDS = ["redis7", "redis8", "valkey9"]
 HOST = "127.0.0.1"
 SLOTS = 16_384
+# The configuration of a server that can be followed only with SCAN and notifications.
+SCAN_ONLY = ['rename-command PSYNC ""', "notify-keyspace-events EA"]
 # Each worker of pytest-xdist has its own ports, above those of playgrounds and below the ephemeral ones.
 FIRST_PORT = 20_000 + 500 * int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 PORTS = itertools.cycle(range(FIRST_PORT, FIRST_PORT + 500))

@@ -52,6 +52,15 @@ class Target(Endpoint):
         """Waits until the bridge reports a problem, and returns its reason and message."""
         return self.until(lambda: self.report().get("problem"))
 
+    def warnings(self) -> str:
+        return "\n".join(self.report()["warnings"])
+
+    def refusal(self, *flags: str) -> Any:
+        """What a cut-over prints that must fail."""
+        result = self.playground.attempt("cut-over", *flags)
+        assert result.returncode == 1, result.stdout + result.stderr
+        return result.stdout + result.stderr
+
     def serving(self) -> None:
         """Waits until every primary answers requests for data."""
 
@@ -118,7 +127,9 @@ class Targets:
             documents.append(resource("v1", "Secret", "password", stringData={"password": password}))
         documents.append(resource("cache.ringmaster.dev/v1alpha1", "CacheCluster", "target", spec=defaults | spec))
         for bucket in buckets:
-            documents.append(resource("cache.ringmaster.dev/v1alpha1", "CacheBucket", bucket, spec={"cluster": "target"}))
+            documents.append(
+                resource("cache.ringmaster.dev/v1alpha1", "CacheBucket", bucket, spec={"cluster": "target"})
+            )
         with tempfile.NamedTemporaryFile("w", dir=self.folder, suffix=".yaml", delete=False) as manifest:
             manifest.write("\n---\n".join(documents))
         target = Target(self.start_playground("-f", manifest.name, *arguments, wait=False), is_cluster, password)

@@ -51,13 +51,15 @@ def test_a_compressed_folder_with_a_torn_end_loads_and_an_incomplete_one_is_refu
     folder = shutil.copytree(source.folder / "appendonlydir", tmp_path / "copy")
     increment = next(folder.glob("*.incr.aof"))
     assert "only a part" in targets.importing(increment, wait=False).playground.failure()
-    increment.write_bytes(increment.read_bytes() + b"*1\r\n$5\r\nMULTI\r\n*2\r\n$4\r\nINCR\r\n$1\r\na\r\n*1\r\n$4\r\nEX")
+    increment.write_bytes(
+        increment.read_bytes() + b"*1\r\n$5\r\nMULTI\r\n*2\r\n$4\r\nINCR\r\n$1\r\na\r\n*1\r\n$4\r\nEX"
+    )
     for path in list(folder.iterdir()):
         path.with_name(f"{path.name}.gz").write_bytes(gzip.compress(path.read_bytes()))
         path.unlink()
     target = targets.importing(folder)
     assert_same(source, target)
-    target.until(lambda: "ends within a command" in target.output())
+    target.until(lambda: "ends within a command" in target.output() and "about 1 key" in target.output())
 
     (folder / "dump.rdb").write_bytes(source.save().read_bytes())
     os.utime(folder / "dump.rdb", (time.time() + 7_200,) * 2)

@@ -1,44 +1,13 @@
 """What would show only after the cut-over shows before it, and the source is never harmed."""
 
-import contextlib
 import os
-import threading
 
 import pytest
 import redis
 from dataset import pipelined
 from replacement import until
-from servers import HOST, Endpoint
-
-NO_PSYNC = ['rename-command PSYNC ""', "notify-keyspace-events EA"]
-
-
-def warnings(target):
-    return "\n".join(target.report()["warnings"])
-
-
-def refusal(target, *flags):
-    result = target.playground.attempt("cut-over", *flags)
-    assert result.returncode == 1, result.stdout + result.stderr
-    return result.stdout + result.stderr
-
-
-@contextlib.contextmanager
-def repeating(action, every_s):
-    ended = threading.Event()
-
-    def repeat():
-        while not ended.wait(every_s):
-            with contextlib.suppress(redis.RedisError):
-                action()
-
-    thread = threading.Thread(target=repeat)
-    thread.start()
-    try:
-        yield
-    finally:
-        ended.set()
-        thread.join()
+from servers import HOST, SCAN_ONLY, Endpoint
+from workload import repeating
 
 
 def test_a_copy_above_its_limit_is_cut_over_only_if_that_is_accepted(servers, targets):
@@ -46,13 +15,13 @@ def test_a_copy_above_its_limit_is_cut_over_only_if_that_is_accepted(servers, ta
     target = targets.following(source, memory={"max": "32Mi"})
     fill = [("SET", f"k{number}", "x" * 1_000) for number in range(34_000)]
     pipelined(source.node(), fill)
-    target.until(lambda: "--accept TooLittleMemory" in warnings(target))
+    target.until(lambda: "--accept TooLittleMemory" in target.warnings())
     for flags in [], ["--dry-run"]:
-        assert "TooLittleMemory: Shard 0" in refusal(target, "--ignore-clients", *flags)
+        assert "TooLittleMemory: Shard 0" in target.refusal("--ignore-clients", *flags)
     pipelined(source.node(), [("DEL", key) for _, key, _ in fill[:9_000]])
-    target.until(lambda: "TooLittleMemory" not in warnings(target))
+    target.until(lambda: "TooLittleMemory" not in target.warnings())
     pipelined(source.node(), fill)
-    target.until(lambda: "TooLittleMemory" in warnings(target))
+    target.until(lambda: "TooLittleMemory" in target.warnings())
     assert "Nothing refuses" in target.cut_over("--dry-run", "--accept", "TooLittleMemory")
     assert source.call("SET", "not fenced", 1)
     target.cut_over("--accept", "TooLittleMemory")
@@ -68,12 +37,12 @@ def test_forwarding_into_two_shards_keeps_the_refusals_of_both_sides(servers, ta
             proxy.call(*words)
     assert source.call("DBSIZE") == 100
     assert proxy.call("EVAL", "return redis.call('GET', '7')", 0) == b"7"
-    target.until(lambda: all(part in warnings(target) for part in ["-flushall.", "runs scripts", "set spec.auth"]))
+    target.until(lambda: all(part in target.warnings() for part in ["-flushall.", "runs scripts", "set spec.auth"]))
     assert proxy.call("FLUSHDB") and source.call("DBSIZE") == 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lines", [[], NO_PSYNC], ids=["psync", "scan"])
+@pytest.mark.parametrize("lines", [[], SCAN_ONLY], ids=["psync", "scan"])
 def test_a_large_key_does_not_make_a_nearly_full_source_evict(servers, targets, lines):
     source = servers.standalone("valkey9", "maxmemory-policy allkeys-lru", *lines)
     pipelined(source.node(), [("SET", f"session:{number}", "x" * 1_000) for number in range(30_000)])
@@ -91,13 +60,13 @@ def test_a_large_key_does_not_make_a_nearly_full_source_evict(servers, targets, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lines", [[], NO_PSYNC], ids=["psync", "scan"])
+@pytest.mark.parametrize("lines", [[], SCAN_ONLY], ids=["psync", "scan"])
 def test_a_string_that_clients_could_not_use_stops_the_cut_over(servers, targets, lines):
     source = servers.standalone("valkey9", *lines)
     source.call("SETBIT", "seen", 640_000_000, 1)
     target = targets.following(source, memory={"max": "1Gi"})
-    target.until(lambda: '"seen"' in warnings(target) and "memory.clients" in warnings(target))
-    assert "LargeKeys" in refusal(target, "--ignore-clients")
+    target.until(lambda: '"seen"' in target.warnings() and "memory.clients" in target.warnings())
+    assert "LargeKeys" in target.refusal("--ignore-clients")
     source.call("DEL", "seen")
     target.cut_over()
 
@@ -111,15 +80,15 @@ def test_readers_at_a_replica_and_brief_writers_stop_the_cut_over_and_probes_do_
     target = targets.following(source)
     with replica.node(client_name="reader") as reader:
         reader.get("price")
-        assert "(reader)" in refusal(target)
+        assert "(reader)" in target.refusal()
     with repeating(lambda: source.call("INCR", "orders"), 0.1):
-        assert "ClientsAtSource" in refusal(target)
+        assert "ClientsAtSource" in target.refusal()
     with repeating(lambda: source.call("PING"), 0.1):
         target.cut_over(ignore_clients=False)
     assert replica.call("CONFIG", "GET", "min-replicas-to-write")[1] == b"99"
     with repeating(lambda: source.call("INCR", "orders"), 0.1):
-        target.until(lambda: "has refused writes" in warnings(target))
-    assert "min-replicas-to-write was 1" in warnings(target)
+        target.until(lambda: "has refused writes" in target.warnings())
+    assert "min-replicas-to-write was 1" in target.warnings()
 
 
 @pytest.mark.slow

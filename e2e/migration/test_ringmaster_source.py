@@ -8,7 +8,6 @@ from dataset import content, fill
 from ledgers import assert_all_kept, running_ledgers
 from replacement import ready_ports
 from servers import HOST, Endpoint
-from test_losses import refusal, warnings
 
 NOTIFY = {"notify-keyspace-events": "EA"}
 
@@ -36,7 +35,7 @@ def test_an_application_moves_from_a_pair_into_three_shards_and_loses_nothing(ta
         assert "notify-keyspace-events" in new.problem()["message"]
         old.call("CONFIG", "SET", "notify-keyspace-events", "EA")
         new.caught_up()
-        assert "ClientsAtSource" in refusal(new) and "Tags" in warnings(new)
+        assert "ClientsAtSource" in new.refusal() and "Tags" in new.warnings()
         for ledger in ledgers:
             ledger.move(proxy_port(new))
             ledger.writing()
@@ -77,5 +76,17 @@ def test_a_source_with_buckets_is_fenced_only_if_that_is_accepted(targets):
     old.until(lambda: "shop" in json.dumps(old.info("follow")))
     as_source(old).secret = {"password": "old"}
     new = targets.following(old)
-    assert "Buckets are not copied, and the fence stops their writes too: shop." in refusal(new, "--ignore-clients")
+    assert "Buckets are not copied, and the fence stops their writes too: shop." in new.refusal("--ignore-clients")
     new.cut_over("--accept", "Buckets")
+
+
+@pytest.mark.slow
+def test_a_flushed_tag_stays_flushed_and_a_bloom_filter_carries_over(targets):
+    old = targets.start(config=NOTIFY)
+    old.call("SET", "price", "old", "TAGS", 1, "prices")
+    old.call("BF.ADD", "seen", "ann")
+    new = targets.following(as_source(old))
+    new.playground.command("verify")
+    old.call("FLUSHTAG", "prices")
+    new.cut_over()
+    assert (new.call("GET", "price"), new.call("BF.EXISTS", "seen", "ann")) == (None, 1)

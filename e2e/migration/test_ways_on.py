@@ -2,9 +2,12 @@
 
 import pytest
 from dataset import assert_same, pipelined
-from test_losses import NO_PSYNC, refusal, repeating, warnings
+from servers import SCAN_ONLY
+from workload import repeating
 
-BOTH_PATHS = pytest.mark.parametrize("lines", [[], pytest.param(NO_PSYNC, marks=pytest.mark.slow)], ids=["psync", "scan"])
+BOTH_PATHS = pytest.mark.parametrize(
+    "lines", [[], pytest.param(SCAN_ONLY, marks=pytest.mark.slow)], ids=["psync", "scan"]
+)
 
 
 def write(endpoint, prefix, count):
@@ -34,7 +37,7 @@ def test_half_a_copy_does_not_serve(servers, targets):
     target.until(lambda: target.report().get("phase") == "Copying")
     source.call("CLIENT", "KILL", "TYPE", "replica")
     source.kill()
-    assert "CopyIncomplete" in refusal(target, "--source-lost")
+    assert "CopyIncomplete" in target.refusal("--source-lost")
 
 
 def test_a_source_that_restarts_from_an_older_snapshot_does_not_erase_the_copy(servers, targets):
@@ -71,7 +74,7 @@ def test_verify_finds_and_repairs_keys_while_they_change(servers, targets):
 
 @pytest.mark.slow
 def test_verify_repairs_a_write_that_sent_no_notification(servers, targets):
-    source = servers.standalone("valkey9", *NO_PSYNC)
+    source = servers.standalone("valkey9", *SCAN_ONLY)
     source.call("SET", "bits", "a")
     target = targets.following(source)
     source.node().pipeline().execute_command("BITFIELD bits OVERFLOW FAIL SET u2 99 9").set("other", 1).execute()
@@ -94,7 +97,7 @@ def test_a_new_copy_ends_a_lack_of_memory_and_a_stop_at_a_renamed_command(server
     write(source, "after", 10)
     target.playground.command("copy-again")
     target.caught_up()
-    assert "has once stopped" in warnings(target)
+    assert "has once stopped" in target.warnings()
     target.cut_over()
     assert_same(source, target)
 

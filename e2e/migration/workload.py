@@ -1,10 +1,14 @@
 """Seeded random writes of every type, among them all that a server rewrites before it replicates them."""
 
+import contextlib
 import random
 import re
+import threading
 import time
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import redis
 from redis.crc import key_slot
 from servers import Endpoint
 
@@ -80,3 +84,22 @@ def dump_of(source: Endpoint) -> Any:
     with source.client() as client:
         client.set("dumped", 7)
         return client.dump("dumped")
+
+
+@contextlib.contextmanager
+def repeating(request: Callable[[], Any], every_s: float) -> Iterator[None]:
+    """Repeats a request in the background, also if the server refuses it."""
+    ended = threading.Event()
+
+    def repeat() -> None:
+        while not ended.wait(every_s):
+            with contextlib.suppress(redis.RedisError):
+                request()
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()

@@ -196,6 +196,9 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
     }
     let unfenced = follow.unfenced || follow.accept.contains(&Loss::SourceLost);
     before.status.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+    if options.source_lost {
+        note("warning: If the source is lost, so are the writes that had not been copied yet.");
+    }
     let request = Edit::serve(Serve::Here, follow);
     let interrupted = crate::signals::interruption()?;
     // Not interrupted, or the request could overtake its withdrawal.

@@ -27,13 +27,10 @@ const BUILT_IN_MODULES: [&str; 2] = ["lua", "vectorset"];
 /// Replicas, Sentinels and operators send these commands; applications do not need them.
 const ADMINISTRATION: &str = "acl bgrewriteaof bgsave cluster commandlog config debug failover hotkeys latency lolwut \
     memory migrate module pfdebug pfselftest psync replconf replicaof save shutdown slaveof slowlog sync trimslots";
+const BULK_LENGTH: &str = "proto-max-bulk-len";
 /// Settings that applications notice, with their defaults in Redis and here.
-const SETTINGS: [(&str, &str); 4] = [
-    ("notify-keyspace-events", ""),
-    ("timeout", "0"),
-    ("proto-max-bulk-len", "536870912"),
-    ("busy-reply-threshold", "5000"),
-];
+const SETTINGS: [(&str, &str); 4] =
+    [("notify-keyspace-events", ""), ("timeout", "0"), (BULK_LENGTH, "536870912"), ("busy-reply-threshold", "5000")];
 
 /// Keeps the warnings current. The copier reports failures.
 pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
@@ -139,7 +136,8 @@ impl Check<'_> {
 
     async fn settings(&mut self, server: &Server) -> Result<(), Failure> {
         let (mut changed, mut is_readable) = (Vec::new(), false);
-        for (name, default) in SETTINGS {
+        // A Ringmaster derives its limit from memory.clients.
+        for (name, default) in SETTINGS.into_iter().filter(|(name, _)| !server.is_ringmaster || *name != BULK_LENGTH) {
             let value = server.setting(name).await?;
             is_readable |= value.is_some();
             let value =
@@ -186,19 +184,19 @@ impl Check<'_> {
         // The field is there only while min-replicas-to-write is in force.
         if info.text("min_slaves_good_slaves").is_some() {
             self.warn(
-            "The source sets min-replicas-to-write, and counts the bridge as a replica although it cannot take over. \
-             The equivalent here is spec.consistency.minInSync."
-                .into(),
-        );
+                "The source sets min-replicas-to-write, and counts the bridge as a replica although it cannot take \
+                 over. The equivalent here is spec.consistency.minInSync."
+                    .into(),
+            );
         }
         let backlog =
             info.number("repl_backlog_size").filter(|_| ring.settings.following.is_some() && !info.is_ringmaster());
         if let Some(bytes) = backlog.filter(|bytes| *bytes < BACKLOG_BYTES_MIN) {
             self.warn(format!(
-            "The source's repl-backlog-size is {} KiB, so a short interruption costs a full copy: raise it to hold a \
-             minute of writes.",
-            bytes >> 10
-        ));
+                "The source's repl-backlog-size is {} KiB, so a short interruption costs a full copy: raise it to \
+                 hold a minute of writes.",
+                bytes >> 10
+            ));
         }
     }
 
@@ -207,7 +205,7 @@ impl Check<'_> {
         let Some(beyond) = listed(beyond) else { return Ok(()) };
         let message = format!(
             "The source has keys in database {beyond}, but Ringmaster has databases 0 to {}: move those keys, or cover \
-         them with skipKeys.",
+             them with skipKeys.",
             DATABASES - 1
         );
         if self.bridge.task.skip_keys.is_empty() {
@@ -246,8 +244,9 @@ impl Check<'_> {
         let denials = disabled.map(|(name, _)| format!("-{name}"));
         if let Some(denials) = listed(denials.filter(|denial| !rules.split(' ').any(|rule| rule == denial))) {
             self.warn(format!(
-            "The source has disabled commands that will work after the cut-over. To deny them, add these rules to the user default in spec.auth.users: {denials}."
-        ));
+                "The source has disabled commands that will work after the cut-over. To deny them, add these rules \
+                 to the user default in spec.auth.users: {denials}."
+            ));
         }
         Ok(())
     }
@@ -275,7 +274,7 @@ impl Check<'_> {
         if !server.is_ringmaster {
             return Ok(());
         }
-        self.warn("Tags, refill tokens and memcached flags are not copied.".into());
+        self.warn("Tags, refill tokens and memcached flags are not copied, so FLUSHTAG will miss copied keys.".into());
         let said = server.barrier(None).await?;
         self.lose(listed(said.text("buckets").unwrap_or_default().split_whitespace()).map(|buckets| {
             let message =
@@ -294,9 +293,10 @@ impl Check<'_> {
             && sink::progress(self.bridge, shard, &[]).await?.cluster_mode
         {
             self.warn(
-            "The source runs scripts, which may use any key there. After the cut-over, each can use only the slot of its KEYS: test them in cluster mode, or use clusterMode: false."
-                .into(),
-        );
+                "The source runs scripts, which may use any key there. After the cut-over, each can use only the \
+                 slot of its KEYS: test them in cluster mode, or use clusterMode: false."
+                    .into(),
+            );
         }
         Ok(())
     }

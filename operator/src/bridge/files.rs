@@ -15,14 +15,14 @@ use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use ringmaster_engine::{BadRdb, Pieces, RdbReader, UnixMs};
-use ringmaster_ring::{BridgePhase, ShardId};
+use ringmaster_ring::{BridgePhase, ShardId, SlotRange};
 use tokio::sync::mpsc;
 
 use self::choice::Role;
 use self::listing::File;
-use super::Bridge;
 use super::loader::{Loader, blocking, compile};
 use super::psync::Replay;
+use super::{Bridge, sink};
 use crate::backup::Failure;
 
 const KEYS_PER_REPORT: u64 = 1_024;
@@ -51,7 +51,14 @@ pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
             false => return Err(Failure::new("RdbCut", format!("{name} ends within a command or a transaction"))),
         }
     }
-    loader.flush().await
+    loader.flush().await?;
+    // Commands add and delete keys, so only the shards can count them.
+    let mut keys = 0;
+    for (shard, slots) in sink::parts(&loader.ring, &[SlotRange::ALL]) {
+        keys += sink::progress(bridge, shard, &slots).await?.keys;
+    }
+    bridge.report(|report| report.keys_done = keys);
+    Ok(())
 }
 
 /// Returns whether the file's last command was complete.

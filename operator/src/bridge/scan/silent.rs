@@ -9,7 +9,7 @@ use crate::backup::Failure;
 use crate::bridge::Bridge;
 use crate::bridge::server::Info;
 
-const FLUSHES: &[&str] = &["flushall", "flushdb", "swapdb", "sflush", "cluster|flushslot"];
+const FLUSHES: &[&str] = &["flushall", "flushdb", "flushtag", "swapdb", "sflush", "cluster|flushslot"];
 const GROUP_CHANGES: &[&str] = &["xreadgroup", "xack", "xackdel", "xdelex", "xnack", "xclaim", "xautoclaim"];
 /// These may count as a change although no key needs copying. Functions are compared at each exact barrier.
 const HARMLESS: &[&str] = &[
@@ -80,7 +80,7 @@ impl Counters {
         // CONFIG RESETSTAT may hide a flush.
         if now.flushes != last.flushes || now.commands < last.commands {
             let message =
-                "the source has flushed or swapped a database, or reset its statistics, so the copy starts over";
+                "the source has flushed keys, swapped databases or reset its statistics, so the copy starts over";
             return Err(Failure::new(FLUSHED, message));
         }
         let may_groups_differ = !now.has_commandstats || now.group_changes != last.group_changes;
