@@ -10,6 +10,7 @@ nameOverride: other-name
 fullnameOverride: other-fullname
 commonLabels: {common-label: common-value, cost-center: 4711}
 crds: {install: true, keep: false}
+deletionProtection: {enabled: true}
 rbac: {create: true, aggregate: true}
 serviceAccount:
   create: true
