@@ -436,8 +436,9 @@ fn about(step: &Step) -> String {
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
         Step::CreateMember(new) | Step::CheckRoom { like: new, .. } => format!("Member{}", new.member),
         Step::Volume(step) => format!("Member{}", step.member),
+        // It shares its reason with the recreation of a StatefulSet.
+        Step::ResetReplicas { member, .. } => format!("Member{member}Replicas"),
         Step::DeleteMember { member, .. }
-        | Step::ResetReplicas { member, .. }
         | Step::KillPod { member, .. }
         | Step::CancelRoomCheck { member }
         | Step::ResizePod { member, .. }
