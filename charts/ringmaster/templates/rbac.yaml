@@ -81,7 +81,7 @@ rules:
   - apiGroups: [""]
     resources: [pods/resize]
     verbs: [patch]
-  # The operator deletes a pod only to shorten its grace period.
+  # The operator deletes a pod only to free its room for a spare, or when its ring is lost.
   - apiGroups: [""]
     resources: [pods]
     verbs: [list, watch, delete]

@@ -45,9 +45,13 @@ impl Actor<'_> {
         unless_gone(within("patch statefulset", api.patch(&spec.member_name(member), &own_patch(), &patch)).await)
     }
 
+    /// A kubelet does not shorten a grace period that is running, so a terminating pod is deleted by force. That frees its
+    /// room at once, and its process exits once the ring has retired it.
     pub(super) async fn kill_pod(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        let params = DeleteParams::default().grace_period(KILL_GRACE_S as u32).preconditions(with_uid(uid));
+        let pod = self.observed.workloads.get(&member).and_then(|workload| workload.pod.as_ref());
+        let grace_s = if pod.is_some_and(|pod| pod.is_deleting()) { 0 } else { KILL_GRACE_S as u32 };
+        let params = DeleteParams::default().grace_period(grace_s).preconditions(with_uid(uid));
         unless_gone(within("delete pod", api.delete(&names::pod(&spec.name, member), &params)).await)
     }
 
