@@ -15,7 +15,7 @@ async fn a_removed_peer_loses_its_access_and_a_removed_policy_is_deleted() {
     let [shop, blog] = ["shop", "blog"].map(|app| json!({"podSelector": {"matchLabels": {"app": app}}}));
     for clients in [json!([shop, blog]), json!([shop])] {
         set(&api, &context, "networkPolicy", json!({"clients": clients})).await;
-        assert_eq!(api.object(POLICY)["spec"]["ingress"][2]["from"], clients);
+        assert_eq!(api.object(POLICY)["spec"]["ingress"][3]["from"], clients);
     }
     api.take_writes();
     look(&context).await;
