@@ -106,7 +106,7 @@ def test_a_new_copy_ends_a_lack_of_memory_and_a_stop_at_a_renamed_command(server
 def test_unusual_spellings_are_replayed(servers, targets):
     source = servers.standalone("redis8")
     target = targets.following(source)
-    for line in "SET c 2", "SET c 3 XX XX", "ZADD z 0x10 a -0x1.8p1 b", "HSETEX h FIELDS 1 a 5 EX 9000":
+    for line in "SET c 2", "SET c 3 XX XX", "HSETEX h FIELDS 1 a 5 EX 9000":
         source.call(*line.split())
     target.cut_over()
     assert_same(source, target)

@@ -8,7 +8,7 @@ mod reply;
 mod request;
 mod text;
 
-pub(crate) use number::{fixed_add, parse_decimal, parse_double, write_int};
+pub(crate) use number::{fixed_add, parse_double, write_int};
 pub use number::{parse_int, write_double};
 pub use reply::{Lookups, Protocol, ReplyBuf, reserve_for};
 pub use request::{ParseLimits, Parsed, ProtocolError, RequestParser, short_request};

@@ -6,7 +6,7 @@ use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::Entry;
 use crate::record::Change;
-use crate::resp::{ReplyBuf, fixed_add, parse_decimal, parse_int};
+use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int};
 
 const CROSSED_BOUNDS: CommandError = CommandError::Other("ERR LBOUND can't be greater than UBOUND");
 
@@ -105,7 +105,7 @@ impl<'a> Options<'a> {
     /// The same in the decimal arithmetic of INCRBYFLOAT.
     fn add_float(&self, old: Option<&[u8]>, reply: &mut ReplyBuf) -> Result<Option<Vec<u8>>, CommandError> {
         let number = |name: &str, text: &[u8]| {
-            parse_decimal(text).ok_or_else(|| CommandError::Said(format!("ERR {name} is not a valid float")))
+            parse_double(text).ok_or_else(|| CommandError::Said(format!("ERR {name} is not a valid float")))
         };
         let increment = self.increment.unwrap_or_default();
         if number("Increment", increment)?.is_infinite() {

@@ -5,7 +5,7 @@ use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{HashRef, Key};
 use crate::record::Change;
-use crate::resp::{Protocol, ReplyBuf, fixed_add, parse_decimal, parse_int, write_int};
+use crate::resp::{Protocol, ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
 
 pub(crate) fn hset(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -163,7 +163,7 @@ pub(crate) fn hincrby(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 
 pub(crate) fn hincrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, field, by] = args else { return Err(CommandError::Syntax) };
-    match parse_decimal(by) {
+    match parse_double(by) {
         None => return Err(CommandError::NotFloat),
         Some(by) if by.is_infinite() => return Err(CommandError::Other("ERR value is NaN or Infinity")),
         Some(_) => {}
@@ -173,7 +173,7 @@ pub(crate) fn hincrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyB
     let now = txn.now;
     let hash = txn.hash(&key)?;
     let old = hash.and_then(|hash| hash.get(seed, field)).unwrap_or(b"0");
-    if parse_decimal(old).is_none() {
+    if parse_double(old).is_none() {
         return Err(CommandError::HashNotFloat);
     }
     let sum = fixed_add(old, by).ok_or(CommandError::NotFinite)?;

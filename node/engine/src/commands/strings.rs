@@ -8,7 +8,7 @@ use super::{CommandError, CommandResult};
 use crate::engine::{Token, Txn};
 use crate::keyspace::{Entry, Extension, Key, Tag, ValueRef, tag_of};
 use crate::record::Change;
-use crate::resp::{ReplyBuf, fixed_add, parse_decimal, parse_int, write_int};
+use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
 
 /// A read may have to look up each tag of its key.
@@ -254,7 +254,7 @@ pub(crate) fn incrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
         None => b"0".to_vec(),
         Some(entry) => entry.value().with_string(<[u8]>::to_vec).ok_or(CommandError::WrongType)?,
     };
-    if parse_decimal(&old).is_none() || parse_decimal(by).is_none() {
+    if parse_double(&old).is_none() || parse_double(by).is_none() {
         return Err(CommandError::NotFloat);
     }
     let sum = fixed_add(&old, by).ok_or(CommandError::NotFinite)?;

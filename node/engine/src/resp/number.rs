@@ -55,27 +55,10 @@ pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     {
         return Some(integer as f64);
     }
-    let word = std::str::from_utf8(text).ok()?;
-    let value: f64 = word.parse().ok().or_else(|| parse_hexadecimal(&word.to_ascii_lowercase()))?;
+    let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     // Rust reads "1e999" as infinity; Redis calls that out of range.
     let said_infinity = text.iter().any(|b| matches!(b, b'i' | b'I'));
     (!value.is_nan() && (value.is_finite() || said_infinity)).then_some(value)
-}
-
-/// The same without hexadecimal numbers, for commands that add decimals exactly.
-pub(crate) fn parse_decimal(text: &[u8]) -> Option<f64> {
-    parse_double(text).filter(|_| !text.iter().any(|byte| byte.eq_ignore_ascii_case(&b'x')))
-}
-
-/// Reads numbers such as `0x10` and `-0x1.8p3`, with up to 32 digits.
-fn parse_hexadecimal(text: &str) -> Option<f64> {
-    let (sign, text) = text.split_once("0x").filter(|(sign, _)| matches!(*sign, "" | "+" | "-"))?;
-    let (digits, exponent) = text.split_once('p').unwrap_or((text, "0"));
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let digits = Some([whole, fraction].concat()).filter(|digits| !digits.starts_with('+'))?;
-    let exponent = f64::from(exponent.parse::<i32>().ok()?) - 4.0 * fraction.len() as f64;
-    let value = u128::from_str_radix(&digits, 16).ok()? as f64 * exponent.exp2();
-    Some(if sign == "-" { -value } else { value })
 }
 
 /// The shortest text that reads back as the same double, laid out as Redis does: integers without a point, and an exponent only
