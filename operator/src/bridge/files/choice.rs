@@ -46,9 +46,9 @@ pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure
         if !is_manifest(file) {
             return Ok((Role::Named, files));
         }
-        let folder = path.rsplit_once('/').map_or("./".to_owned(), |(folder, _)| format!("{folder}/"));
-        let mut beside = listing::list(origin, &folder).await?.files;
-        return Ok((Role::AppendOnly, take_parts(file, &folder, &mut beside).await?));
+        let folder = Some(folder_of(file)).filter(|folder| !folder.is_empty()).unwrap_or("./");
+        let mut beside = listing::list(origin, folder).await?.files;
+        return Ok((Role::AppendOnly, take_parts(file, folder, &mut beside).await?));
     }
     let (role, chosen) = take_data(&path, &mut files).await?;
     let left = files.into_iter().filter(|file| file.bytes > 0).map(|file| file.name).chain(other_folders);
@@ -64,15 +64,14 @@ pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure
 async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<File>), Failure> {
     let mut logs = Vec::new();
     for manifest in files.extract_if(.., |file| is_manifest(file)).collect::<Vec<_>>() {
-        let folder = manifest.name.rsplit_once('/').map_or(String::new(), |(folder, _)| format!("{folder}/"));
-        logs.push(take_parts(&manifest, &folder, files).await?);
+        logs.push(take_parts(&manifest, folder_of(&manifest), files).await?);
     }
-    let is_part = |file: &File| [".base.", ".incr."].iter().any(|word| plain_name(&file.name).contains(word));
-    if logs.is_empty() && files.iter().any(|file| is_data_name(&file.name) && is_part(file)) {
+    if logs.is_empty() && files.iter().any(|file| is_data_name(&file.name) && is_part_name(&file.name)) {
         return Err(format::part_of_append_only());
     }
-    let is_whole =
-        |file: &File, end| is_data_name(&file.name) && plain_name(&file.name).ends_with(end) && !is_part(file);
+    let is_whole = |file: &File, end| {
+        is_data_name(&file.name) && plain_name(&file.name).ends_with(end) && !is_part_name(&file.name)
+    };
     logs.extend(files.extract_if(.., |file| is_whole(file, ".aof") && file.bytes > 0).map(|file| vec![file]));
     let snapshots = || files.iter().filter(|file| is_whole(file, ".rdb"));
     let [saved_s, appended_s] =
@@ -93,6 +92,18 @@ async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<Fil
             Err(Failure::new("NotRdb", message))
         }
     }
+}
+
+/// Ends with a slash, unless it is empty.
+fn folder_of(file: &File) -> &str {
+    file.name.trim_end_matches(|c| c != '/')
+}
+
+/// Servers name the parts of an append-only file `NAME.SEQUENCE.base.rdb`, `.base.aof` and `.incr.aof`.
+fn is_part_name(path: &str) -> bool {
+    let name = plain_name(path);
+    let stem = [".base.rdb", ".base.aof", ".incr.aof"].iter().find_map(|end| name.strip_suffix(end));
+    stem.and_then(|stem| stem.rsplit_once('.')).is_some_and(|(_, sequence)| sequence.parse::<u64>().is_ok())
 }
 
 fn is_manifest(file: &File) -> bool {
@@ -142,8 +153,14 @@ fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::part_names;
+    use super::{is_part_name, part_names};
     use crate::bridge::server::garbled;
+
+    #[test]
+    fn only_a_servers_own_pattern_names_a_part_of_an_append_only_file() {
+        assert!(["data/appendonly.aof.1.base.rdb", "a.12.incr.aof.gz", "a.2.base.aof"].into_iter().all(is_part_name));
+        assert!(!["data.base.rdb", "my.data.base.rdb", "a.1.base.old.rdb", "a.incr.rdb"].into_iter().any(is_part_name));
+    }
 
     #[test]
     fn a_manifest_names_its_base_first_and_garbage_names_no_more_than_its_lines() {
