@@ -106,8 +106,28 @@ def test_a_new_copy_ends_a_lack_of_memory_and_a_stop_at_a_renamed_command(server
 def test_unusual_spellings_are_replayed(servers, targets):
     source = servers.standalone("redis8")
     target = targets.following(source)
-    for line in "SET c 2", "SET c 3 XX XX", "HSETEX h FIELDS 1 a 5 EX 9000":
+    for line in "SET c 2", "SET c 3 XX XX", "HSETEX h FIELDS 1 a 5 EX 9000", "ZADD z 0x10 a -0x1.8p3 b":
         source.call(*line.split())
     target.cut_over()
     assert_same(source, target)
     assert source.info("stats")["sync_full"] == 1
+
+
+@pytest.mark.slow
+def test_a_broken_link_resumes_at_once_after_several_full_copies(servers, targets):
+    source = servers.standalone("valkey9", "repl-backlog-size 16kb")
+    target = targets.following(source)
+
+    def break_link(written_bytes):
+        source.node().pipeline().client_kill_filter(_type="replica").set("written", "x" * written_bytes).execute()
+
+    for full_copies in 2, 3, 4:
+        break_link(1 << 20)
+        target.until(lambda copies=full_copies: source.info("stats")["sync_full"] == copies)
+        target.playground.command("verify")
+    # These writes would overrun the backlog during the pause that precedes a fifth full copy.
+    client = source.node()
+    with repeating(lambda: client.set("steady", "x" * 200), 0.05):
+        break_link(1)
+        target.until(lambda: source.info("stats")["sync_partial_ok"] or source.info("stats")["sync_full"] > 4)
+    assert source.info("stats")["sync_full"] == 4

@@ -15,6 +15,7 @@ mod repair;
 mod replay;
 mod rewrite;
 mod router;
+mod scores;
 mod spool;
 mod stream;
 

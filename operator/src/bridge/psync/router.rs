@@ -8,6 +8,7 @@ use ringmaster_engine::{FollowSteps, ParseLimits, Parsed, RequestParser, SourceP
 use ringmaster_ring::Slot;
 
 use super::rewrite::{Action, Rules, destination};
+use super::scores::with_decimal_scores;
 use crate::backup::Failure;
 use crate::bridge::loader::blocking;
 use crate::bridge::sink::{COMMAND_FAILED, Sink, common};
@@ -135,7 +136,9 @@ impl State {
             }
             _ => {
                 let mut first_slot = None;
-                for action in self.rules.rewrite(self.db, args)? {
+                let decimal = with_decimal_scores(args);
+                let decimal: Option<Vec<&[u8]>> = decimal.as_ref().map(|args| args.iter().map(Vec::as_slice).collect());
+                for action in self.rules.rewrite(self.db, decimal.as_deref().unwrap_or(args))? {
                     self.count(&action, &mut first_slot);
                     let behind = self.targets.iter_mut().filter(|target| target.at.offset < self.offset);
                     behind.for_each(|target| target.add(&action));
