@@ -67,6 +67,9 @@ def test_a_string_that_clients_could_not_use_stops_the_cut_over(servers, targets
     target = targets.following(source, memory={"max": "1Gi"})
     target.until(lambda: '"seen"' in target.warnings() and "memory.clients" in target.warnings())
     assert "LargeKeys" in target.refusal("--ignore-clients")
+    with pytest.raises(redis.ResponseError, match="raise memory.clients"):
+        target.call("GET", "seen")
+    assert source.info("commandstats")["cmdstat_get"]["calls"] == 1
     source.call("DEL", "seen")
     target.cut_over()
 

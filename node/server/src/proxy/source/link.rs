@@ -16,6 +16,7 @@ use crate::net::requests::Requests;
 const READ_BYTES: usize = 4 << 10;
 /// The buffer is freed after a longer reply.
 const KEPT_BYTES_MAX: usize = 64 << 10;
+pub(super) const REPLY_TOO_LARGE: io::ErrorKind = io::ErrorKind::QuotaExceeded;
 
 pub(super) struct Link {
     stream: Stream,
@@ -85,7 +86,10 @@ impl Link {
                 }
             }
             if self.input.len() > self.reply_bytes_max {
-                return Poll::Ready(Err(io::Error::other("its reply exceeds client-output-buffer-limit")));
+                return Poll::Ready(Err(io::Error::new(
+                    REPLY_TOO_LARGE,
+                    "its reply exceeds client-output-buffer-limit",
+                )));
             }
             self.input.reserve(READ_BYTES);
             if ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx))? == 0 {

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::{Context, Pending};
 use crate::proxy::merge::is_error;
-use crate::proxy::source::link::Link;
+use crate::proxy::source::link::{Link, REPLY_TOO_LARGE};
 use crate::proxy::source::request::{Request, Watch, encode};
 use crate::state::following::Servers;
 
@@ -19,6 +19,7 @@ const DEPOSED_SILENCE_S_MAX: u32 = 3;
 /// How long after its timeout a blocked command is followed by a PING.
 const WAKE_AFTER: Duration = Duration::from_millis(2);
 const ABORTED: &[u8] = b"-EXECABORT Transaction discarded because of: ";
+const TOO_LARGE: &[u8] = b"-ERR The source's reply exceeds client-output-buffer-limit: raise memory.clients\r\n";
 /// The errors of a server that has not executed a request, and whose successor may. The code alone would also match
 /// the errors of applications' scripts.
 const TRANSIENT: [&str; 8] = [
@@ -93,6 +94,10 @@ impl Server {
             outcomes.push(Outcome::Replied(encode(context.protocol, ReplyBuf::null_array)));
         } else if let Err(error) = connection.exchange(context, batch, &mut outcomes).await {
             context.shared.following.rediscover.notify_one();
+            // A repeated read would get the same reply.
+            if error.kind() == REPLY_TOO_LARGE && batch.get(outcomes.len()).is_some_and(|it| !it.request.writes) {
+                outcomes.push(Outcome::Replied(TOO_LARGE.to_vec()));
+            }
             let unanswered = batch.iter().skip(outcomes.len());
             outcomes
                 .extend(unanswered.map(|it| if it.request.writes { Outcome::Unknown } else { self.broken(&error) }));
