@@ -198,6 +198,9 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
     before.status.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
     if options.source_lost {
         note("warning: If the source is lost, so are the writes that had not been copied yet.");
+        note(
+            "warning: If only one of its shards is lost, the others may not have been copied since, and are not fenced.",
+        );
     }
     let request = Edit::serve(Serve::Here, follow);
     let interrupted = crate::signals::interruption()?;

@@ -32,6 +32,17 @@ pub struct SourceShard {
     pub slots: Vec<SlotRange>,
 }
 
+impl SourceShard {
+    #[must_use]
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.has_slot(Slot::of_key(key))
+    }
+
+    fn has_slot(&self, slot: Slot) -> bool {
+        self.slots.iter().any(|range| range.contains(slot))
+    }
+}
+
 /// Whom to ask for the topology.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
@@ -43,7 +54,7 @@ pub(crate) struct Known {
 impl SourceTopology {
     #[must_use]
     pub fn shard_of(&self, slot: Slot) -> Option<&SourceShard> {
-        self.shards.iter().find(|shard| shard.slots.iter().any(|range| range.contains(slot)))
+        self.shards.iter().find(|shard| shard.has_slot(slot))
     }
 
     /// The primaries, then the replicas.

@@ -1,6 +1,7 @@
 //! Finds what will change for the applications. Only what is certain to break the copy is a failure.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use ringmaster_ring::DATABASES;
 use ringmaster_source::{Source, SourceShard};
 
 use super::fence::{FENCED, MIN_REPLICAS};
-use super::server::{Info, Server, has_key, shown};
+use super::server::{Info, Server, shown};
 use super::{Bridge, inspect, sink};
 use crate::backup::{Failure, with_attempts};
 
@@ -34,26 +35,42 @@ const SETTINGS: [(&str, &str); 4] =
 
 /// Keeps the warnings current. The copier reports failures.
 pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
+    let mut servers = BTreeMap::new();
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        drop(run(bridge, source).await);
+        if run_with(bridge, source, &mut servers).await.is_err() {
+            servers.clear();
+        }
     }
 }
 
 /// Puts its findings into the report. Returns those that are losses, also if the user has accepted them.
 pub(super) async fn run(bridge: &Bridge, source: &Source) -> Result<Vec<Failure>, Failure> {
+    run_with(bridge, source, &mut BTreeMap::new()).await
+}
+
+/// `servers` keeps the connections to the source's primaries from one check to the next.
+async fn run_with(
+    bridge: &Bridge,
+    source: &Source,
+    servers: &mut BTreeMap<String, Server>,
+) -> Result<Vec<Failure>, Failure> {
     let topology = source.discover().await?;
+    servers.retain(|address, _| topology.shards.iter().any(|shard| shard.primary == *address));
     let ours = with_attempts(|_| inspect::summaries(bridge)).await?;
     let (mut check, mut infos) = (Check { bridge, warnings: Vec::new(), losses: Vec::new() }, Vec::new());
     for shard in &topology.shards {
-        let server = Server::connect(source, &shard.primary).await?;
+        let server = match servers.entry(shard.primary.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(Server::connect(source, &shard.primary).await?),
+        };
         infos.push(server.info().await?);
-        check_fence(bridge, &server).await?;
-        check.users(&server).await?;
-        check.settings(&server).await?;
-        check.disabled_commands(&server).await?;
-        check.long_strings(&server, shard, &ours).await?;
-        check.ringmaster(&server).await?;
+        check_fence(bridge, server).await?;
+        check.users(server).await?;
+        check.settings(server).await?;
+        check.disabled_commands(server).await?;
+        check.long_strings(server, shard, &ours).await?;
+        check.ringmaster(server).await?;
     }
     if bridge.report.borrow().keys_total == 0 {
         bridge.report(|report| report.keys_total = infos.iter().map(Info::keys).sum());
@@ -256,7 +273,7 @@ impl Check<'_> {
             return Ok(());
         };
         let mut keys = self.bridge.long_values(max);
-        keys.retain(|key| has_key(shard, &key.name));
+        keys.retain(|key| shard.has_key(&key.name));
         let lengths = server.for_each::<Value>(&keys, |pipeline, key| pipeline.ignore_errors().cmd("STRLEN").arg(key));
         let is_too_long = |length: &Value| matches!(length, Value::Int(length) if length.unsigned_abs() > max);
         let too_long = keys.iter().zip(lengths.await?).find(|(_, length)| is_too_long(length));

@@ -67,7 +67,7 @@ async fn watch_brief(source: &Source, address: &str, server: &Connection) -> Opt
 
 /// How many connections a server has accepted, without ours, which all set a name.
 async fn unnamed_connections(server: &Connection) -> Option<u64> {
-    let info = Info::new(&cmd("INFO").arg("ALL").query_async::<Vec<u8>>(&mut server.clone()).await.ok()?);
+    let info = Info::read(server, &["ALL"]).await.ok()?;
     let named = info.calls().find(|(name, _)| *name == "client|setname").map_or(0, |(_, calls)| calls);
     Some(info.number("total_connections_received")?.saturating_sub(named))
 }

@@ -110,7 +110,7 @@ impl CutOver<'_> {
         let ring = self.bridge.fresh_ring().await?;
         self.check_ring(&ring, &ring)?;
         let complete = async {
-            // The last writes to those shards of the source that still run arrive meanwhile.
+            // The last writes to the source's other shards arrive meanwhile, if their replication streams still run.
             sleep(Duration::from_millis(u64::from(self.wanted.hold_ms) / LAG_DIVISOR)).await;
             self.check_complete().await
         };

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use redis::cmd;
 use ringmaster_engine::{FollowSteps, SourcePosition};
 use ringmaster_source::{Source, SourceShard};
 
@@ -16,8 +15,7 @@ pub(super) const REWOUND: &str = "SourceRewound";
 
 /// Reads a server's `INFO`. Fails unless it is a primary that has loaded its data.
 pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info, Failure> {
-    let reply: Vec<u8> = cmd("INFO").arg("ALL").query_async(&mut source.connect(address).await?).await?;
-    let why = match Info::new(&reply) {
+    let why = match Info::read(&source.connect(address).await?, &["ALL"]).await? {
         info if info.number("loading") == Some(1) => "is loading its data",
         info if info.text("role") == Some("slave") => "is no longer a primary",
         info => return Ok(info),

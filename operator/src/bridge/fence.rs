@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use redis::{Cmd, FromRedisValue, RedisResult, cmd};
+use redis::{Cmd, RedisResult, cmd};
 use ringmaster_engine::{Flags, lookup};
 use ringmaster_ring::{FollowStage, SourceKind, SourceWrites};
 use ringmaster_source::{Connection, Source};
@@ -65,12 +65,12 @@ impl Servers {
     }
 
     pub(super) async fn pause(&self, time: Duration) -> RedisResult<()> {
-        ask::<()>(&self.primaries, cmd("CLIENT").arg("PAUSE").arg(millis(time)).arg("WRITE")).await.map(drop)
+        run_on_all(&self.primaries, cmd("CLIENT").arg("PAUSE").arg(millis(time)).arg("WRITE")).await
     }
 
     /// If this fails, the pause ends by itself.
     pub(super) async fn unpause(&self) {
-        drop(ask::<()>(&self.primaries, cmd("CLIENT").arg("UNPAUSE")).await);
+        drop(run_on_all(&self.primaries, cmd("CLIENT").arg("UNPAUSE")).await);
     }
 
     /// Replicas are fenced too, since they may be promoted.
@@ -91,8 +91,7 @@ impl Servers {
     }
 
     async fn infos(&self) -> RedisResult<Vec<Info>> {
-        let replies: Vec<Vec<u8>> = ask(&self.primaries, cmd("INFO").arg("all")).await?;
-        Ok(replies.iter().map(|reply| Info::new(reply)).collect())
+        try_join_all(self.primaries.iter().map(|server| Info::read(server, &["ALL"]))).await
     }
 }
 
@@ -124,19 +123,18 @@ pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
 
 /// Whether a primary has executed a write since the counts in `known`, to which it adds new primaries.
 fn has_written(infos: &[Info], known: &mut SourceWrites) -> bool {
-    let mut has_written = false;
+    let (mut has_written, has_baseline) = (false, !known.is_empty());
     for info in infos {
         let (Some(id), writes) = (info.text("run_id").map(str::to_owned), writes_in(info)) else { continue };
         // A promoted replica has counted what it replicated. A restarted server began at 0.
-        let is_restarted = !known.is_empty() && info.was_never_replica();
+        let is_restarted = has_baseline && info.was_never_replica();
         has_written |= writes > *known.entry(id).or_insert(if is_restarted { 0 } else { writes });
     }
     has_written
 }
 
 async fn replicates(server: &Connection, history: Option<&str>) -> bool {
-    let reply = cmd("INFO").arg("replication").query_async::<Vec<u8>>(&mut server.clone()).await;
-    reply.is_ok_and(|reply| Info::new(&reply).text("master_replid") == history)
+    Info::read(server, &["replication"]).await.is_ok_and(|info| info.text("master_replid") == history)
 }
 
 async fn fence_one(mut server: Connection) -> RedisResult<()> {
@@ -157,8 +155,8 @@ async fn set(server: &mut Connection, name: &str, value: u32) -> RedisResult<()>
     cmd("CONFIG").arg("SET").arg(name).arg(value).exec_async(server).await
 }
 
-async fn ask<T: FromRedisValue>(servers: &[Connection], command: &Cmd) -> RedisResult<Vec<T>> {
-    try_join_all(servers.to_vec().iter_mut().map(|server| command.query_async(server))).await
+async fn run_on_all(servers: &[Connection], command: &Cmd) -> RedisResult<()> {
+    try_join_all(servers.to_vec().iter_mut().map(|server| command.exec_async(server))).await.map(drop)
 }
 
 /// Adds up the calls of write commands. Unlike the replication offset, they do not grow with pings and expiries.

@@ -22,7 +22,6 @@ use ringmaster_source::{Source, SourceTopology};
 use tokio::time::{sleep, timeout};
 
 use super::loader::{blocking, compile};
-use super::server::has_key;
 use super::{BarrierRequests, Bridge, POLL};
 use crate::backup::Failure;
 
@@ -98,7 +97,7 @@ impl Follower<'_> {
         }
         for (copier, shard) in self.copiers.iter_mut().zip(&self.topology.shards) {
             let repairs = barriers.iter().flat_map(|barrier| &barrier.repairs);
-            copier.stale.extend(repairs.filter(|key| has_key(shard, &key.name)).cloned());
+            copier.stale.extend(repairs.filter(|key| shard.has_key(&key.name)).cloned());
         }
         let is_exact = barriers.iter().any(|barrier| barrier.is_exact);
         let caught_up = try_join_all(self.copiers.iter_mut().map(|copier| copier.catch_up(is_exact)));

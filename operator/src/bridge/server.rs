@@ -11,8 +11,7 @@ pub(super) use info::tests::garbled;
 use redis::{Cmd, FromRedisValue, Pipeline, RedisError, Value, cmd, from_redis_value};
 use ringmaster_engine::UnixMs;
 use ringmaster_node::verify::KeyName;
-use ringmaster_ring::Slot;
-use ringmaster_source::{Connection, Source, SourceShard};
+use ringmaster_source::{Connection, Source};
 
 use crate::backup::Failure;
 
@@ -93,8 +92,7 @@ impl Server {
     }
 
     async fn section(&self, words: &[&str]) -> Result<Info, Failure> {
-        let (text,): (Vec<u8>,) = self.run(redis::pipe().cmd("INFO").arg(words)).await?;
-        Ok(Info::new(&text))
+        Info::read(&self.connection, words).await.map_err(|error| self.failure(error))
     }
 
     /// It asks the source only if keys of these sizes could matter.
@@ -257,11 +255,6 @@ fn in_database(pipeline: &mut Pipeline, db: u64, add: impl FnOnce(&mut Pipeline)
 fn parse<T: FromRedisValue>(reply: Option<Value>) -> Result<T, Failure> {
     let parsed = reply.and_then(|reply| from_redis_value(reply).ok());
     parsed.ok_or_else(|| Failure::new("SourceUnsuitable", "the source does not answer like Redis or Valkey"))
-}
-
-pub(super) fn has_key(shard: &SourceShard, key: &[u8]) -> bool {
-    let slot = Slot::of_key(key);
-    shard.slots.iter().any(|range| range.contains(slot))
 }
 
 /// A key as the subject of a sentence.

@@ -15,7 +15,7 @@ use ringmaster_ring::{SlotRange, Verification};
 use ringmaster_source::Source;
 
 use super::loader::blocking;
-use super::server::{Dump, PAGE_KEYS, Server, now, shown};
+use super::server::{Dump, PAGE_KEYS, Room, Server, now, shown};
 use super::{Barriers, Bridge, inspect};
 use crate::backup::{Failure, with_attempts};
 
@@ -66,10 +66,11 @@ impl Verifier<'_> {
         while let Some(mut keys) = server.scan(&mut cursor).await? {
             keys.retain(|key| !bridge.skips(&key.name));
             let sizes = server.sizes(&keys).await?;
-            let (keys, sizes) = self.without_large(server, keys, sizes).await?;
+            let room = server.room(&sizes).await?;
+            let (keys, sizes) = self.without_large(room, keys, sizes);
             let now = now();
             let ours = with_attempts(|_| async { inspect::fingerprints(bridge, &bridge.ring(), &keys, now).await });
-            let (theirs, ours) = tokio::try_join!(fingerprints(server, &keys, &sizes, now), ours)?;
+            let (theirs, ours) = tokio::try_join!(fingerprints(server, room.batches(&keys, &sizes), now), ours)?;
             for ((key, theirs), ours) in keys.into_iter().zip(theirs).zip(ours) {
                 match differences(server, theirs, ours).is_empty() {
                     true => self.result.equal += u64::from(theirs.is_some()),
@@ -82,13 +83,8 @@ impl Verifier<'_> {
     }
 
     /// Counts the keys as not compared whose dumps would harm the source.
-    async fn without_large(
-        &mut self,
-        server: &Server,
-        keys: Vec<KeyName>,
-        sizes: Vec<u64>,
-    ) -> Result<(Vec<KeyName>, Vec<u64>), Failure> {
-        let (room, mut small) = (server.room(&sizes).await?, (Vec::new(), Vec::new()));
+    fn without_large(&mut self, room: Room, keys: Vec<KeyName>, sizes: Vec<u64>) -> (Vec<KeyName>, Vec<u64>) {
+        let mut small = (Vec::new(), Vec::new());
         for (key, bytes) in keys.into_iter().zip(sizes) {
             self.bridge.note_size(key.db, &key.name, bytes);
             match bytes {
@@ -97,7 +93,7 @@ impl Verifier<'_> {
                 _ => small.extend([(key, bytes)]),
             }
         }
-        Ok(small)
+        small
     }
 
     async fn find_extra_keys(&mut self, server: &Server, slots: &[SlotRange]) -> Result<(), Failure> {
@@ -195,12 +191,11 @@ async fn libraries(source: &Source, primaries: &[String]) -> Result<Option<BTree
 /// The source's fingerprint of each key, in their order.
 async fn fingerprints(
     server: &Server,
-    keys: &[KeyName],
-    sizes: &[u64],
+    batches: Vec<&[KeyName]>,
     now: UnixMs,
 ) -> Result<Vec<Option<Fingerprint>>, Failure> {
-    let mut all = Vec::with_capacity(keys.len());
-    for batch in server.room(sizes).await?.batches(keys, sizes) {
+    let mut all = Vec::new();
+    for batch in batches {
         let dumps = server.dump(batch).await?;
         let digest = move |dump: Option<Dump>| {
             dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&dump.payload, dump.expires_at, now))

@@ -12,7 +12,7 @@ use ringmaster_source::Connection;
 use super::Follower;
 use super::stream::{Point, Status, Stream};
 use crate::backup::Failure;
-use crate::bridge::server::{Info, has_key};
+use crate::bridge::server::Info;
 use crate::bridge::{Barrier, Bridge, sink};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<Stream>>, request: Barrier) {
     let Barrier { is_exact, repairs, mut reached } = request;
     for stream in &streams {
-        let own = repairs.iter().filter(|key| has_key(&stream.shard, &key.name)).cloned();
+        let own = repairs.iter().filter(|key| stream.shard.has_key(&key.name)).cloned();
         stream.status.send_modify(|status| status.repairs.extend(own));
     }
     let proof = tokio::select! {
@@ -66,7 +66,7 @@ async fn read_point(stream: &Stream, is_exact: bool) -> Result<Point, Failure> {
         None => stream.follower.source.connect(&stream.shard.primary).await?,
     };
     connection.set_response_timeout(REPLY_TIMEOUT);
-    let server = Info::new(&cmd("INFO").arg("replication").query_async::<Vec<u8>>(&mut connection).await?);
+    let server = Info::read(&connection, &["replication"]).await?;
     let settled = check_slots(stream, &mut connection).await;
     stream.status.send_modify(|status| {
         if status.reached.is_some() {

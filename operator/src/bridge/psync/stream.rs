@@ -115,8 +115,8 @@ impl Stream {
         }
     }
 
-    /// A full copy would get past the command, and hide that the application fails after the cut-over. So the user
-    /// must ask for it.
+    /// A full copy would get past the command, and hide that the application fails after the cut-over. So only
+    /// `copy-again` or a new bridge starts one, and a warning stays.
     async fn stop(&self, mut failure: Failure) -> Failure {
         let remedy = match failure.reason {
             NEEDS_ONE_SERVER => {

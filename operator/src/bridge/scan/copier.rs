@@ -107,9 +107,9 @@ impl Copier {
 
     /// Returns the length of the dumps.
     async fn copy(&mut self, keys: &[KeyName], is_atomic: bool) -> Result<u64, Failure> {
-        let (mut bytes, sizes) = (0, self.server.sizes(keys).await?);
-        let mut estimates = sizes.iter();
-        for batch in self.wait_for_room(keys, &sizes).await?.batches(keys, &sizes) {
+        let (room, sizes) = self.wait_for_room(keys).await?;
+        let (mut bytes, mut estimates) = (0, sizes.iter());
+        for batch in room.batches(keys, &sizes) {
             let dumps: Vec<_> = batch.iter().cloned().zip(self.server.dump(batch).await?).collect();
             for ((key, dump), estimate) in dumps.iter().zip(&mut estimates) {
                 let length = payload(dump.as_ref()).len() as u64;
@@ -125,13 +125,14 @@ impl Copier {
         Ok(bytes)
     }
 
-    /// Waits until the source can dump the largest of these keys without evicting others.
-    async fn wait_for_room(&self, keys: &[KeyName], sizes: &[u64]) -> Result<Room, Failure> {
+    /// Waits until the source can dump the largest of these keys without evicting others. Also returns their sizes.
+    async fn wait_for_room(&self, keys: &[KeyName]) -> Result<(Room, Vec<u64>), Failure> {
         let (mut problem, loss) = (ShownProblem::new(&self.bridge), Loss::SourceFull);
         loop {
-            let room = self.server.room(sizes).await?;
-            let too_large = keys.iter().zip(sizes).find(|(_, bytes)| **bytes > room.value_bytes);
-            let Some((key, _)) = too_large.filter(|_| !self.bridge.accepts(loss)) else { return Ok(room) };
+            let sizes = self.server.sizes(keys).await?;
+            let room = self.server.room(&sizes).await?;
+            let too_large = keys.iter().zip(&sizes).find(|(_, bytes)| **bytes > room.value_bytes);
+            let Some((key, _)) = too_large.filter(|_| !self.bridge.accepts(loss)) else { return Ok((room, sizes)) };
             let message = format!(
                 "{} cannot be read without making the source evict keys or refuse writes: raise its maxmemory, or add the key to skipKeys",
                 shown(key)

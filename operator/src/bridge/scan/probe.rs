@@ -14,7 +14,7 @@ use super::subscription::{Notification, REPLY_TIMEOUT, Subscription, arrived, br
 use super::{GATHER_FOR, NO_NOTIFICATIONS};
 use crate::backup::Failure;
 use crate::bridge::Bridge;
-use crate::bridge::server::{Server, has_key};
+use crate::bridge::server::Server;
 
 const SETTING: &str = "notify-keyspace-events";
 /// Either is enough. Each has the flag that enables it.
@@ -101,7 +101,7 @@ async fn probe(
 fn key_in(shard: &SourceShard) -> String {
     loop {
         let key = format!("ringmaster:probe:{:032x}", rand::random::<u128>());
-        if has_key(shard, key.as_bytes()) {
+        if shard.has_key(key.as_bytes()) {
             return key;
         }
     }

@@ -1,11 +1,20 @@
 //! A reply to `INFO ALL`. Managed services leave out parts of it, so every field is optional.
 
+use redis::{RedisResult, cmd};
+use ringmaster_source::Connection;
+
 #[derive(Debug)]
 pub(crate) struct Info(String);
 
 impl Info {
     pub(crate) fn new(reply: &[u8]) -> Self {
         Self(String::from_utf8_lossy(reply).into_owned())
+    }
+
+    /// `arguments` are those of `INFO`, such as a section.
+    pub(crate) async fn read(server: &Connection, arguments: &[&str]) -> RedisResult<Self> {
+        let reply: Vec<u8> = cmd("INFO").arg(arguments).query_async(&mut server.clone()).await?;
+        Ok(Self::new(&reply))
     }
 
     pub(crate) fn text(&self, name: &str) -> Option<&str> {

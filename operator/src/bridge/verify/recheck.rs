@@ -81,13 +81,13 @@ impl Verifier<'_> {
         // A primary that is newer than the barrier may lack data, so only those of this ring may answer.
         let (ring, now) = (self.bridge.ring(), now());
         let sizes = server.sizes(keys).await?;
-        let before = fingerprints(server, keys, &sizes, now).await?;
+        let before = fingerprints(server, server.room(&sizes).await?.batches(keys, &sizes), now).await?;
         self.catch_up().await?;
         let ours = inspect::fingerprints(self.bridge, &ring, keys, now).await?;
         if self.bridge.report.borrow().phase == BridgePhase::Copying {
             return Err(Failure::of_member(&"the bridge has begun a new copy"));
         }
-        let after = fingerprints(server, keys, &sizes, now).await?;
+        let after = fingerprints(server, server.room(&sizes).await?.batches(keys, &sizes), now).await?;
         let outcomes = before.into_iter().zip(ours).zip(after).map(|((before, ours), after)| {
             let [from_before, from_after, changes] =
                 [(before, ours), (after, ours), (before, after)].map(|(one, other)| differences(server, one, other));
