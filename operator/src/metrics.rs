@@ -2,8 +2,10 @@
 
 mod clusters;
 
+use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::State;
@@ -19,6 +21,9 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 pub(crate) use clusters::Clusters;
+
+/// A broken watch fails again within this time. One that resumes sends no event until a resource changes.
+const WATCH_RETRY_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Kind {
@@ -40,6 +45,8 @@ pub(crate) struct Metrics {
     steps: Family<Kind, Counter>,
     leads: Gauge,
     watches: Family<Scope, Gauge>,
+    /// When each namespace's watch last failed.
+    watch_failures: Mutex<HashMap<Scope, Instant>>,
 }
 
 impl Metrics {
@@ -57,10 +64,15 @@ impl Metrics {
         let watches = Family::<Scope, Gauge>::default();
         let help = "Whether the leader can watch CacheClusters, by namespace (empty for all namespaces)";
         own.register("watches", help, watches.clone());
-        Self { registry, clusters, reconciliations, steps, leads, watches }
+        Self { registry, clusters, reconciliations, steps, leads, watches, watch_failures: Mutex::default() }
     }
 
     pub(crate) fn text(&self) -> Result<String, std::fmt::Error> {
+        for (scope, failed_at) in self.watch_failures.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            if let Some(gauge) = self.watches.get(scope).filter(|_| failed_at.elapsed() > WATCH_RETRY_MAX) {
+                gauge.set(1);
+            }
+        }
         let mut text = String::new();
         encode(&mut text, &self.registry).map(|()| text)
     }
@@ -79,7 +91,11 @@ impl Metrics {
     }
 
     pub(crate) fn watches(&self, namespace: &str, works: bool) {
-        self.watches.get_or_create(&Scope { watched_namespace: namespace.to_owned() }).set(i64::from(works));
+        let scope = Scope { watched_namespace: namespace.to_owned() };
+        self.watches.get_or_create(&scope).set(i64::from(works));
+        if !works {
+            self.watch_failures.lock().unwrap_or_else(PoisonError::into_inner).insert(scope, Instant::now());
+        }
     }
 }
 
