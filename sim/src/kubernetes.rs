@@ -155,12 +155,6 @@ impl Kubernetes {
         }
     }
 
-    pub(crate) fn kill_pod_soon(&mut self, member: MemberId, uid: &str, now: Timestamp) {
-        if let Some(pod) = self.pod_mut(member).filter(|pod| pod.uid == uid) {
-            pod.delete_within(ringmaster_plan::KILL_GRACE_S, now);
-        }
-    }
-
     // ---- what people do
 
     /// At most two nodes are cordoned at a time: there is room for every member elsewhere.
@@ -287,7 +281,7 @@ impl Kubernetes {
         self.spec.get_or_init(|| Spec::of(&self.cluster, image).ok()).as_ref()
     }
 
-    fn pod_mut(&mut self, member: MemberId) -> Option<&mut Pod> {
+    pub(crate) fn pod_mut(&mut self, member: MemberId) -> Option<&mut Pod> {
         self.workloads.get_mut(&member)?.pod.as_mut()
     }
 

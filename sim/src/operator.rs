@@ -12,7 +12,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use ringmaster_plan::crd::CacheClusterStatus;
-use ringmaster_plan::{Step, plan, recover};
+use ringmaster_plan::{KILL_GRACE_S, Step, plan, recover};
 use ringmaster_ring::{Command, MemberId, MemberStatus, Ring};
 
 use crate::kubernetes::Kubernetes;
@@ -21,6 +21,8 @@ use crate::process::{Machine, Process};
 use crate::world::World;
 
 pub(crate) const OPERATOR_HOST: HostId = HostId(60_001);
+/// How long the process of a pod runs on after the pod was deleted by force.
+const KILLED_POD_RUNS_MS: u64 = 2_000;
 /// Of 1,000 moments between two effects, so many are the operator's last.
 const DEATHS_PER_MILLE: u32 = 15;
 /// How long it takes until there is another one, in ms.
@@ -186,7 +188,15 @@ impl World {
             Step::ResetReplicas { .. } | Step::CheckRoom { .. } | Step::CancelRoomCheck { .. } => {}
             Step::KillPod { member, uid } => {
                 self.trace.line(format_args!("operator kills the pod of {member}"));
-                self.kubernetes.kill_pod_soon(member, &uid, Kubernetes::timestamp(self.now_ms));
+                match self.kubernetes.pod_mut(member).filter(|pod| pod.uid == uid) {
+                    // The pod is deleted by force, and its process runs on for a while.
+                    Some(pod) if pod.is_deleting() => {
+                        self.forget_machine(member, KILLED_POD_RUNS_MS, false);
+                        self.kubernetes.lose_pod(member);
+                    }
+                    Some(pod) => pod.delete_within(KILL_GRACE_S, Kubernetes::timestamp(self.now_ms)),
+                    None => {}
+                }
             }
             Step::DeleteMember { member, uid } => {
                 self.trace.line(format_args!("operator deletes {member}"));

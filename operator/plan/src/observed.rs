@@ -93,6 +93,8 @@ pub struct RoomCheck {
     pub created_at: Timestamp,
     /// It was scheduled, and has freed its room again.
     pub has_passed: bool,
+    /// The API server refuses the pod, because its PriorityClass was deleted.
+    pub lacks_class: bool,
 }
 
 impl Surroundings {
@@ -281,7 +283,7 @@ impl Pod {
         }
     }
 
-    /// Deletes it with this grace period, or shortens the one that is running.
+    /// Deletes it with this grace period.
     pub fn delete_within(&mut self, grace_s: i64, now: Timestamp) {
         self.killed_at = Timestamp::from_second(now.as_second().saturating_add(grace_s)).ok();
         self.grace_s = grace_s;

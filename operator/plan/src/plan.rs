@@ -117,7 +117,8 @@ pub enum Step {
     DeleteMember { member: MemberId, uid: String },
     /// Set a member's StatefulSet back to one pod, if it still has this UID.
     ResetReplicas { member: MemberId, uid: String },
-    /// Delete a member's pod with a grace period of [`KILL_GRACE_S`], if it still has this UID.
+    /// Delete a member's pod if it still has this UID: with a grace period of [`KILL_GRACE_S`], or by force if it is
+    /// already terminating.
     KillPod { member: MemberId, uid: String },
     /// Create a trial pod that is like this member but has another PriorityClass.
     CheckRoom { like: NewMember, priority_class: String },

@@ -125,6 +125,17 @@ fn a_rolling_update_without_room_waits_and_suggests_the_field_that_lets_it_finis
 }
 
 #[test]
+fn a_primary_that_cannot_sync_its_spare_hands_over_first() {
+    let mut world = settled(PAIR);
+    let primary = world.ring.as_ref().unwrap().shards[&ShardId(0)].primary.member;
+    world.blocks_syncs = Some(primary);
+    world.delete_pod(primary);
+    world.settle(60);
+    assert!(!members(&world).contains(&primary) && world.fewest_copies == 2);
+    assert_whole(&world);
+}
+
+#[test]
 fn a_bad_image_is_rolled_back_in_place() {
     let mut world = settled("{shards: 1, copies: 2, maintenance: {onNoRoom: ReplaceInPlace}}");
     world.fill_quota();
@@ -156,7 +167,7 @@ fn a_spec_that_no_node_satisfies_costs_no_copy() {
 
 #[test]
 fn a_new_priority_class_preempts_no_member() {
-    for (before, after) in [("", "high"), ("low", ""), ("high", "low")] {
+    for (before, after) in [("", "high"), ("low", ""), ("high", "low"), ("deleted", "high")] {
         let spec = format!("{{shards: 1, copies: 1, pod: {{priorityClassName: '{before}'}}}}");
         let mut world = settled_on(&NODES[..1], &spec);
         world.room = 1;
@@ -216,6 +227,15 @@ fn a_new_cluster_adopts_the_volumes_of_a_deleted_one_and_so_does_the_next() {
         assert_eq!(members(&world), before);
         assert!(world.storage.claims.values().flatten().all(|claim| !claim.is_retained && !claim.deleting));
     }
+}
+
+#[test]
+fn a_cluster_with_fewer_shards_than_its_volumes_does_not_adopt_them() {
+    let mut world = settled("{shards: 2, copies: 1, storage: {type: Volume}}");
+    world.delete_and_adopt();
+    world.cluster.spec.shards = 1;
+    pass(&mut world, 5);
+    assert!(world.identity.is_none() && condition(&world, "Progressing").contains("shards: 2"));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use ringmaster_plan::{Observed, build, names};
 use ringmaster_ring::MemberId;
 
 use super::observe::member_of;
+use super::surroundings::events_about;
 use super::{ClusterError, within};
 
 /// Costs a request only while a member waits for its StatefulSet.
@@ -29,7 +30,14 @@ pub(super) async fn observe(
         let (Some(id), Some(created_at)) = (member_of(job.labels()), job.creation_timestamp()) else { continue };
         // However its pod has ended, it had a node.
         let has_passed = job.status.as_ref().is_some_and(|status| status.succeeded.max(status.failed) > Some(0));
-        checks.insert(id, RoomCheck { created_at: created_at.0, has_passed });
+        let has_pod = has_passed || job.status.as_ref().is_some_and(|status| status.active > Some(0));
+        let lacks_class = !has_pod && lacks_class(client, &job).await;
+        checks.insert(id, RoomCheck { created_at: created_at.0, has_passed, lacks_class });
     }
     Ok(checks)
+}
+
+async fn lacks_class(client: &Client, job: &Job) -> bool {
+    let events = events_about(client, &job.namespace().unwrap_or_default(), &job.uid().unwrap_or_default()).await;
+    events.iter().filter_map(|event| event.message.as_ref()).any(|message| message.contains("no PriorityClass"))
 }

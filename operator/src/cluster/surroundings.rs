@@ -1,5 +1,5 @@
-//! Reads what others have made or said in the namespace that matters to the members. No plan depends on it,
-//! so what cannot be read is left out. (What steps depend on is read in `users`.)
+//! Reads the objects and events of others that matter to the members. Whatever cannot be read is left out, and the
+//! planner then waits. `users` reads the Secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,15 +113,8 @@ async fn told_in_events(
     });
     // Each request owns its arguments: the compiler cannot see that borrowed ones outlive the stream.
     let asked: Vec<(MemberId, String)> = waiting.take(ASKED_ABOUT_MAX).collect();
-    let api: Api<Event> = Api::namespaced(client.clone(), namespace);
-    let answers = futures::stream::iter(asked).map(|(id, uid)| {
-        let api = api.clone();
-        async move {
-            let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
-            let events = within("list events", api.list(&about)).await;
-            (id, events.map(|events| events.items).unwrap_or_default())
-        }
-    });
+    let answers =
+        futures::stream::iter(asked).map(|(id, uid)| async move { (id, events_about(client, namespace, &uid).await) });
     let answers: Vec<(MemberId, Vec<Event>)> = answers.buffer_unordered(ASKED_ABOUT_MAX).collect().await;
     let (mut refusals, mut nodes_on_the_way) = (BTreeMap::new(), BTreeSet::new());
     for (id, events) in answers {
@@ -139,6 +132,13 @@ async fn told_in_events(
         }
     }
     (refusals, nodes_on_the_way)
+}
+
+/// Empty if the events cannot be read.
+pub(super) async fn events_about(client: &Client, namespace: &str, uid: &str) -> Vec<Event> {
+    let api: Api<Event> = Api::namespaced(client.clone(), namespace);
+    let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
+    within("list events", api.list(&about)).await.map(|events| events.items).unwrap_or_default()
 }
 
 fn is(event: &Event, reason: &str) -> bool {

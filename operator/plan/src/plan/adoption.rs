@@ -25,9 +25,8 @@ pub(super) fn adopt(view: &View<'_>, draft: &mut Draft) {
         return draft.block("VolumesMissing", message);
     };
     let shards = claims().filter_map(|claim| claim.shard).collect::<BTreeSet<_>>().len();
-    if view.spec.volumes().is_none() || shards > 1 && !view.spec.cluster_mode {
-        let mode = if shards > 1 { " and cluster mode" } else { "" };
-        let message = format!("adopting the volumes of {} needs storage.type: Volume{mode}", counted(shards, "shard"));
+    if view.spec.volumes().is_none() || shards > usize::from(view.spec.shards) {
+        let message = format!("adopting these volumes needs storage.type: Volume and shards: {shards}");
         return draft.block("InvalidSpec", message);
     }
     draft.doing.push("adopting the retained volumes".to_owned());

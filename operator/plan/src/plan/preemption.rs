@@ -30,6 +30,12 @@ pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: S
     let is_taken = draft.steps.iter().any(|note| matches!(note.step, Step::CheckRoom { .. } | Step::CreateMember(_)));
     match checks.get(&id) {
         Some(check) if check.has_passed => draft.step(Step::CreateMember(new), why),
+        Some(check) if check.lacks_class => {
+            let why = format!("The PriorityClass {priority_class} no longer exists.");
+            draft.step(Step::CancelRoomCheck { member: id }, why);
+            let why = format!("Checking that {} fits with the default priority.", view.name(id));
+            draft.step(Step::CheckRoom { like: new, priority_class: String::new() }, why);
+        }
         None if !is_taken && !ring.members.keys().filter(|id| is_active(id)).any(seeks_room) => {
             let why = format!("Checking that {} fits without preempting a member.", view.name(id));
             draft.step(Step::CheckRoom { like: new, priority_class }, why);
@@ -60,7 +66,7 @@ fn outranked_class(view: &View<'_>, ring: &Ring, class: &str) -> Option<String> 
 
 pub(super) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let check = view.observed.surroundings.room_checks.get(&id)?;
-    (!check.has_passed && view.seconds_since(check.created_at) >= CHECKED_WITHIN_S).then(|| PodProblem {
+    (!check.has_passed && !check.lacks_class && view.seconds_since(check.created_at) >= CHECKED_WITHIN_S).then(|| PodProblem {
         reason: WOULD_PREEMPT.to_owned(),
         message: "there is no room for it, and with the new pod.priorityClassName it could preempt another member: make room for one more pod, or revert that field".to_owned(),
     })

@@ -32,11 +32,13 @@ use ringmaster_plan::{
 };
 use ringmaster_ring::{
     Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Place, Position,
-    Presence, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange, VoterId, Work,
+    Presence, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange, SyncProgress, VoterId,
+    Work,
 };
 
 /// Turns that a spare takes to be in sync.
 const SYNC_TURNS: u32 = 3;
+const STALLED_SYNC: SyncProgress = SyncProgress { bytes_done: 0, bytes_total: 1, bytes_per_second: 0 };
 
 #[derive(Debug)]
 pub struct World {
@@ -93,6 +95,8 @@ pub struct World {
     pub tells_room: bool,
     /// No handover ends.
     pub holds_handovers: bool,
+    /// While this member is a primary, full syncs from it make no progress, as during a script that never ends.
+    pub blocks_syncs: Option<MemberId>,
     /// How many bytes lie in which slots, evenly.
     pub data: Vec<(Vec<SlotRange>, u64)>,
     /// What the operator brings as its own release.
@@ -189,6 +193,7 @@ impl World {
             request_ns: 1_000,
             tells_room: false,
             holds_handovers: false,
+            blocks_syncs: None,
             data: Vec::new(),
             operator_image: "ringmaster-node:1".to_owned(),
             asked: None,
@@ -360,7 +365,11 @@ impl World {
             Step::ResetReplicas { member, .. } => self.scale_set(*member, 1),
             Step::KillPod { member, uid } => {
                 let pod = self.workloads.get_mut(member).and_then(|workload| workload.pod.as_mut());
-                pod.into_iter().filter(|pod| pod.uid == *uid).for_each(|pod| pod.delete_within(KILL_GRACE_S, self.now));
+                match pod.filter(|pod| pod.uid == *uid) {
+                    Some(pod) if pod.is_deleting() => self.kill_pod(*member),
+                    Some(pod) => pod.delete_within(KILL_GRACE_S, self.now),
+                    None => {}
+                }
             }
             Step::CheckRoom { like, priority_class } => self.check_room(like, priority_class),
             Step::CancelRoomCheck { member } => drop(self.surroundings.room_checks.remove(member)),
@@ -468,7 +477,7 @@ impl World {
                 false => Position::default(),
             },
             lag_records: 0,
-            sync: None,
+            sync: ring.filter(|ring| !ring.is_ready(holder) && self.is_sync_blocked(ring)).map(|_| STALLED_SYNC),
             copies: Vec::new(),
             keys: 0,
             used_bytes: self.used_bytes(shard) - self.tier_status(id).map_or(0, |tier| tier.used_bytes),

@@ -7,7 +7,7 @@ use ringmaster_ring::MemberId;
 
 use super::World;
 
-/// The classes are named `low` and `high`.
+/// The classes are named `low` and `high`. The class `deleted` is like `high`, but admits no trial pod.
 pub(super) fn priority(pod: &PodTemplateSpec) -> i32 {
     match pod.spec.as_ref().unwrap().priority_class_name.as_deref() {
         None => 0,
@@ -61,14 +61,16 @@ impl World {
         let lowest = self.workloads.values().filter_map(|workload| workload.pod.as_ref()).map(|pod| pod.priority).min();
         assert!(Some(priority(&pod)) <= lowest.max(Some(0)), "the trial pod could preempt a member");
         self.trial_pods.insert(like.member, pod);
-        self.surroundings.room_checks.insert(like.member, RoomCheck { created_at: self.now, has_passed: false });
+        let check = RoomCheck { created_at: self.now, has_passed: false, lacks_class: priority_class == "deleted" };
+        self.surroundings.room_checks.insert(like.member, check);
     }
 
     pub(super) fn schedule_trial_pods(&mut self) {
         self.surroundings.room_checks.retain(|id, _| !self.workloads.contains_key(id));
         for id in self.surroundings.room_checks.keys().copied().collect::<Vec<_>>() {
             let fits = self.nodes_for(&self.trial_pods[&id]).any(|node| self.members_on(node).len() < self.room);
-            self.surroundings.room_checks.get_mut(&id).unwrap().has_passed |= fits;
+            let check = self.surroundings.room_checks.get_mut(&id).unwrap();
+            check.has_passed |= fits && !check.lacks_class;
         }
     }
 }

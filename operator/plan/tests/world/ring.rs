@@ -107,7 +107,7 @@ impl World {
             if !self.takes_part(member) || !is_let_in || ring.shards[&id].holds(copy) || ring.is_superseded(copy) {
                 continue;
             }
-            if self.is_kept_out_by_disk(member) {
+            if self.is_kept_out_by_disk(member) || self.is_sync_blocked(&ring) {
                 continue;
             }
             self.processes.get_mut(&member).unwrap().synced_turns += 1;
@@ -120,6 +120,10 @@ impl World {
             }
         }
         ring
+    }
+
+    pub(super) fn is_sync_blocked(&self, ring: &Ring) -> bool {
+        self.blocks_syncs.is_some_and(|member| ring.is_primary(member))
     }
 
     pub(super) fn change_shard(&mut self, ring: &Ring, id: ShardId, change: ShardChange) -> Result<Ring, Rejection> {

@@ -16,7 +16,7 @@ use crate::plan::preemption::WOULD_PREEMPT;
 use crate::plan::view::View;
 use crate::plan::{Step, reasons, volumes};
 
-/// The grace period of a pod that must not wait for its replacement. An active member uses all of it.
+/// The grace period of a running pod that must not wait for its replacement. An active member uses all of it.
 pub const KILL_GRACE_S: i64 = 2;
 /// How long a spare waits for a quota. Retired members free theirs within this time, and no autoscaler adds any.
 const QUOTA_WAIT_S: i64 = 30;
@@ -40,17 +40,25 @@ pub(in crate::plan) fn make_room(view: &View<'_>, ring: &Ring, draft: &mut Draft
     swaps.sort_by_key(|swap| (swap.member.shard.is_none(), ring.is_primary(swap.member_id)));
     // One at a time: the next plan counts the copies and votes that are left.
     let Some((swap, because)) = swaps.iter().find_map(|swap| Some((swap, reason_to_give_up(swap)?))) else { return };
-    let (id, name) = (swap.member_id, view.name(swap.member_id));
+    let id = swap.member_id;
     if let Some((shard_id, shard)) = ring.shard_of_member(id).filter(|_| ring.is_primary(id)) {
         let successor = other_copies(swap).min_by_key(|copy| view.pod(*copy).is_some_and(Pod::is_deleting));
         successor.into_iter().for_each(|successor| drop(swap.hand_to(successor, (shard_id, shard), draft)));
     } else if let Some(pod) = view.pod(id) {
-        if let Some(set) = view.set(id) {
-            let why = format!("Deleting {name} before it is replaced: there is no room for a spare, and {because}.");
-            draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
-        }
-        draft.step(Step::KillPod { member: id, uid: pod.uid.clone() }, format!("Stopping {name} to free its room."));
+        give_up(view, id, pod, because, draft);
     }
+}
+
+/// Deletes a member's StatefulSet and its pod.
+fn give_up(view: &View<'_>, id: MemberId, pod: &Pod, because: &str, draft: &mut Draft) {
+    let name = view.name(id);
+    let kill = (Step::KillPod { member: id, uid: pod.uid.clone() }, format!("Stopping {name} to free its room."));
+    let why = format!("Deleting {name} before it is replaced: there is no room for a spare, and {because}.");
+    let delete = view.set(id).map(|set| (Step::DeleteMember { member: id, uid: set.uid.clone() }, why));
+    // A terminating pod vanishes at once, so its StatefulSet must be gone first, or it would create another. A running
+    // pod must be deleted first, or the garbage collector would give it the full grace period.
+    let steps = if pod.is_deleting() { [delete, Some(kill)] } else { [Some(kill), delete] };
+    steps.into_iter().flatten().for_each(|(step, why)| draft.step(step, why));
 }
 
 /// Passes the room of a member that is gone on to the spares of its shard.
