@@ -9,7 +9,7 @@ use ringmaster_e2e::cache::Cache;
 use ringmaster_e2e::kubernetes::restarts_of;
 use ringmaster_e2e::settings::{NAMESPACE, OPERATOR_NAMESPACE};
 use ringmaster_e2e::tools::{kubectl, until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::claim;
 
@@ -53,6 +53,58 @@ fn new_connections_survive_a_handover_and_a_failover_without_the_operator() {
 }
 
 /// Promotes the replica while clients connect. Returns the counter.
+#[test]
+fn the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds() {
+    claim("the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds", |bed| async move {
+        bed.needs_nodes_at_hand()?;
+        bed.with_operator().await?;
+        bed.with_ledgers().await?;
+        let cache = Cache::new(&bed.kubernetes, NAME);
+        let maintenance = json!({ "lingerSeconds": 15, "canarySeconds": 0 });
+        let memory = json!({ "max": "64Mi" });
+        let spec =
+            json!({ "shards": 1, "copies": 2, "clusterMode": false, "memory": memory, "maintenance": maintenance });
+        cache.apply(&spec).await?;
+        cache.settled(TIMEOUT).await?;
+        set_min_sync_period("10s").await?;
+        let result = roll_under_new_connections(&bed, &cache).await;
+        set_min_sync_period("1s").await?;
+        result?;
+        cache.delete().await
+    });
+}
+
+async fn set_min_sync_period(period: &str) -> Result<()> {
+    let in_system = async |arguments: &[&str]| kubectl(&[&["-n", "kube-system"], arguments].concat()).await;
+    let config = in_system(&["get", "configmap", "kube-proxy", "-o", r"jsonpath={.data.config\.conf}"]).await?;
+    let mut config: Value = serde_yaml::from_str(&config)?;
+    for mode in ["iptables", "nftables"] {
+        config[mode]["minSyncPeriod"] = json!(period);
+    }
+    let patch = json!({ "data": { "config.conf": config.to_string() } }).to_string();
+    in_system(&["patch", "configmap", "kube-proxy", "-p", &patch]).await?;
+    in_system(&["rollout", "restart", "daemonset/kube-proxy"]).await?;
+    in_system(&["rollout", "status", "daemonset/kube-proxy", "--timeout=120s"]).await.map(drop)
+}
+
+async fn roll_under_new_connections(bed: &Bed, cache: &Cache) -> Result<()> {
+    increment_once_usable(bed).await?;
+    let is_done = Cell::new(false);
+    let roll = async {
+        cache.patch(&json!({ "pod": { "annotations": { "rolled": "once" } } })).await?;
+        cache.settled(3 * TIMEOUT).await?;
+        is_done.set(true);
+        Ok(())
+    };
+    let connect = async {
+        while !is_done.get() {
+            increment(bed).await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(roll, connect).map(drop)
+}
+
 async fn hand_over(bed: &Bed, cache: &Cache) -> Result<u64> {
     let (_, replica) = cache.primary_and_replica(0).await?;
     let (mut count, is_promoted) = (increment_once_usable(bed).await?, Cell::new(false));

@@ -117,6 +117,40 @@ fn a_roll_from_the_first_release_and_back_is_not_noticed() {
     });
 }
 
+#[test]
+fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password() {
+    claim("the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password", |bed| async move {
+        let Some(release) = bed.settings.first_release.clone() else {
+            bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
+        };
+        bed.uninstall().await?;
+        bed.with_operator().await?;
+        let cache = Cache::new(&bed.kubernetes, "rolled-back");
+        let (auth, maintenance) = (json!({ "generatePassword": true }), json!({ "onNoRoom": "ReplaceInPlace" }));
+        let memory = json!({ "max": "64Mi" });
+        cache
+            .apply(&json!({ "shards": 1, "copies": 1, "memory": memory, "auth": auth, "maintenance": maintenance }))
+            .await?;
+        cache.settled(SETTLES).await?;
+        let auth = json!({ "generatePassword": false, "passwordSecret": { "name": "rolled-back-password" } });
+        cache.patch(&json!({ "auth": auth })).await?;
+        cache.settled(SETTLES).await?;
+
+        bed.install(&release.chart, &["--reset-then-reuse-values", "--set", "crds.install=false"]).await?;
+        // A write would store the resource without the fields that its CRD lacks.
+        cache.patch(&json!({ "maintenance": { "lingerSeconds": LINGER_S } })).await?;
+        bed.install(&bed.settings.chart(), &["--set", "crds.install=true"]).await?;
+        bed.kubernetes.operator_ready().await?;
+        cache.settled(ROLLS).await?;
+        let spec = cache.object().await?["spec"].take();
+        ensure!(spec["maintenance"]["onNoRoom"] == "ReplaceInPlace", "the rollback has erased a field: {spec}");
+        let pods = serde_json::to_value(cache.pods().await?)?;
+        let mut pods = pods.as_object().into_iter().flatten();
+        ensure!(pods.all(|(_, pod)| pod.to_string().contains("rolled-back-password")), "a member has no password");
+        cache.delete().await
+    });
+}
+
 /// Asks for one more shard, and takes that back once the status says why there is none.
 async fn no_slots_move_among_old_members(cache: &Cache) -> Result<()> {
     cache.patch(&json!({ "shards": SHARDS + 1 })).await?;
