@@ -6,7 +6,8 @@
 //! ```text
 //! scenario ─ round ─┬─ workloads ─ session ─┬─ cluster ─ playground
 //!                   ├─ events ──────────────┤
-//!                   └─ monitor ─────────────┘
+//!                   ├─ monitor ─────────────┤
+//!                   └─ migration ───────────┘
 //! ```
 
 #![allow(clippy::indexing_slicing, reason = "a panic fails the test, like any other finding")]
@@ -14,6 +15,7 @@
 mod cluster;
 mod events;
 mod history;
+mod migration;
 mod monitor;
 mod request;
 mod round;

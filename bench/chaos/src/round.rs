@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use crate::cluster::{Cluster, POLL_INTERVAL, wait_for};
 use crate::events::EventRunner;
 use crate::history::{History, short_list};
+use crate::migration::Migration;
 use crate::monitor::Monitor;
 use crate::scenario::Scenario;
 use crate::workloads::{self, Client, Registers};
 
 /// The pause between a client's steps, which leaves CPU time to the members.
-const THINK_TIME: Duration = Duration::from_millis(15);
+pub const THINK_TIME: Duration = Duration::from_millis(15);
 /// How long clients continue after the cluster has settled.
 const SETTLED_TIME: Duration = Duration::from_secs(1);
 
@@ -36,7 +37,12 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
     let round = Round { findings: Mutex::default(), start: Barrier::new(clients.len() + 1), is_over: false.into() };
     let mut events = EventRunner::new(&cluster, &monitor, &history);
     events.settle()?;
+    let mut migration = Migration::start(&cluster, program)?;
     thread::scope(|scope| {
+        if let Some(migration) = &mut migration {
+            scope
+                .spawn(|| round.check("migration", || migration.write_until(|| round.is_over.load(Ordering::Relaxed))));
+        }
         let running: Vec<_> = clients.iter().map(|client| scope.spawn(|| round.run_client(client))).collect();
         scope.spawn(|| round.run_events(&cluster, &mut events));
         let mut is_healthy = true;
@@ -47,6 +53,9 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
         }
     });
     round.check("registers", || registers.check());
+    if let Some(migration) = &mut migration {
+        round.check("migration", || migration.finish());
+    }
     round.check("copies", || compare_copies(&cluster));
     round.check("logs", || monitor.save_and_check_logs());
     let findings = round.findings.into_inner();

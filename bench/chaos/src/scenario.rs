@@ -39,6 +39,8 @@ pub struct Scenario {
     pub has_tls: bool,
     /// Whether [`ALTERED_KEY`] gets another value at one copy.
     pub alters_a_copy: bool,
+    /// The shards of a second cluster, which follows this one during the round and takes over at its end.
+    pub successor_shards: Option<usize>,
     /// The ordinary databases first, then the buckets.
     pub tenants: Vec<Tenant>,
     /// Each with the pause before it.
@@ -102,6 +104,7 @@ impl Scenario {
             sync,
             has_tier: sync.is_some() && rng.gen_ratio(1, 3),
             alters_a_copy: false,
+            successor_shards: None,
             tenants: Vec::new(),
             events: Vec::new(),
             buckets: Vec::new(),
@@ -109,6 +112,8 @@ impl Scenario {
         scenario.draw_tenants(rng);
         scenario.draw_events(rng);
         scenario.alters_a_copy = scenario.copies > 1 && !scenario.tenants[0].may_evict_any_key() && rng.gen_ratio(1, 3);
+        let can_move = !scenario.has_tls && scenario.tenants[0].full_at_bytes.is_none();
+        scenario.successor_shards = (can_move && rng.r#gen()).then(|| rng.gen_range(1..=SHARDS_MAX));
         scenario
     }
 
@@ -204,6 +209,21 @@ impl Scenario {
     }
 }
 
+/// A cluster that follows the round's cluster at `port`, and its Secret.
+pub fn successor_manifest(shards: usize, port: u16) -> String {
+    let spec = json!({
+        "shards": shards,
+        "copies": 1,
+        "clusterMode": shards > 1,
+        "follow": {"url": format!("redis://127.0.0.1:{port}"), "secretName": "source"},
+    });
+    format!(
+        "{}\n---\n{}",
+        resource("CacheCluster", "successor", spec),
+        secret("source", json!({"password": "default"}))
+    )
+}
+
 fn secret(name: &str, data: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data})
 }
@@ -221,6 +241,7 @@ impl fmt::Display for Scenario {
             (self.has_tls, "TLS"),
             (self.has_tier, "tier"),
             (self.alters_a_copy, "altered copy"),
+            (self.successor_shards.is_some(), "migration"),
         ];
         for option in options.into_iter().filter_map(|(is_on, name)| is_on.then_some(name)).chain(self.sync) {
             write!(f, ", {option}")?;

@@ -1,0 +1,132 @@
+//! Moves an application into a second cluster, which follows the round's cluster through all its events.
+//!
+//! The application appends rising numbers to a list at the new address, and keeps writing during the cut-over. The
+//! cut-over's own verification compares the data of all other workloads.
+
+use std::collections::BTreeSet;
+use std::io::{BufReader, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use anyhow::{Context, anyhow, ensure};
+use ringmaster_differential::playground::Playground;
+use ringmaster_differential::reply::Reply;
+use ringmaster_differential::target::encode;
+
+use crate::cluster::{Cluster, HANG_TIMEOUT, unless_disconnected, wait_for};
+use crate::history::History;
+use crate::request::{Outcome, number, request, words};
+use crate::round::THINK_TIME;
+use crate::scenario::successor_manifest;
+
+const CUT_OVER: &str = "cut-over --ignore-clients --accept Buckets --timeout-seconds 120";
+
+pub struct Migration {
+    successor: Playground,
+    application: Application,
+    log: PathBuf,
+}
+
+struct Application {
+    port: u16,
+    connection: Option<BufReader<TcpStream>>,
+    history: History,
+    /// Indexed by the number that was appended.
+    outcomes: Vec<Outcome>,
+}
+
+impl Migration {
+    /// `None` if the round has no migration.
+    pub fn start(cluster: &Cluster, program: Option<&Path>) -> anyhow::Result<Option<Self>> {
+        // Version 0.2.0 can neither check its copies nor be followed.
+        let Some(shards) = cluster.scenario.successor_shards.filter(|_| cluster.has_copy_checks()) else {
+            return Ok(None);
+        };
+        let source_port = cluster.playground.port("Ready").context("the cluster has no address")?;
+        let mut source = cluster.connect(source_port)?.stream;
+        for line in ["AUTH default", "CONFIG SET notify-keyspace-events EA"] {
+            Outcome::Executed(call(&mut source, line)?).reply()?;
+        }
+        let successor = Playground::start(program, &successor_manifest(shards, source_port), &[])?;
+        let label = if shards > 1 { "Without cluster support" } else { "Ready" };
+        let port = wait_for("the new cluster's address", || Ok(successor.port(label)))?;
+        let history = History::create(&cluster.directory, "migration")?;
+        let application = Application { port, connection: None, history, outcomes: Vec::new() };
+        Ok(Some(Self { successor, application, log: cluster.directory.join("successor.log") }))
+    }
+
+    pub fn write_until(&mut self, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
+        self.application.write_until(is_over)
+    }
+
+    /// Cuts over, which stops the writes at the source, and checks the list.
+    pub fn finish(&mut self) -> anyhow::Result<()> {
+        let Self { successor, application, log } = self;
+        let result = thread::scope(|scope| {
+            let cut_over = scope.spawn(|| successor.run(CUT_OVER));
+            application.write_until(|| cut_over.is_finished())?;
+            cut_over.join().map_err(|_| anyhow!("the cut-over's thread panicked"))?
+        });
+        std::fs::write(log, successor.output())?;
+        application.history.record(result?);
+        wait_for("a write after the cut-over", || Ok(application.append()?.then_some(())))?;
+        application.check()
+    }
+}
+
+impl Application {
+    fn write_until(&mut self, is_over: impl Fn() -> bool) -> anyhow::Result<()> {
+        while !is_over() {
+            self.append()?;
+            thread::sleep(THINK_TIME);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the write was acknowledged.
+    fn append(&mut self) -> anyhow::Result<bool> {
+        let line = format!("RPUSH moved {}", self.outcomes.len());
+        let outcome = self.call(&line)?.map_or(Outcome::InDoubt, |reply| request!("{line}").outcome(reply));
+        self.history.record(format_args!("{line} -> {outcome:?}"));
+        let is_acknowledged = outcome.is_acknowledged()?;
+        self.outcomes.push(outcome);
+        Ok(is_acknowledged)
+    }
+
+    /// `None` if the connection broke.
+    fn call(&mut self, line: &str) -> anyhow::Result<Option<Reply>> {
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => BufReader::new(TcpStream::connect(("127.0.0.1", self.port))?),
+        };
+        connection.get_ref().set_read_timeout(Some(HANG_TIMEOUT))?;
+        let reply = unless_disconnected(call(&mut connection, line))?;
+        self.connection = reply.is_some().then_some(connection);
+        Ok(reply)
+    }
+
+    fn check(&mut self) -> anyhow::Result<()> {
+        let list = wait_for("the list", || self.call("LRANGE moved 0 -1"))?;
+        let mut held = BTreeSet::new();
+        for element in list.elements() {
+            let number = number(element)?.context("a null element")?;
+            ensure!(held.insert(number), "the list holds {number} twice");
+        }
+        for (number, outcome) in self.outcomes.iter().enumerate() {
+            match outcome {
+                Outcome::Executed(_) => ensure!(held.contains(&number), "{number} was acknowledged, and is gone"),
+                Outcome::Refused => ensure!(!held.contains(&number), "{number} was refused, and is in the list"),
+                Outcome::InDoubt => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+fn call(connection: &mut BufReader<impl std::io::Read + Write>, line: &str) -> anyhow::Result<Reply> {
+    let mut wire = Vec::new();
+    encode(&words(line), &mut wire);
+    connection.get_mut().write_all(&wire)?;
+    Reply::read(connection)
+}
