@@ -28,7 +28,7 @@ impl<T, const N: usize> IndexMut<u8> for Table<T, N> {
     }
 }
 
-/// A list of at most `N` items. Unused places hold the default value, so that they do not affect equality.
+/// A list of at most `N` items. Unused elements hold the default value, so that they do not affect equality.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct List<T, const N: usize> {
     length: u8,
@@ -87,7 +87,7 @@ impl<T, const N: usize> DerefMut for List<T, N> {
     }
 }
 
-/// The committed versions of the ring, from the oldest that some member still goes by. It is never empty.
+/// The committed versions of the ring, starting with the oldest that some member still uses. It is never empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RingLog<R>(List<R, 8>);
 
@@ -112,7 +112,7 @@ impl<R: Copy + Default> RingLog<R> {
         &mut self.0
     }
 
-    /// Fails if the log is full, which bounds how far a member can fall behind.
+    /// Returns false if the log is full, which bounds how far a member can fall behind.
     pub(crate) fn commit(&mut self, ring: R) -> bool {
         self.0.push(ring)
     }

@@ -1,7 +1,9 @@
-//! Two shards that forward writes to a source, and the bridge that cuts over from it.
+//! The model of a cut-over: two shards that forward writes to a source, and the bridge that switches them to their own
+//! data.
 //!
-//! A shard is one copy here: the model `shard` shows that a new primary has what its predecessor committed. The source
-//! is never paused or fenced, because writes through the cluster must be safe without that.
+//! Each shard has one copy here, because the model `shard` already shows that a new primary has everything that its
+//! predecessor committed. The source is never paused or fenced, because writes through the cluster must be safe without
+//! that.
 
 mod bridge;
 mod shards;
@@ -35,12 +37,12 @@ type Epochs = [u8; 2];
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct State {
-    /// The settings' version. The stage is `Forwarding` at even ones, and `Holding` at odd ones.
+    /// The settings' version. The stage is `Forwarding` at even versions, and `Holding` at odd versions.
     version: u8,
     is_serving: bool,
     shards: [shards::Shard; 2],
     bridge: bridge::Bridge,
-    /// A proposed cut-over, which outlives its bridge.
+    /// A proposed cut-over. It can still commit after the bridge has crashed.
     proposal: Option<(u8, Epochs)>,
     at_source: Writes,
     left: Limits,

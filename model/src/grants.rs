@@ -1,8 +1,8 @@
 //! One shard whose primary may hold its lease from its replicas, by the rules of `docs/internals/leases.md`.
 //!
-//! The model has no data. It shows that no primary can reply once a later one could, which is all that the models
-//! `shard` and `moves` need of a lease. Members may do more here than in the node wherever that saves states: a grant
-//! arrives at once, and a process never learns that it was declared gone.
+//! The model has no data. It shows that no primary can reply once a later primary could, which is all that the models
+//! `shard` and `moves` need from a lease. Where it saves states, the model allows more than the real node does: a grant
+//! arrives instantly, and a process never learns that it was declared gone.
 
 mod generations;
 mod members;
@@ -134,7 +134,7 @@ impl Model for GrantsModel {
         self.serving(state).any(|epoch| epoch < state.served).then_some(Violation::FormerPrimaryServes)
     }
 
-    /// Somebody serves again, and a self-sufficient shard does so by grants alone.
+    /// Checks that some primary serves again, and that a self-sufficient shard needs no short lease to do so.
     fn recovers(&self, mut state: State) -> bool {
         use Step::*;
         let state = &mut state;

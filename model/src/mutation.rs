@@ -1,4 +1,5 @@
-//! A mutation breaks one rule of a protocol on purpose, to show that the rule is needed and that the search notices.
+//! Mutations. Each breaks one protocol rule on purpose, to show that the rule is needed and that the search finds the
+//! resulting violation.
 
 use crate::Violation;
 

@@ -16,7 +16,7 @@ pub(crate) trait Model: Sized {
     /// Adds every step that is possible in `next.state`.
     fn add_steps(next: &mut Successors<'_, Self>);
 
-    /// Erases what can no longer affect the future, so that equivalent states are searched only once.
+    /// Removes data that cannot affect later steps, so that equivalent states are searched only once.
     fn normalize(&self, state: &mut Self::State);
 
     /// The safety properties.
@@ -31,7 +31,7 @@ pub(crate) trait Model: Sized {
         next.found
     }
 
-    /// Takes the first possible step that is wanted. Returns whether there was one.
+    /// Takes the first possible step for which `is_wanted` is true. Returns whether there was one.
     fn take_step(&self, state: &mut Self::State, is_wanted: impl Fn(&Self::Step) -> bool) -> bool {
         let Some((_, next)) = self.successors(state).into_iter().find(|(step, _)| is_wanted(step)) else {
             return false;
@@ -82,7 +82,8 @@ pub enum Outcome {
 pub(crate) fn search<M: Model>(model: &M, progress_every: usize) -> Outcome {
     let mut initial = model.initial_state();
     model.normalize(&mut initial);
-    // Only the frontier holds whole states. For all others, a fingerprint maps to that of the state's predecessor.
+    // Only the frontier holds whole states. For all other states, this maps a fingerprint to the predecessor's
+    // fingerprint.
     let mut parents = HashMap::from([(fingerprint(&initial), fingerprint(&initial))]);
     let mut frontier = vec![initial];
     let (mut transitions, mut depth) = (0, 0);

@@ -1,6 +1,6 @@
-//! The rules by which the ring changes. Deterministic and total: a command leads to the next document, or to the rule
-//! that it would break. The rules of a shard are those of the protocol's `RING` (guards `add`, `remove`, `handover`,
-//! `failover`, `retire`, `start_empty`).
+//! The ring's state machine. It is deterministic and total: each command yields either the next ring, or the rule that
+//! the command would break. The checks on shards implement the guards `add`, `remove`, `handover`, `failover`, `retire`
+//! and `start_empty` of `RING` in `docs/internals/protocol.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::{
 };
 
 impl Ring {
-    /// The first document, from a formation in which each shard has a member and each slot an owner.
+    /// Creates the first ring. In `formation`, each shard must have a member and each slot an owner.
     ///
     /// # Errors
-    /// [`Rejection::BadFormation`] or [`Rejection::BadSettings`]: nothing exists afterwards.
+    /// [`Rejection::BadFormation`] or [`Rejection::BadSettings`] if `formation` is invalid.
     pub fn form(formation: &Formation) -> Result<Self, Rejection> {
         let feature_level = formation.feature_level();
         let formation = &formation.clone().at(feature_level);
@@ -74,17 +74,18 @@ impl Ring {
         Ok(ring)
     }
 
-    /// The document after `command`.
+    /// Returns the ring that results from `command`.
     ///
     /// # Errors
-    /// The rule that the command would break. `self` stays the truth.
+    /// The rule that the command would break. `self` remains the current ring.
     pub fn apply(&self, command: &Command) -> Result<Self, Rejection> {
         let needed = command.level();
         if needed > self.feature_level {
             return Err(Rejection::FeatureUnsupported { level: needed });
         }
         let mut next = self.clone();
-        // A voter of an older version dropped the fields that it does not know when it read the command.
+        // Voters of older versions drop unknown fields when they parse a command, so every voter must ignore those
+        // fields.
         match command.clone().at(self.feature_level) {
             Command::Form(_) | Command::Succeed(_) => return Err(Rejection::AlreadyFormed),
             Command::ReserveMember(wanted) => next.reserve_member(wanted)?,
@@ -127,7 +128,7 @@ impl Ring {
         Ok(next)
     }
 
-    /// The document after the consensus that holds it changed its voters.
+    /// Returns the ring that results from a Raft membership change.
     #[must_use]
     pub fn with_voters(&self, voters: BTreeSet<VoterId>) -> Self {
         Self { voters, epoch: self.epoch.next(), ..self.clone() }
@@ -137,7 +138,7 @@ impl Ring {
         self.members.get_mut(&member).ok_or(Rejection::UnknownMember { member })
     }
 
-    /// A member that may still change, with its version raised.
+    /// Raises an active member's version, and returns the member for modification.
     pub(crate) fn active_mut(&mut self, id: MemberId) -> Result<&mut Member, Rejection> {
         let member = self.member_mut(id)?;
         if !member.is_active() {
@@ -171,7 +172,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Gives out the next serial.
+    /// Inserts the member under the next serial, and returns that serial.
     pub(crate) fn add_member(&mut self, member: Member) -> MemberId {
         let serial = self.next_serial;
         self.members.insert(serial, member);
@@ -180,9 +181,10 @@ impl Ring {
     }
 
     /// Whether the ring refuses a process because its member's in-sync copy runs in another pod. One of the two pods
-    /// was deleted, and only the operator can tell which: it then declares that process gone.
+    /// was deleted, and only the operator knows which. The operator then declares that pod's process gone.
     ///
-    /// A process with the same voter has the copy's volume and the lock on it, so the copy's process has ended.
+    /// A process with the same voter ID is accepted: it holds the lock on the copy's volume, so the copy's process has
+    /// exited.
     #[must_use]
     pub fn would_displace_copy(&self, id: MemberId, presence: &Presence) -> bool {
         let Some(copy) = self.members.get(&id).and_then(|member| member.present.as_ref()) else { return false };
@@ -194,7 +196,7 @@ impl Ring {
             && self.shard_of_member(id).is_some_and(|(_, shard)| shard.holds(holder))
     }
 
-    /// A process that cannot read what the others may send, or that was proven to be gone, is not let in.
+    /// Registers a member's new process. Refuses a process that is below the ring's feature level or was declared gone.
     fn announce(&mut self, id: MemberId, if_version: Version, presence: Presence) -> Result<(), Rejection> {
         let (feature_level, displaces) = (self.feature_level, self.would_displace_copy(id, &presence));
         let member = self.member_mut(id)?;
@@ -231,13 +233,13 @@ impl Ring {
         Ok(())
     }
 
-    /// How many copies in sync a shard keeps if this member is retired. Those whose process is known to be gone do not count.
+    /// How many in-sync copies the shard keeps if `member` is retired. Processes known to be gone do not count.
     #[must_use]
     pub fn living_without(&self, shard: &Shard, member: MemberId) -> usize {
         living_without(&self.members, shard, member)
     }
 
-    /// The in-sync copies are counted when the command is applied: a shard that wants two copies keeps two without this
+    /// Retires a member. In-sync copies are counted at commit time: with `copies: 2`, two must remain without this
     /// member.
     fn retire(&mut self, id: MemberId, if_version: Version) -> Result<(), Rejection> {
         let member = self.members.get(&id).ok_or(Rejection::UnknownMember { member: id })?;
@@ -248,7 +250,7 @@ impl Ring {
         if member.voter().is_some_and(|voter| self.voters.contains(&voter)) {
             return Err(Rejection::IsVoter { member: id });
         }
-        // A shard that has not begun yet needs none of its members.
+        // If the member's shard has not been founded yet, there is nothing to check.
         if let Some(shard_id) = member.shard
             && let Some(shard) = self.shards.get_mut(&shard_id)
         {
@@ -265,7 +267,7 @@ impl Ring {
                     return Err(Rejection::TooFewCopies { shard: shard_id, left, wanted });
                 }
             }
-            // The version then refuses an addition of this member that is under way.
+            // Raising the version makes any pending addition of this member fail.
             shard.version = shard.version.next();
         }
         self.active_mut(id)?.state = MemberState::Retired;
@@ -288,14 +290,15 @@ impl Ring {
 
     fn mark_gone(&mut self, holder: Holder) -> Result<(), Rejection> {
         let member = self.active_mut(holder.member)?;
-        // An older process is superseded already.
+        // An older boot is already superseded, and needs no mark.
         if member.boot() == Some(holder.boot) {
             member.gone = Some(holder.boot);
         }
         Ok(())
     }
 
-    /// The length of a lease cannot change: a leader would wait for a shorter lease than its predecessor granted.
+    /// Replaces the settings. The lease length cannot change, because a new leader might wait for a shorter lease than
+    /// its predecessor granted.
     fn configure(&mut self, if_version: Version, settings: Settings) -> Result<(), Rejection> {
         expect_version(if_version, self.settings_version)?;
         check_settings(&settings)?;
@@ -351,8 +354,8 @@ impl Ring {
                     return Err(Rejection::IsPrimary { member: copy.member });
                 }
                 match shard.in_sync.get(&copy.member) {
-                    // A primary may live on for a moment after a newer process of its member was announced, and lose
-                    // touch with replicas that are well. What it counts as kept must not come to rest on it alone.
+                    // A primary can keep running briefly after a newer process of its member was announced, and lose
+                    // contact with healthy replicas. It must not become the only holder of committed writes.
                     Some(boot) if *boot == copy.boot && living_without(members, shard, copy.member) == 0 => {
                         return Err(Rejection::LastLiving { member: copy.member });
                     }
@@ -427,7 +430,7 @@ fn living_without(members: &BTreeMap<MemberId, Member>, shard: &Shard, without: 
 }
 
 impl Shard {
-    /// Refuses what was decided on another epoch or version (rule 4).
+    /// Refuses a command that is conditional on another epoch or version (rule 4).
     pub(crate) fn expect(&self, epoch: ShardEpoch, version: Version) -> Result<(), Rejection> {
         if self.epoch != epoch {
             return Err(Rejection::StaleEpoch { named: epoch, now: self.epoch });
@@ -435,7 +438,7 @@ impl Shard {
         expect_version(version, self.version)
     }
 
-    /// Makes an in-sync copy the primary of the next epoch. The in-sync set stays.
+    /// Makes an in-sync copy the primary of the next epoch. The in-sync set is unchanged.
     fn begin_epoch(&mut self, primary: Holder) -> Result<(), Rejection> {
         if !self.holds(primary) {
             return Err(Rejection::NotInSync { member: primary.member });
@@ -448,7 +451,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Begins the next epoch with one copy alone. Every process that was in sync has to be proven gone.
+    /// Starts the next epoch with `on` as the only copy. Every in-sync process must be proven gone.
     fn begin_after_loss(
         &mut self,
         members: &BTreeMap<MemberId, Member>,
@@ -458,15 +461,15 @@ impl Shard {
         announced_of_shard(members, on, id)?;
         self.expect_none_living(members, id)?;
         self.in_sync = BTreeMap::from([(on.member, on.boot)]);
-        // Below the level of slot moves every shard has slots.
+        // Only shards with slots count losses. Below the feature level of slot migration, every shard has slots.
         if !self.slots.is_empty() {
             self.losses = self.losses.saturating_add(1);
         }
         self.begin_epoch(on)
     }
 
-    /// Begins the next epoch with what one disk held. A complete disk is as good as a replica in a failover. For any other, every process that was
-    /// in sync has to be proven gone (rule D4).
+    /// Starts the next epoch with the data of one disk. A complete disk is as good as a replica in a failover. For any
+    /// other disk, every in-sync process must be proven gone (rule D4).
     fn begin_from_disk(
         &mut self,
         members: &BTreeMap<MemberId, Member>,
@@ -484,12 +487,12 @@ impl Shard {
     }
 
     fn expect_none_living(&self, members: &BTreeMap<MemberId, Member>, id: ShardId) -> Result<(), Rejection> {
-        // A member that the ring forgot was retired, and so is in no set.
+        // A member that was deleted from the ring had been retired, so it is in no in-sync set.
         living(members, self).next().map_or(Ok(()), |member| Err(Rejection::CopyMayExist { shard: id, member }))
     }
 }
 
-/// The process that an addition names. Where a test dropped that rule, the member's newest process.
+/// The process to add to the in-sync set: `copy`, or the member's newest process if a test disabled that rule.
 fn named_or_present(members: &BTreeMap<MemberId, Member>, copy: Holder) -> Holder {
     if Rule::AdditionNamesBoot.holds() {
         return copy;
@@ -498,7 +501,7 @@ fn named_or_present(members: &BTreeMap<MemberId, Member>, copy: Holder) -> Holde
     Holder { boot: present.unwrap_or(copy.boot), ..copy }
 }
 
-/// An active member of the shard whose newest process has this boot.
+/// Checks that `holder` is the newest process of an active member of `shard`.
 pub(crate) fn announced_of_shard(
     members: &BTreeMap<MemberId, Member>,
     holder: Holder,

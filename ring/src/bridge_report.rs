@@ -1,8 +1,9 @@
-//! What the bridge says of its work. It sends this to the primaries every second, where the operator reads it.
+//! The bridge's progress report. The bridge sends it to the primaries every second, and the operator reads it from
+//! them.
 
 use serde::{Deserialize, Serialize};
 
-/// The body of `/v1/bridge`, which needs the ring's token: it names keys and clients.
+/// The body of `/v1/bridge`. That endpoint requires the ring's token, because the report names keys and clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BridgeReport {
@@ -12,18 +13,19 @@ pub struct BridgeReport {
     pub keys_total: u64,
     pub bytes_done: u64,
     pub bytes_total: u64,
-    /// How long it last took until a write at the source was in all copies. `None` until the copy has caught up.
+    /// The latest measured delay between a write at the source and its arrival in all copies. `None` until the initial
+    /// copy has caught up.
     pub lag_ms: Option<u64>,
     /// Applications that are still connected to the source.
     pub clients_at_source: Vec<String>,
-    /// What does not carry over, one sentence each.
+    /// Things that cannot be migrated, one sentence each.
     pub warnings: Vec<String>,
     /// Why copying has stopped or, after the cut-over, what is wrong at the source.
     pub problem: Option<BridgeProblem>,
-    /// Why a cut-over that was asked for has not happened yet.
+    /// Why a requested cut-over has not happened yet.
     pub cut_over_problem: Option<BridgeProblem>,
     pub verification: Option<Verification>,
-    /// How long the cut-over held requests, if this bridge made it.
+    /// How long the cut-over paused requests, if this bridge performed it.
     pub held_ms: Option<u64>,
     /// Whether every server of the source refuses writes.
     pub is_fenced: bool,
@@ -49,7 +51,7 @@ pub struct BridgeProblem {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Verification {
-    /// The value of [`FollowRequests::verify`](crate::FollowRequests::verify) when it began.
+    /// The value of [`FollowRequests::verify`](crate::FollowRequests::verify) when this verification started.
     pub request: String,
     pub is_finished: bool,
     pub equal: u64,
@@ -59,12 +61,12 @@ pub struct Verification {
     pub busy: u64,
     /// Some of the different and busy keys, one sentence each.
     pub examples: Vec<String>,
-    /// Why it could not finish.
+    /// Why the verification could not finish.
     pub error: Option<String>,
     /// Keys that differed and were copied again.
     #[serde(skip_serializing_if = "is_zero")]
     pub repaired: u64,
-    /// After a dry run: what refuses a cut-over unless the user allows it.
+    /// After a dry run: the problems that block a cut-over unless the user overrides them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub obstacles: Vec<BridgeProblem>,
 }

@@ -1,7 +1,8 @@
-//! The buckets of a cluster: the part of the ring from which every member takes them. A bucket has a number, sixteen databases,
-//! limits, and a user with its name.
+//! The cluster's buckets (tenants), which every member reads from the ring. A bucket has a number, sixteen databases,
+//! limits, and a user of the same name.
 //!
-//! The operator alone changes them, as a whole. Members delete the keys of a bucket's database once the ring does not list it.
+//! Only the operator changes buckets, and it always replaces the whole list. Members delete a bucket's keys once the
+//! ring no longer lists its number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,9 +14,9 @@ use crate::{
     Database, Feature, FeatureLevel, Rejection, Ring, SLOT_COUNT, ShardId, Slot, SlotRange, Users, UsersChange, Version,
 };
 
-/// The numbers of buckets.
+/// The valid bucket numbers.
 pub const BUCKET_DATABASES: RangeInclusive<u8> = 16..=215;
-/// An open bucket has the port that is so far behind this one as its database says.
+/// The passwordless memcached port of an open bucket is this port plus the bucket's number.
 pub const MEMCACHED_PORT: u16 = 11_211;
 const TEXT_BYTES_MAX: usize = 64;
 
@@ -26,22 +27,22 @@ pub struct Buckets {
     pub version: Version,
     /// By name.
     pub buckets: BTreeMap<String, Bucket>,
-    /// The databases of deleted buckets that no other has yet, the oldest first. Members may still hold keys of them.
+    /// The numbers of deleted buckets that have not been reused, oldest first. Members may still hold their keys.
     pub released: Vec<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bucket {
-    /// Of its resource. A namesake that is made later is another bucket.
+    /// The UID of the bucket's Kubernetes resource. A later resource with the same name is a different bucket.
     pub uid: String,
-    /// Its number, one of [`BUCKET_DATABASES`].
+    /// The bucket's number, one of [`BUCKET_DATABASES`].
     pub db: u8,
     pub password: BucketPassword,
-    /// The password before this one, while it still holds.
+    /// The previous password, while it is still valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<FormerPassword>,
-    /// Over all shards.
+    /// The memory quota, summed over all shards.
     pub memory_bytes: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_s: Option<u32>,
@@ -49,12 +50,12 @@ pub struct Bucket {
     pub ttl_default_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_max_ms: Option<u64>,
-    /// It has a port for memcached's clients that asks for no password.
+    /// Whether the bucket has a memcached port that requires no password.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_open: bool,
     #[serde(default, skip_serializing_if = "BucketPlacement::is_spread")]
     pub placement: BucketPlacement,
-    /// Above its quota it rejects writes, and evicts nothing.
+    /// Whether the bucket rejects writes above its quota, instead of evicting keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rejects_when_full: bool,
 }
@@ -63,7 +64,7 @@ pub struct Bucket {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum BucketPlacement {
-    /// Each key is in the slot of its name.
+    /// Each key is in the slot that it hashes to.
     #[default]
     Spread,
     /// All keys are in [`Database::slot`].
@@ -92,11 +93,11 @@ impl fmt::Debug for BucketPassword {
 #[serde(rename_all = "camelCase")]
 pub struct FormerPassword {
     pub password: BucketPassword,
-    /// When the operator takes it away, in seconds since 1970.
+    /// When the operator removes this password, in seconds since 1970.
     pub until_s: i64,
 }
 
-/// All buckets that there are to be, conditional on their version.
+/// The complete new list of buckets, conditional on the current list's version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BucketsChange {
@@ -104,7 +105,7 @@ pub struct BucketsChange {
     pub buckets: BTreeMap<String, Bucket>,
 }
 
-/// What one member holds in a bucket's database.
+/// One member's usage of one bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BucketUse {
@@ -113,19 +114,19 @@ pub struct BucketUse {
 }
 
 impl Bucket {
-    /// Its database 0.
+    /// The bucket's database 0.
     #[must_use]
     pub const fn database(&self) -> Database {
         Database::of_bucket(self.db, self.placement)
     }
 
-    /// Whether it uses fields of [`Feature::OneServer`].
+    /// Whether the bucket uses fields that need [`Feature::OneServer`].
     #[must_use]
     pub const fn needs_one_server(&self) -> bool {
         !self.placement.is_spread() || self.rejects_when_full
     }
 
-    /// Its port without a password, if it has one.
+    /// The bucket's passwordless memcached port, if it has one.
     #[must_use]
     pub fn memcached_port(&self) -> Option<u16> {
         self.is_open.then(|| MEMCACHED_PORT.saturating_add(self.db.into()))
@@ -151,7 +152,7 @@ impl Buckets {
         self.buckets.values().any(|bucket| bucket.db == db)
     }
 
-    /// The same after a change.
+    /// Validates `change`, and returns the resulting list.
     pub(crate) fn after(&self, change: BucketsChange, users: &Users, level: FeatureLevel) -> Result<Self, Rejection> {
         let BucketsChange { if_version, buckets } = change;
         if if_version != self.version {
@@ -170,7 +171,8 @@ impl Buckets {
             if !BUCKET_DATABASES.contains(&bucket.db) || !taken.insert(bucket.db) {
                 return bad("needs a database of its own, from 16 to 215");
             }
-            // Members have to see a database without a bucket before another one gets it: only then do they delete its keys.
+            // Members must see a number unused before another bucket gets it, because only then do they delete the old
+            // keys.
             let is_adopted = |former: &Bucket| level.has(Feature::AdoptedBuckets) && former.db == bucket.db;
             let kept = self.buckets.get(name).filter(|former| former.uid == bucket.uid || is_adopted(former));
             if kept.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {
@@ -185,7 +187,7 @@ impl Buckets {
         Ok(Self { version: self.version.next(), buckets, released })
     }
 
-    /// Refuses users who have the name of a bucket.
+    /// Refuses a change to a user that has the name of a bucket.
     pub(crate) fn check_users(&self, change: &UsersChange) -> Result<(), Rejection> {
         match change.users.keys().chain(&change.deleted).find(|name| self.buckets.contains_key(*name)) {
             Some(name) => Err(Rejection::BadSettings { why: format!("the user {name} belongs to a bucket") }),
@@ -202,7 +204,7 @@ impl Ring {
             || self.moves.iter().any(|moved| moved.to == shard && moved.slots.contains(slot))
     }
 
-    /// A shard's part of what a bucket has in all, by its slots and those on their way to it.
+    /// A shard's share of a bucket's cluster-wide limit, in proportion to the slots that it owns or is importing.
     #[must_use]
     pub fn share_of(&self, shard: ShardId, whole: u64) -> u64 {
         let own = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.slots);

@@ -1,8 +1,9 @@
-//! What holds of every document that [`Ring::apply`] makes. For tests and simulations: production relies on `apply`.
+//! The invariants of every ring that [`Ring::apply`] produces. Only tests and simulations check them; production relies
+//! on `apply`.
 
 use crate::{Feature, Holder, MemberId, Place, Ring, Shard, ShardId, Slot, SlotMove, SlotRange};
 
-/// What a document breaks.
+/// An invariant that a ring violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
     #[error("slot {slot} has {owners} owners")]
@@ -32,10 +33,10 @@ pub enum Broken {
 }
 
 impl Ring {
-    /// Whether [`Ring::apply`] can have made the document.
+    /// Checks the invariants that [`Ring::apply`] maintains.
     ///
     /// # Errors
-    /// The first thing that it breaks.
+    /// The first violated invariant.
     pub fn check(&self) -> Result<(), Broken> {
         let ranges: Vec<SlotRange> = self.shards.values().flat_map(|shard| shard.slots.iter().copied()).collect();
         if let Some((slot, owners)) = slot_without_one_owner(&ranges) {
@@ -113,9 +114,9 @@ impl Ring {
     }
 }
 
-/// The first slot that is in none of the ranges or in several, and in how many.
+/// Returns the first slot that is not in exactly one range, and the number of ranges that contain it.
 pub(crate) fn slot_without_one_owner(ranges: &[SlotRange]) -> Option<(Slot, usize)> {
-    // The number of owners changes only where a range begins or has ended.
+    // The number of owners changes only at the start of a range, or just after its end.
     let changes = ranges.iter().flat_map(|range| [Some(range.first), Slot::new(range.last.number() + 1)]);
     let mut changes: Vec<Slot> = changes.chain([Slot::new(0)]).flatten().collect();
     changes.sort_unstable();

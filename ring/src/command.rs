@@ -1,5 +1,5 @@
-//! What may be asked of the ring. Each command names the versions that it was decided on, so that a stale proposer is
-//! refused without every shard contending on one number.
+//! The commands that change the ring. Each command carries the versions that its proposer saw. The ring can thus refuse
+//! a stale proposal without all shards contending on a single version number.
 
 use std::collections::BTreeMap;
 
@@ -11,63 +11,64 @@ use crate::{
     Succession, TlsUse, UserRules, UsersChange, Version,
 };
 
-/// A change of the ring. What each requires and does is documented at its arm in `apply`.
+/// A change of the ring. See the matching arm of `apply` for each command's preconditions and effects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Command {
-    /// Makes the first document. Refused where one exists.
+    /// Creates the first ring. Refused if a ring exists.
     Form(Box<Formation>),
-    /// Makes the first document of a generation that goes on from an earlier one. Refused where one exists.
+    /// Creates the first ring of a new generation from the survivors of an earlier one. Refused if a ring exists.
     Succeed(Box<Succession>),
-    /// Gives out a serial for a member to be made.
+    /// Allocates a serial for a member that is about to be created.
     ReserveMember(ReserveMember),
-    /// Says where a member runs.
+    /// Records the zone and node on which a member runs.
     Place { member: MemberId, placement: Placement },
-    /// A process says that it is the member now. Roles of the former boot do not pass to it.
+    /// Registers a process as the member's current one. It does not inherit the roles of the previous boot.
     Announce { member: MemberId, if_version: Version, presence: Presence },
-    /// The process was asked to end and waits to be replaced.
+    /// The process was asked to exit, and waits to be replaced.
     Leave(Holder),
-    /// Withdraws [`Command::Leave`]: the process goes on.
+    /// Cancels [`Command::Leave`]: the process keeps running.
     Stay(Holder),
     /// The process will never again give or accept a grant for a lease. Only that process may propose this.
     EndGrants(Holder),
-    /// Takes every role from a member for good.
+    /// Permanently removes all roles from a member.
     Retire { member: MemberId, if_version: Version },
-    /// Deletes a retired member from the document.
+    /// Deletes a retired member from the ring.
     Forget { member: MemberId, if_version: Version },
-    /// The operator saw that the pod of this boot is absent.
+    /// The operator saw that this boot's pod no longer exists.
     Gone(Holder),
     /// Changes the settings.
     Configure { if_version: Version, settings: Settings },
-    /// Ends following: every primary holds its requests, and its shard has all that the source has written.
+    /// Stops following the source. Every primary has paused its requests, and its shard has all of the source's writes.
     CutOver { if_version: Version, if_epochs: BTreeMap<ShardId, ShardEpoch>, writes: crate::SourceWrites },
-    /// Changes what clients may set.
+    /// Changes the cluster-wide `CONFIG SET` parameters.
     Config(ConfigChange),
-    /// Changes who may do what.
+    /// Changes the ACL users.
     Users(UsersChange),
-    /// Says which buckets there are.
+    /// Replaces the list of buckets.
     Buckets(crate::BucketsChange),
-    /// Says where clients reach the places of each shard.
+    /// Sets the hosts, port and DNS names of each shard's stable addresses.
     NamePlaces { if_version: Version, addresses: PlaceAddresses },
-    /// Raises what members may send each other.
+    /// Raises the feature level, which lets members use newer messages.
     RaiseFeatureLevel { to: FeatureLevel },
     /// A change of one shard.
     Shard { shard: ShardId, if_epoch: ShardEpoch, if_version: Version, change: ShardChange },
-    /// Begins a shard that owns no slots yet, with one member alone.
+    /// Creates a shard with one member and no slots.
     FoundShard { shard: ShardId, on: Holder },
-    /// Begins to move slots. The same again raises the versions of both shards, and nothing else: so a source ends its freeze.
+    /// Starts a slot migration. Repeating the command only raises the versions of both shards, which is how a source
+    /// ends its freeze.
     MoveSlots { slots: SlotRange, from: ShardId, to: ShardId },
-    /// Ends the move of exactly these slots. They stay where they are.
+    /// Aborts the migration of exactly these slots. They keep their owner.
     AbortMove { slots: SlotRange },
-    /// Gives slots that move to their target, which holds everything that the source had of them. The target proposes it.
+    /// Transfers migrating slots to the target shard. The target proposes this once it has all of their data.
     TakeSlots { slots: SlotRange, from: ShardCondition, to: ShardCondition },
-    /// Ends a shard that owns nothing, and retires its members.
+    /// Removes a shard that owns no slots, and retires its members.
     DissolveShard { shard: ShardId, if_epoch: ShardEpoch, if_version: Version },
     /// Marks a replica as differing from its primary, or clears the mark.
     RecordCheck(CheckResult),
 }
 
-/// The epoch and version that a shard has to have, for a command that needs it of two.
+/// The epoch and version that a shard must have. Used by commands that are conditional on two shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardCondition {
@@ -80,24 +81,25 @@ pub struct ShardCondition {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum ShardChange {
-    /// Puts a replica into the in-sync set. The primary found it to hold everything up to its mark.
+    /// Adds a replica to the in-sync set. The primary has verified that the replica has every record up to the mark.
     Add(Holder),
-    /// Takes a replica out of the in-sync set. Where it is not in the set, only the version is raised.
+    /// Removes a replica from the in-sync set. If it is not in the set, this only raises the version.
     Remove(Holder),
-    /// Makes `to` the primary of the next epoch while the present one still serves.
+    /// Makes `to` the primary of the next epoch while the current primary still serves.
     Handover { to: Holder },
-    /// The new primary serves from this position on, and the whole in-sync set holds everything before it.
+    /// Completes a handover. The new primary serves from `start`, and the whole in-sync set has every earlier record.
     HandoverDone { start: Position },
-    /// Makes `to` the primary of the next epoch. All grants on the shard are over. The former primary is dropped from
-    /// the in-sync set where its process is known to be dead.
+    /// Makes `to` the primary of the next epoch, after all grants on the shard have expired. `drop_former` removes the
+    /// former primary from the in-sync set, and is set if its process is known to be dead.
     Failover { to: Holder, drop_former: bool },
-    /// No in-sync copy is left: `on` begins the next epoch without data.
+    /// No in-sync copy is left, so `on` starts the next epoch without data.
     StartEmpty { on: Holder },
-    /// `on` begins the next epoch with what its disk held. All grants on the shard are over, and no in-sync copy is left, or that disk is complete.
+    /// `on` starts the next epoch with the data from its disk. All grants on the shard have expired, and either no
+    /// in-sync copy is left or that disk is complete.
     Recover { on: Holder, position: Position },
 }
 
-/// A request for a serial.
+/// A request to allocate a member's serial.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReserveMember {
@@ -110,19 +112,20 @@ pub struct ReserveMember {
     pub reason: Option<ReplaceReason>,
 }
 
-/// The first document of a generation.
+/// The input from which a generation's first ring is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Formation {
     pub cluster: ClusterUuid,
     pub generation: Generation,
     pub settings: Settings,
-    /// The founders hold no data, and so are in sync. The first of each shard is its primary.
+    /// The founding members. They hold no data, so all are in sync. The first member of each shard is its primary.
     pub members: BTreeMap<MemberId, FoundingMember>,
     pub shards: BTreeMap<ShardId, Vec<SlotRange>>,
-    /// No serial below this one was ever given out to anybody else.
+    /// The serial of the next new member. It is above every serial that was ever allocated.
     pub next_serial: MemberId,
-    /// The users that the resource names. If they came later, everybody could come in until then. Of level [`Feature::FirstUsers`].
+    /// The users that the `CacheCluster` defines. Adding them later would let any client connect in the meantime.
+    /// Requires [`Feature::FirstUsers`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<String, UserRules>,
 }
@@ -137,15 +140,17 @@ pub struct FoundingMember {
 }
 
 impl Command {
-    /// A change of one shard, on the versions in `ring`. None where there is no such shard.
+    /// Builds a shard change that is conditional on the shard's epoch and version in `ring`. `None` if there is no such
+    /// shard.
     #[must_use]
     pub fn on_shard(ring: &crate::Ring, shard: ShardId, change: ShardChange) -> Option<Self> {
         let now = ring.shards.get(&shard)?;
         Some(Self::Shard { shard, if_epoch: now.epoch, if_version: now.version, change })
     }
 
-    /// The lowest feature level at which it may stand in the ring's log: members below it could not read the log. Names each variant of each
-    /// type in a command, so that a new one does not compile before it has its level here.
+    /// The lowest feature level at which this command may be in the Raft log, since older members could not parse it.
+    /// The match lists every variant of every type in a command, so a new variant does not compile until it has a level
+    /// here.
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
         match self {
@@ -166,7 +171,7 @@ impl Command {
                     Settings {
                         acks: Acks::InSync | Acks::Primary,
                         on_data_loss: OnDataLoss::Wait | OnDataLoss::StartEmpty,
-                        // Below its level it is `Off`, which is not written.
+                        // Below its feature level, `tls` is `Off`, which is not serialized.
                         tls: TlsUse::Off | TlsUse::Optional | TlsUse::Required,
                         ..
                     },
@@ -186,7 +191,7 @@ impl Command {
                 Feature::SharedConfig.level()
             }
             Self::Users(UsersChange { author: Author::Resource | Author::Client, .. }) => Feature::SharedUsers.level(),
-            // To drop these fields would put keys into other slots, or evict them.
+            // An older member would drop these fields, and then put keys into the wrong slots or evict them.
             Self::Buckets(change) if change.buckets.values().any(crate::Bucket::needs_one_server) => {
                 Feature::OneServer.level()
             }
@@ -206,8 +211,8 @@ impl Command {
         }
     }
 
-    /// The same as a ring of this level takes it: fields of later levels have their defaults. Names each field of each command, so that a new
-    /// one does not compile before it is gated here.
+    /// Resets the fields of levels above `level` to their defaults. The match lists every field of every command, so a
+    /// new field does not compile until it is gated here.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
         match self {
@@ -220,7 +225,7 @@ impl Command {
             Self::Shard { shard, if_epoch, if_version, change } => {
                 Self::Shard { shard, if_epoch, if_version, change: change.at(level) }
             }
-            // Every field of these is as old as the command.
+            // All fields of these commands are as old as the command itself.
             Self::ReserveMember(ReserveMember { if_next_serial: _, shard: _, template: _, replaces: _, reason: _ })
             | Self::Place { member: _, placement: Placement { zone: _, node: _ } }
             | Self::Leave(Holder { member: _, boot: _ })
@@ -230,7 +235,7 @@ impl Command {
             | Self::Gone(Holder { member: _, boot: _ })
             | Self::Config(ConfigChange { if_version: _, author: _, settings: _ })
             | Self::RaiseFeatureLevel { to: _ } => self,
-            // These came with all of their fields, or `level` gates the later ones.
+            // These commands were introduced with all of their fields, or `Command::level` gates the later fields.
             Self::Users(UsersChange { if_version: _, author: _, users: _, deleted: _ })
             | Self::Buckets(crate::BucketsChange { if_version: _, buckets: _ })
             | Self::CutOver { if_version: _, if_epochs: _, writes: _ }
@@ -263,7 +268,7 @@ impl ShardChange {
         }
     }
 
-    /// As [`Command::at`]. So far every field is of level 1.
+    /// Like [`Command::at_level`]. So far, every field belongs to level 1.
     const fn at(self, _level: FeatureLevel) -> Self {
         match self {
             Self::Add(Holder { member: _, boot: _ })
@@ -278,13 +283,13 @@ impl ShardChange {
 }
 
 impl Formation {
-    /// The level of the ring that it makes: the highest that every founder supports.
+    /// The feature level of the new ring: the highest that every founder supports.
     #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
         self.members.values().map(|founder| founder.presence.feature_level).min().unwrap_or(FeatureLevel::FIRST)
     }
 
-    /// The same as a ring of this level takes it: fields of later levels have their defaults.
+    /// Resets the fields of levels above `level` to their defaults.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
         let Self { cluster, generation, settings, members, shards, next_serial, users } = self;

@@ -1,7 +1,8 @@
-//! What clients may set for the whole cluster, as `CONFIG SET` names it: the part of the ring from which every member takes it, new members too.
+//! The cluster-wide `CONFIG SET` parameters. They are stored in the ring, so that every member gets them, including new
+//! members.
 //!
-//! It stands beside [`Settings`](crate::Settings), which the operator replaces as a whole. Members know what the names mean, and check the values
-//! before they propose them; to the ring both are text.
+//! They are separate from [`Settings`](crate::Settings), which the operator replaces as a whole. The ring treats names
+//! and values as opaque text. Members validate them before they propose a change.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rejection, Version};
 
-/// How many settings there may be, and how long a name and a value: every member holds the ring, and is sent it after each change.
+/// Limits on the number and size of settings, because every member stores the ring and receives it after each change.
 const SETTINGS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 const VALUE_BYTES_MAX: usize = 1 << 10;
@@ -19,7 +20,7 @@ const VALUE_BYTES_MAX: usize = 1 << 10;
 pub struct Config {
     /// Raised by every change.
     pub version: Version,
-    /// By name, in lower case. What nobody has set is missing here, and has each member's own default.
+    /// By lowercase name. A setting that was never set is absent, and each member uses its own default.
     pub settings: BTreeMap<String, ConfigSetting>,
 }
 
@@ -30,12 +31,12 @@ pub struct ConfigSetting {
     pub author: Author,
 }
 
-/// Who sets something.
+/// The origin of a setting or an ACL user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Author {
-    /// The `CacheCluster`. Clients cannot change what it names.
+    /// The `CacheCluster`. Clients cannot change entries that it defines.
     Resource,
-    /// A client, at any member.
+    /// A client connected to any member.
     Client,
 }
 
@@ -45,7 +46,8 @@ pub enum Author {
 pub struct ConfigChange {
     pub if_version: Version,
     pub author: Author,
-    /// A client's are added to what is set. The resource's are all that it names: others that it has set before are unset.
+    /// A client's settings are merged into the existing ones. The resource's settings replace all that the resource set
+    /// before.
     pub settings: BTreeMap<String, String>,
 }
 
@@ -54,13 +56,14 @@ impl Config {
         *self == Self::default()
     }
 
-    /// Whether the resource names this setting: then clients cannot change it.
+    /// Whether the `CacheCluster` defines this setting. If so, clients cannot change it.
     #[must_use]
     pub fn is_of_resource(&self, name: &str) -> bool {
         self.settings.get(name).is_some_and(|set| set.author == Author::Resource)
     }
 
-    /// Whether `author` has nothing to change: applications set the same at each start.
+    /// Whether these settings are already in effect for `author`. Applications often set the same values at every
+    /// start.
     #[must_use]
     pub fn holds(&self, author: Author, settings: &BTreeMap<String, String>) -> bool {
         let has = |(name, value): (&String, &String)| {
@@ -72,7 +75,7 @@ impl Config {
         settings.iter().all(has) && (author == Author::Client || by_resource == settings.len())
     }
 
-    /// The same after a change.
+    /// Validates `change`, and returns the resulting config.
     pub(crate) fn after(&self, change: ConfigChange) -> Result<Self, Rejection> {
         let ConfigChange { if_version, author, settings: wanted } = change;
         if if_version != self.version {

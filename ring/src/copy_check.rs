@@ -1,20 +1,22 @@
-//! What the ring remembers of the comparison of copies (ADR 0035).
+//! The results of comparing replicas with their primary, as stored in the ring (ADR 0035).
 
 use serde::{Deserialize, Serialize};
 
 use crate::apply::announced_of_shard;
 use crate::{Holder, MemberId, Rejection, Ring, ShardEpoch, ShardId};
 
-/// A difference that survives this many replacements in a row comes from a bug, which a further one would not cure.
+/// A difference that survives this many replacements in a row comes from a bug, so another replacement would not fix
+/// it.
 pub const REPAIRS_MAX: u8 = 3;
 
-/// It belongs to the member and not to its process, because a restarted process may load the difference from its disk.
+/// A member's comparison state. It belongs to the member rather than its process, because a restarted process may load
+/// the differing data from its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CopyCheck {
     /// The member's data differed from its primary's, and has not been found equal since.
     pub differs: bool,
-    /// How many differing predecessors and spares the member has had since a copy was last found equal in its place.
+    /// How many of this member's predecessors and spares have differed since a comparison last found this copy equal.
     pub repairs: u8,
 }
 
@@ -52,7 +54,7 @@ impl Ring {
         self.members.get(&member).is_some_and(|member| member.is_active() && member.check.differs)
     }
 
-    /// Whether the ring would accept a result, and does not reflect it yet.
+    /// Whether the ring would accept `result`, and has not recorded it yet.
     #[must_use]
     pub fn lacks_result(&self, result: CheckResult) -> bool {
         let Ok(primary) = self.compared_primary(result) else { return false };
@@ -65,7 +67,7 @@ impl Ring {
         let replica = self.active_mut(result.replica.member)?;
         if !result.differs {
             replica.check = CopyCheck::default();
-            // A marked primary took over in a failover. Its data is now that of its shard.
+            // A primary is marked only if it took over in a failover. Its data is now the shard's reference.
             self.active_mut(primary)?.check.differs = false;
         } else if !std::mem::replace(&mut replica.check.differs, true)
             && let Some(replaced) = replica.replaces.as_ref().map(|replaces| replaces.member)
@@ -76,7 +78,7 @@ impl Ring {
         Ok(())
     }
 
-    /// The primary that the replica was compared with, unless either has lost its role since.
+    /// The primary with which the replica was compared. Fails if either has lost its role since.
     fn compared_primary(&self, result: CheckResult) -> Result<MemberId, Rejection> {
         let shard = self.shards.get(&result.shard).ok_or(Rejection::UnknownShard { shard: result.shard })?;
         shard.expect(result.epoch, shard.version)?;

@@ -1,4 +1,4 @@
-//! Databases: the cluster's sixteen, and the sixteen of each bucket (docs/internals/adr/0023).
+//! Database IDs: the cluster's sixteen databases, and the sixteen of each bucket (docs/internals/adr/0023).
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -11,10 +11,11 @@ use crate::{BUCKET_DATABASES, BucketPlacement, Slot};
 pub const DATABASES: u8 = 16;
 const NUMBER_MASK: u8 = DATABASES - 1;
 const ONE_SHARD: u8 = 0x10;
-/// A first byte with these bits carries the detail in its other bits, and the bucket number follows it.
+/// A first byte with these bits set holds `detail` in its other bits, and is followed by the bucket number.
 const ESCAPE: u8 = 0xe0;
 
-/// A keyspace. It determines the slot of each key, without a ring. The databases of one bucket sort together.
+/// Identifies a database. The ID alone determines each key's slot, without the ring. The databases of one bucket sort
+/// together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 #[repr(C, align(2))]
@@ -55,7 +56,8 @@ impl Database {
         if is_bucket { Some(self.account) } else { None }
     }
 
-    /// The index under which its usage and limits are counted: its bucket's number, or else its own.
+    /// The index under which this database's usage and limits are counted: its bucket's number, or its own number
+    /// outside buckets.
     #[inline]
     #[must_use]
     pub const fn account(self) -> u8 {
@@ -88,7 +90,7 @@ impl Database {
         (0..DATABASES).map(move |number| self.with_number(number))
     }
 
-    /// The same as a range.
+    /// Like [`siblings`](Self::siblings), but as a range.
     #[must_use]
     pub const fn sibling_range(self) -> RangeInclusive<Self> {
         self.with_number(0)..=self.with_number(NUMBER_MASK)
@@ -100,7 +102,8 @@ impl Database {
         if self.detail & ONE_SHARD == 0 { BucketPlacement::Spread } else { BucketPlacement::OneShard }
     }
 
-    /// The slot of all keys, in a bucket on one shard. Stored data depends on this function, so it never changes.
+    /// The slot of all keys, if the bucket is placed on one shard. Stored data depends on this function, so it must
+    /// never change.
     #[inline]
     #[must_use]
     pub fn slot(self) -> Option<Slot> {
@@ -116,7 +119,7 @@ impl Database {
         self.slot().unwrap_or_else(|| Slot::of_key(key))
     }
 
-    /// Its one or two bytes in records and entries.
+    /// The one or two bytes that encode this database in records and entries.
     #[inline]
     #[must_use]
     pub const fn encode(self) -> (u8, Option<u8>) {
@@ -140,7 +143,7 @@ impl Database {
         }
     }
 
-    /// Itself, if it can hold keys.
+    /// Returns `self` if it is a valid database that can hold keys.
     #[inline]
     #[must_use]
     pub fn checked(self) -> Option<Self> {
@@ -149,7 +152,7 @@ impl Database {
     }
 }
 
-/// A database of one byte keeps that value.
+/// A database with a one-byte encoding converts to the value of that byte.
 impl From<Database> for u16 {
     #[inline]
     fn from(db: Database) -> Self {

@@ -1,7 +1,9 @@
-//! Members' disks as the ring sees them: what each announces, which of them count, and how a shard comes back from one.
+//! Disk recovery as the ring sees it: what members announce about their disks, which disks are eligible, and how a
+//! shard recovers from one.
 //!
-//! In: what a process found on its disk when it began. Out: whether a shard may go on from there, and what may have been lost. Rules D1 to D9 are
-//! those of "Disks" in `docs/internals/protocol.md`. All of this is of level [`Feature::Storage`](crate::Feature::Storage).
+//! In: the data that a process found on its disk at startup. Out: whether the shard can recover from that disk, and
+//! which writes may be lost. Rules D1 to D9 are under "Disks" in `docs/internals/protocol.md`. All of this requires
+//! [`Feature::Storage`](crate::Feature::Storage).
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -13,36 +15,39 @@ use crate::{
     ShardId,
 };
 
-/// How many boots a disk names at most. A process that adds one more drops the second: the first is the last that changed the files.
+/// The most boots that a disk lists. When the list is full, a new process drops the second entry, because the first is
+/// the last boot that changed the files.
 pub const DISK_BOOTS_MAX: usize = 32;
-/// How long a shard waits for a disk where [`Settings::disk_wait_s`] does not say.
+/// How long a shard waits for a disk if [`Settings::disk_wait_s`] is not set.
 const DISK_WAIT_S: u32 = 60;
 
 /// When a member's writes reach its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum SyncMode {
-    /// Within a second or so after it acknowledged them.
+    /// Within about a second after the member acknowledged them.
     #[default]
     EverySecond,
-    /// Before it acknowledges them.
+    /// Before the member acknowledges them.
     Always,
 }
 
-/// What a process found on its disk. Once that is loaded, it stays the same for as long as the process lives.
+/// The data that a process found on its disk. Once loading has finished, the claim does not change for the life of the
+/// process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskClaim {
-    /// The disk outlives the member's pod: a later process may bring it back.
+    /// The disk outlives the member's pod, so a later process may load it.
     pub lasts: bool,
-    /// The process still reads the disk, and will announce what it found.
+    /// The process is still loading the disk, and will announce the result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_loading: bool,
-    /// The earlier processes whose data the disk holds. None where it is new, damaged, another member's, or in the middle of a full sync.
+    /// The earlier processes whose data the disk holds. Empty if the disk is new, damaged, another member's, or in the
+    /// middle of a full sync.
     pub boots: Vec<DiskBoot>,
-    /// How far that data goes.
+    /// The position of the last record on the disk.
     pub position: Position,
-    /// When the last of it was written, in milliseconds since 1970; 0 if that is not known.
+    /// When the last record was written, in milliseconds since 1970, or 0 if unknown.
     pub written_ms: u64,
 }
 
@@ -51,27 +56,29 @@ pub struct DiskClaim {
 #[serde(rename_all = "camelCase")]
 pub struct DiskBoot {
     pub boot: BootId,
-    /// The disk has everything that the process ever acknowledged: it synced first, or it ended in good order.
+    /// The disk has every write that the process acknowledged: the process synced before acknowledging, or shut down
+    /// cleanly.
     pub is_complete: bool,
 }
 
-/// What the ring remembers of a shard's disks.
+/// A shard's history of disk recoveries and empty starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ShardDisks {
-    /// The last time that the shard came back from a disk, unless it started empty since.
+    /// The shard's latest recovery from a disk, unless it has started empty since.
     pub recovery: Option<DiskRecovery>,
-    /// How often it came back from a disk that may have lacked the last acknowledged writes. [`Shard::losses`] does not count these.
+    /// How often the shard recovered from a disk that may have lacked the last acknowledged writes. [`Shard::losses`]
+    /// does not count these.
     pub tails_lost: u32,
-    /// The last epoch in which it started empty. Older data on a disk is void (rule D6).
+    /// The last epoch in which the shard started empty. Older data on its disks is invalid (rule D6).
     pub empty_since: ShardEpoch,
 }
 
-/// How a shard came back from a disk.
+/// A shard's recovery from a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskRecovery {
-    /// The epoch that began with it.
+    /// The epoch that the recovery started.
     pub epoch: ShardEpoch,
     pub member: MemberId,
     /// The process that had loaded the disk.
@@ -83,29 +90,29 @@ pub struct DiskRecovery {
     pub is_complete: bool,
 }
 
-/// A disk from which its shard may go on.
+/// A disk from which its shard may recover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CountingDisk {
-    /// The process that has loaded it.
+    /// The process that loaded the disk.
     pub holder: Holder,
     pub position: Position,
     pub written_ms: u64,
-    /// It has every acknowledged write of the shard.
+    /// The disk has every acknowledged write of the shard.
     pub is_complete: bool,
-    /// Its member is marked as a copy that differs.
+    /// The disk's member is marked as differing from its primary.
     pub differs: bool,
 }
 
-/// What is left of a shard, by the ring's word.
+/// Whether and how a shard can recover, judging only by the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Prospect {
-    /// A process of the in-sync set is not proven gone.
+    /// At least one in-sync process is not proven gone.
     MayLive,
-    /// The processes of these in-sync members are gone, and their disks may come back, or are being loaded. If none comes within
-    /// [`Settings::disk_wait`], the shard goes on from `best`. Without one [`Settings::on_data_loss`] decides then. That time does not run
-    /// [while a disk is loaded](Ring::loads_disk).
+    /// The processes of these in-sync members are gone, but their disks may return or are being loaded. If none is
+    /// ready within [`Settings::disk_wait`], the shard recovers from `best`. Without a `best`,
+    /// [`Settings::on_data_loss`] applies. The timer does not run [while a disk is loading](Ring::is_loading_disk).
     AwaitsDisks { members: Vec<MemberId>, best: Option<CountingDisk> },
-    /// The ring's leader has it go on from this disk.
+    /// The leader recovers the shard from this disk.
     Recovers(CountingDisk),
     /// No copy is left, in memory or on a disk: [`Settings::on_data_loss`] decides.
     Lost,
@@ -116,7 +123,7 @@ impl ShardDisks {
         *self == Self::default()
     }
 
-    /// Notes that `epoch` begins with what `disk` held.
+    /// Records that `epoch` starts with the data of `disk`.
     pub(crate) fn note(&mut self, epoch: ShardEpoch, disk: CountingDisk) {
         let CountingDisk { holder, position, written_ms, is_complete, differs: _ } = disk;
         let Holder { member, boot } = holder;
@@ -126,7 +133,8 @@ impl ShardDisks {
 }
 
 impl CountingDisk {
-    /// The greater is the better. A complete disk comes first: one that goes further has only writes beside these that nobody was told of.
+    /// A sort key; greater is better. A complete disk ranks first, because a disk with a higher position can only add
+    /// writes that were never acknowledged.
     #[must_use]
     pub fn rank(&self) -> impl Ord + use<> {
         let position = if Rule::RecoveryTakesGreatest.holds() { self.position } else { Position::default() };
@@ -150,7 +158,8 @@ impl Member {
 }
 
 impl Shard {
-    /// The disk of the process `holder`, if it counts: the in-sync set names one of its boots (rule D1), and its data is not void (rule D6).
+    /// Returns the disk of `holder` if it is eligible: the in-sync set names one of its boots (rule D1), and no empty
+    /// start has invalidated its data (rule D6).
     #[must_use]
     pub fn counts(&self, holder: Holder, claim: &DiskClaim, acks: Acks) -> Option<CountingDisk> {
         let DiskClaim { lasts: _, is_loading: _, boots, position, written_ms } = claim;
@@ -164,13 +173,15 @@ impl Shard {
         if self.holds(holder) || (is_older && Rule::EmptyVoidsDisks.holds()) {
             return None;
         }
-        // With `acks: primary` replicas never had all that clients were told of, nor has the successor of a handover before the release.
+        // With `acks: primary`, replicas may lack acknowledged writes. So may a handover's successor before the
+        // release.
         let had_all = acks == Acks::InSync || (self.primary.member == holder.member && self.pending_from.is_none());
         let is_complete = is_complete && had_all;
         Some(CountingDisk { holder, position: *position, written_ms: *written_ms, is_complete, differs: false })
     }
 
-    /// Whether the process that is in sync for `member` began with its disk at `position`. A disk that is full or read-only cannot name that boot.
+    /// Whether the in-sync process of `member` recovered the shard from its disk at `position`. A full or read-only
+    /// disk cannot record that process's boot.
     fn went_on_from(&self, member: MemberId, position: Position) -> bool {
         self.disks.recovery.is_some_and(|from| {
             (from.member, from.position) == (member, position) && self.holds(Holder { member, boot: from.boot })
@@ -179,7 +190,7 @@ impl Shard {
 }
 
 impl Ring {
-    /// The disk of `member`, if it counts and the process that loaded it is not known to be gone.
+    /// Returns the member's disk if it is eligible, and the process that loaded it is not known to be gone.
     #[must_use]
     pub fn counting_disk(&self, id: MemberId) -> Option<CountingDisk> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
@@ -190,12 +201,12 @@ impl Ring {
         Some(CountingDisk { differs: member.check.differs, ..disk })
     }
 
-    /// The disks from which a shard may go on.
+    /// The disks from which a shard may recover.
     pub fn counting_disks(&self, shard: ShardId) -> impl Iterator<Item = CountingDisk> {
         self.members_of(shard).filter_map(|(member, _)| self.counting_disk(member))
     }
 
-    /// What is left of a shard. None if there is no such shard.
+    /// Whether and how a shard can recover. `None` if there is no such shard.
     #[must_use]
     pub fn prospect(&self, id: ShardId) -> Option<Prospect> {
         let shard = self.shards.get(&id)?;
@@ -210,20 +221,21 @@ impl Ring {
         })
     }
 
-    /// What a shard does of which no copy is left. Nobody has to decide about one without slots: it has nothing to lose.
+    /// The policy for a shard that has lost all copies. A shard without slots has nothing to lose, so it always starts
+    /// empty.
     #[must_use]
     pub fn on_data_loss(&self, shard: ShardId) -> OnDataLoss {
         let has_no_slots = self.shards.get(&shard).is_some_and(|shard| shard.slots.is_empty());
         if has_no_slots { OnDataLoss::StartEmpty } else { self.settings.on_data_loss }
     }
 
-    /// Whether a member of the shard's in-sync set has a process that reads its disk, and is not known to be gone.
+    /// Whether an in-sync member of the shard has a process that is loading its disk and is not known to be gone.
     #[must_use]
     pub fn loads_disk(&self, shard: &Shard) -> bool {
         shard.in_sync.keys().filter_map(|id| self.members.get(id)).any(Member::loads_disk)
     }
 
-    /// Whether the member's newest process reads its disk, or is gone and has left one that may count.
+    /// Whether the member's newest process is loading its disk, or is gone and has left a disk that may be eligible.
     fn awaits_disk(&self, id: MemberId, shard: &Shard) -> bool {
         let Some(member) = self.members.get(&id) else { return false };
         if member.loads_disk() {
@@ -237,7 +249,8 @@ impl Ring {
         present.disk.as_ref().is_some_and(|claim| claim.lasts && (claim.is_loading || would_count(claim)))
     }
 
-    /// Changes a member. If that adds a disk that counts or is loaded, or takes one away, what was decided about its shard before is refused (rule D5).
+    /// Applies `change` to a member. If that changes whether its disk is eligible or loading, the shard's version is
+    /// raised, so that earlier proposals are refused (rule D5).
     pub(crate) fn minding_disk(
         &mut self,
         member: MemberId,
@@ -259,20 +272,20 @@ impl Ring {
     }
 }
 
-/// What a member says of its disk.
+/// A member's report on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StorageStatus {
     pub sync: SyncMode,
     pub state: StorageState,
     pub problem: Option<StorageProblem>,
-    /// How far the data on the disk goes.
+    /// The position of the last synced record.
     pub synced: Position,
-    /// For how long the oldest write has been waiting that is not synced yet; 0 if there is none.
+    /// The age of the oldest unsynced write, or 0 if there is none.
     pub unsynced_ms: u64,
     pub used_bytes: u64,
     pub capacity_bytes: u64,
-    /// Of the log's volume; 0 unless it has one of its own.
+    /// Usage of the log's volume. Both fields are 0 unless the log has a separate volume.
     pub log_used_bytes: u64,
     pub log_capacity_bytes: u64,
     /// None without a disk tier.
@@ -280,27 +293,27 @@ pub struct StorageStatus {
     pub tier: Option<TierStatus>,
 }
 
-/// What a member says of its disk tier.
+/// A member's report on its disk tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TierStatus {
-    /// By how much the data may exceed the memory.
+    /// How many bytes of data the tier allows beyond the member's memory.
     pub size_bytes: u64,
     /// How much more memory the data would take without the tier.
     pub used_bytes: u64,
-    /// Memory is full of keys and of values that do not move, so the rest of the tier is of no use.
+    /// Memory is full of keys, and of values that cannot move to disk, so the rest of the tier cannot be used.
     pub is_exhausted: bool,
 }
 
-/// What a member does with its disk.
+/// The state of a member's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageState {
-    /// Reads what an earlier process left.
+    /// The process is loading the data of an earlier process.
     #[default]
     Loading,
-    /// The disk holds a whole copy, and follows the log.
+    /// The disk holds a full copy, and new log records are appended to it.
     Writing,
-    /// The disk holds no whole copy yet, or one that has lost touch with the log.
+    /// The disk holds no full copy yet, or its copy can no longer catch up from the log.
     Snapshotting,
     /// Nothing is written: see [`StorageStatus::problem`].
     Stopped,
@@ -310,24 +323,24 @@ pub enum StorageState {
 #[serde(rename_all = "camelCase")]
 pub struct StorageProblem {
     pub cause: StorageCause,
-    /// For people: the file, and what the system said.
+    /// A human-readable message with the file name and the operating system's error.
     pub message: String,
 }
 
-/// Why a disk does not keep the data.
+/// Why a member cannot persist its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StorageCause {
     Full,
-    /// It fell so far behind that the log in memory no longer has what it lacks.
+    /// The disk fell so far behind that the in-memory log no longer has the records that it needs.
     Slow,
     /// Data that was synced fails its checksum, or a file is missing.
     Damaged,
     ReadOnly,
-    /// The files are of another cluster, shard or member.
+    /// The files belong to another cluster, shard or member.
     Foreign,
-    /// The files are of a format that this version does not know.
+    /// The files have a format that this version does not support.
     LaterVersion,
-    /// It failed again after an I/O error: the member should be replaced.
+    /// The disk failed again after an I/O error. The member should be replaced.
     Failing,
     /// Also any cause that only a later version knows.
     #[serde(other)]

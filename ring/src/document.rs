@@ -1,4 +1,4 @@
-//! The document itself: members, shards, settings, and the questions that everybody asks of them.
+//! The ring's data model: members, shards and settings, with common queries on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,80 +11,85 @@ use crate::{
     Position, RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, Users, Version, VoterId,
 };
 
-/// Who serves what. Changed by [`Ring::apply`] alone; a value never changes in place.
+/// The cluster's topology: which member serves which slots. Only [`Ring::apply`] changes it, by returning a new value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Ring {
     pub cluster: ClusterUuid,
     pub generation: Generation,
-    /// Counts commits. Of two documents of one generation the greater is the newer.
+    /// Counts commits. Within one generation, the ring with the greater epoch is newer.
     pub epoch: RingEpoch,
     pub feature_level: FeatureLevel,
     pub settings: Settings,
     pub settings_version: Version,
-    /// What clients may set. Empty below the level of [`Feature::SharedConfig`](crate::Feature::SharedConfig).
+    /// The `CONFIG SET` parameters. Empty below the level of [`Feature::SharedConfig`](crate::Feature::SharedConfig).
     #[serde(default, skip_serializing_if = "Config::is_untouched")]
     pub config: Config,
-    /// Who may do what: shared by the rings after each other, since it may be most of them. Empty below the level of [`Feature::SharedUsers`].
+    /// The ACL users. Successive rings share them, since they may make up most of the ring's size. Empty below the
+    /// level of [`Feature::SharedUsers`].
     #[serde(default, skip_serializing_if = "Users::is_untouched")]
     pub users: Arc<Users>,
     /// Empty below the level of [`Feature::Buckets`].
     #[serde(default, skip_serializing_if = "crate::Buckets::is_untouched")]
     pub buckets: Arc<crate::Buckets>,
-    /// Where clients reach members whose addresses stay. Empty below the level of [`Feature::Places`].
+    /// The shards' stable addresses. Empty below the level of [`Feature::StableAddresses`].
     #[serde(default, skip_serializing_if = "Places::are_untouched")]
     pub places: Places,
     pub members: BTreeMap<MemberId, Member>,
     pub shards: BTreeMap<ShardId, Shard>,
-    /// Slot moves under way. Empty below the level of [`Feature::SlotMoves`].
+    /// Slot migrations in progress. Empty below the level of [`Feature::SlotMoves`].
     pub moves: Vec<SlotMove>,
-    /// The voters of the consensus that holds this document, as its last membership entry says.
+    /// The Raft voters, according to the latest membership entry.
     pub voters: BTreeSet<VoterId>,
     /// The serial that the next member gets.
     pub next_serial: MemberId,
-    /// The number that the next shard gets; none while that is one more than the highest: see [`Ring::next_shard`].
+    /// The number of the next shard. `None` means one more than the highest existing number: see [`Ring::next_shard`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_shard: Option<ShardId>,
 }
 
-/// What the owner of the cluster asked for, as far as the ring acts on it.
+/// The parts of the user's configuration that the ring acts on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Settings {
-    /// In-sync copies wanted of each shard, the primary included.
+    /// The desired number of in-sync copies per shard, including the primary.
     pub copies: u16,
     /// Below this many in-sync copies, the primary included, writes are refused.
     pub min_in_sync: u16,
     pub acks: Acks,
     pub on_data_loss: OnDataLoss,
-    /// How long a primary may serve after it asked for its lease.
+    /// How long a primary may serve after it requested its lease.
     pub lease_ms: u32,
     /// How long a primary or a pending successor may be silent before the leader replaces it.
     pub failover_after_ms: u32,
-    /// How long writes wait for an in-sync replica that does not acknowledge them. By then it is taken out of the set.
+    /// How long writes wait for an in-sync replica to acknowledge them. After that, the replica is removed from the
+    /// set.
     pub copy_lag_ms_max: u32,
-    /// How long ago an in-sync replica may have heard from its primary and still answer READONLY reads.
+    /// How long after its last message from the primary an in-sync replica may still answer READONLY reads.
     pub copy_fresh_ms: u32,
     /// How long a retired member waits for its last client.
     pub linger_s: u32,
-    /// How many bytes the data of a member may occupy, where that is less than it was made for: members made now could
-    /// not hold more.
+    /// A cap on each member's data size, from `memory.max`. It can be less than a member was created for, because every
+    /// replica must be able to hold all of its primary's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes_max: Option<u64>,
-    /// Who uses TLS. Of level [`Feature::Tls`].
+    /// Whether clients use TLS. Requires [`Feature::Tls`].
     #[serde(default, skip_serializing_if = "TlsUse::is_off")]
     pub tls: TlsUse,
-    /// How long a shard waits for disks: see [`Settings::disk_wait`]. Of level [`Feature::Storage`].
+    /// How long a shard waits for disks: see [`Settings::disk_wait`]. Requires [`Feature::Storage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_wait_s: Option<u32>,
-    /// The cluster waits for the data of a backup, and serves none. Primaries take pieces from the run with this number alone, so each run
-    /// raises it first. Only the first ring can begin so. Of level [`Feature::Backups`].
+    /// Set while the cluster waits for a backup to be restored, and serves no data. Primaries accept pieces only from
+    /// the restore run with this number, so each run raises it first. A restore can start only when the ring is formed.
+    /// Requires [`Feature::Backups`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<u32>,
-    /// The server that the cluster follows. Only the first ring can begin so. Of level [`Feature::Following`].
+    /// The source that the cluster follows. Following can start only when the ring is formed. Requires
+    /// [`Feature::Following`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub following: Option<Box<crate::Following>>,
-    /// A retired member may end before `linger_s` has passed, once no client needs it. Of level [`Feature::QuickLinger`].
+    /// A retired member may exit before `linger_s` has passed, once no client needs it. Requires
+    /// [`Feature::QuickLinger`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quick_linger: bool,
 }
@@ -111,16 +116,16 @@ impl Default for Settings {
     }
 }
 
-/// A client that never reads the topology again would use a retired member for ever. After this long the member closes
-/// its connection.
+/// A client that never refreshes its topology would use a retired member forever. After this long, the member closes
+/// the client's connection.
 pub const LINGER_S_MAX: u32 = 600;
-/// With [`Settings::quick_linger`], a retired member stays at least this long, so that Services stop leading to it.
+/// With [`Settings::quick_linger`], a retired member stays at least this long, so that Services stop routing to it.
 const QUICK_LINGER_S: u32 = 6;
-/// It also stays for this long after a client last needed it.
+/// With [`Settings::quick_linger`], a retired member also stays this long after a client last needed it.
 const QUICK_IDLE_S: u32 = 3;
 
 impl Settings {
-    /// The same as a ring of this level holds them: fields of later levels have their defaults.
+    /// Resets the fields of levels above `level` to their defaults.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
         let Self {
@@ -154,8 +159,8 @@ impl Settings {
         }
     }
 
-    /// Whether a retired member has redirected clients for long enough. `retired_ms` and `last_use_ms` say how long ago
-    /// it was retired, and was last of use to a client; none where that is not known.
+    /// Whether a retired member has redirected clients for long enough. `retired_ms` is the time since its retirement,
+    /// and `last_use_ms` the time since a client last needed it. Each is `None` if unknown.
     #[must_use]
     pub fn has_lingered(&self, retired_ms: Option<u64>, last_use_ms: Option<u64>) -> bool {
         let has_passed = |ago_ms: u64, seconds: u32| ago_ms >= u64::from(seconds) * 1_000;
@@ -169,12 +174,12 @@ impl Settings {
 /// Which clients use TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TlsUse {
-    /// Not every member has a certificate.
+    /// No client can use TLS, because not every member has a certificate.
     #[default]
     Off,
-    /// Clients may.
+    /// Clients may connect with or without TLS.
     Optional,
-    /// Members turn away who comes without.
+    /// Members reject clients that connect without TLS.
     Required,
 }
 
@@ -188,7 +193,7 @@ impl TlsUse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Acks {
-    /// Once every in-sync copy holds what it wrote or read.
+    /// Once every in-sync copy has the data that the command wrote or read.
     InSync,
     /// Once the primary has executed it.
     Primary,
@@ -206,25 +211,26 @@ pub enum OnDataLoss {
 #[serde(rename_all = "camelCase")]
 pub struct Member {
     pub version: Version,
-    /// The shard of which it holds a copy, for as long as it lives; none for a witness.
+    /// The member's shard, which never changes. `None` for a witness.
     pub shard: Option<ShardId>,
     pub state: MemberState,
-    /// The place of its shard that it has or, once it is retired, had last. None below the level of [`Feature::Places`], at a witness, and while no
-    /// place is free.
+    /// The member's stable address within its shard, or its last one if it is retired. `None` below the level of
+    /// [`Feature::StableAddresses`], for a witness, and while no address is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
     pub placement: Placement,
-    /// Hash of the specification that it was made from.
+    /// The hash of the spec from which the member was created.
     pub template: String,
-    /// The member that it was made to replace, and why.
+    /// The member that this one was created to replace, and why.
     pub replaces: Option<Replaces>,
-    /// What its newest process announced.
+    /// The announcement of the member's newest process.
     pub present: Option<Presence>,
-    /// Its process was asked to end and waits for its replacement.
+    /// The member's process was asked to exit, and waits for its replacement.
     pub leaving: bool,
-    /// This boot is proven gone: its pod is absent. Its disk may come back if it [lasts](DiskClaim::lasts).
+    /// A boot that is proven gone, because its pod no longer exists. Its disk may return if it [outlives the
+    /// pod](DiskClaim::lasts).
     pub gone: Option<BootId>,
-    /// Clean below the level of [`Feature::CopyChecks`].
+    /// Always clean below the level of [`Feature::CopyChecks`].
     #[serde(default, skip_serializing_if = "CopyCheck::is_clean")]
     pub check: CopyCheck,
 }
@@ -233,11 +239,11 @@ pub struct Member {
 pub enum MemberState {
     /// May hold roles.
     Active,
-    /// Holds no role and no data, and gets none again. It stays until its clients have gone.
+    /// Has no role and no data, permanently. The member stays until its clients have left.
     Retired,
 }
 
-/// Where a member runs, as its announcement or the operator says. Empty where unknown.
+/// Where a member runs, as reported by the member or the operator. A field is empty if unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Placement {
@@ -257,15 +263,15 @@ pub struct Replaces {
 pub enum ReplaceReason {
     /// Its node is cordoned or tainted for removal.
     NodeCordoned,
-    /// Its process was asked to end: an eviction or a deletion.
+    /// Its process was asked to exit, because of an eviction or a deletion.
     Terminating,
-    /// It was made from an older specification.
+    /// It was created from an older spec.
     Outdated,
-    /// It did not come back.
+    /// It failed and did not come back.
     Lost,
-    /// It stands where the placement rules do not want it.
+    /// It runs on a node that violates the placement rules.
     Misplaced,
-    /// Its data differs from its primary's. Of level [`Feature::CopyChecks`].
+    /// Its data differs from its primary's. Requires [`Feature::CopyChecks`].
     Differs,
 }
 
@@ -282,19 +288,20 @@ pub struct Presence {
     pub boot: BootId,
     pub voter: VoterId,
     pub address: Address,
-    /// The highest level that it supports.
+    /// The highest feature level that the process supports.
     pub feature_level: FeatureLevel,
-    /// UID of the pod in which it runs. None outside of Kubernetes, and below the level of
+    /// The UID of the process's pod. `None` outside Kubernetes, and below the level of
     /// [`Feature::PodOfProcess`](crate::Feature::PodOfProcess).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<String>,
-    /// What it found on its disk. None if it keeps its data in memory alone, and below the level of [`Feature::Storage`].
+    /// The data that the process found on its disk. `None` if it stores data only in memory, and below the level of
+    /// [`Feature::Storage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskClaim>,
 }
 
 impl Presence {
-    /// The same as a ring of this level holds it: fields of later levels have their defaults.
+    /// Resets the fields of levels above `level` to their defaults.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
         let Self { boot, voter, address, feature_level, pod, disk } = self;
@@ -314,7 +321,7 @@ pub struct Address {
     pub http_port: u16,
 }
 
-/// A member under one of its boots: the holder of a role.
+/// One process of a member, identified by serial and boot. Roles are assigned to holders, so a restart ends them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Holder {
@@ -331,33 +338,34 @@ pub struct Shard {
     pub version: Version,
     /// The process that serves in this epoch. It is in the in-sync set under the same boot.
     pub primary: Holder,
-    /// The primary of the epoch before, while the handover from it is under way.
+    /// The previous epoch's primary, while its handover is in progress.
     pub pending_from: Option<Holder>,
     pub in_sync: BTreeMap<MemberId, BootId>,
-    /// The position up to which the whole in-sync set held everything when this epoch's handover was done. By it the
-    /// former primary answers what it executed, however soon it is retired.
+    /// The position that the whole in-sync set had reached when this epoch's handover completed. The former primary
+    /// uses it to answer the commands that it executed, even if it is retired right away.
     pub kept_through: Option<Position>,
     /// How often this shard lost acknowledged writes: it started empty, or from a copy that was not in sync.
     pub losses: u32,
-    /// The position from which the primary of this epoch starts after a loss: what it recovered from a disk, or 0:0,
-    /// so that whatever it still holds is discarded.
+    /// The position from which this epoch's primary starts after a loss. It is the recovered disk's position, or 0:0 to
+    /// discard any data that the primary still has.
     pub recovered_at: Option<Position>,
-    /// Untouched while no member of the shard has had a disk.
+    /// Has its default value until a member of the shard has a disk.
     #[serde(default, skip_serializing_if = "ShardDisks::is_untouched")]
     pub disks: ShardDisks,
-    /// Untouched below the level of [`Feature::ReplicaLeases`].
+    /// Has its default value below the level of [`Feature::ReplicaLeases`].
     #[serde(default, skip_serializing_if = "ShardLeases::is_untouched")]
     pub leases: ShardLeases,
 }
 
-/// Slots on their way from one shard to another.
+/// A slot migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SlotMove {
     pub slots: SlotRange,
     pub from: ShardId,
     pub to: ShardId,
-    /// The commit that began it. It names the move: what the target took in for another move is of no use for this one.
+    /// The commit that started the migration. It identifies the migration, so that the target does not reuse data that
+    /// it imported for another one.
     #[serde(default)]
     pub begun: RingEpoch,
 }
@@ -379,7 +387,7 @@ impl Ring {
         self.shards.get(&id).map(|shard| (id, shard))
     }
 
-    /// Whether it is the primary of a shard.
+    /// Whether `member` is the primary of a shard.
     #[must_use]
     pub fn is_primary(&self, member: MemberId) -> bool {
         self.shards.values().any(|shard| shard.primary.member == member)
@@ -390,7 +398,7 @@ impl Ring {
         self.members.iter().filter(move |(_, m)| m.shard == Some(shard) && m.is_active()).map(|(id, m)| (*id, m))
     }
 
-    /// Whether this process of `member` may be offered to clients: in sync, or a witness.
+    /// Whether this process may be advertised to clients: it is in sync, or it is a witness.
     #[must_use]
     pub fn is_ready(&self, holder: Holder) -> bool {
         let Some(member) = self.members.get(&holder.member) else { return false };
@@ -401,7 +409,7 @@ impl Ring {
         }
     }
 
-    /// Whether this process is proven to be no more, or its member is not in the ring any more.
+    /// Whether this process is proven gone, or its member is no longer in the ring.
     #[must_use]
     pub fn is_superseded(&self, holder: Holder) -> bool {
         is_superseded(&self.members, holder)
@@ -413,7 +421,7 @@ impl Ring {
         self.members.iter().find(|(_, m)| m.voter() == Some(voter)).map(|(id, m)| (*id, m))
     }
 
-    /// The member made to replace `member`, if there is one.
+    /// The spare that was created to replace `member`, if there is one.
     #[must_use]
     pub fn spare_of(&self, member: MemberId) -> Option<(MemberId, &Member)> {
         self.members
@@ -422,7 +430,7 @@ impl Ring {
             .map(|(id, m)| (*id, m))
     }
 
-    /// The fewest in-sync copies that any shard has, by the ring's word. One without slots has nothing to lose.
+    /// The size of the smallest in-sync set. Shards without slots are ignored, since they have nothing to lose.
     #[must_use]
     pub fn fewest_copies(&self) -> usize {
         let with_slots = self.shards.values().filter(|shard| !shard.slots.is_empty());
@@ -431,7 +439,7 @@ impl Ring {
 }
 
 impl Member {
-    /// One that has just got its serial: nothing is known of it yet but what it is for.
+    /// A member that was just reserved. Only its shard and template hash are known.
     pub(crate) fn new(shard: Option<ShardId>, template: String) -> Self {
         Self {
             version: Version(1),
@@ -453,7 +461,7 @@ impl Member {
         self.state == MemberState::Active
     }
 
-    /// The boot that it announced last.
+    /// The boot that the member announced last.
     #[must_use]
     pub fn boot(&self) -> Option<BootId> {
         self.present.as_ref().map(|p| p.boot)
@@ -464,26 +472,26 @@ impl Member {
         self.present.as_ref().map(|p| p.voter)
     }
 
-    /// Whether its newest process keeps its data on a disk, too.
+    /// Whether the member's newest process persists its data on a disk.
     #[must_use]
     pub fn has_disk(&self) -> bool {
         self.present.as_ref().is_some_and(|present| present.disk.is_some())
     }
 
-    /// Whether the process with this boot is proven to be no more.
+    /// Whether the process with this boot is proven gone.
     #[must_use]
     pub fn is_superseded(&self, boot: BootId) -> bool {
         self.boot().is_some_and(|now| now != boot) || self.gone == Some(boot)
     }
 }
 
-/// As [`Ring::is_superseded`], where the rest of the ring is being changed.
+/// Like [`Ring::is_superseded`], for callers that have borrowed the rest of the ring mutably.
 pub(crate) fn is_superseded(members: &BTreeMap<MemberId, Member>, holder: Holder) -> bool {
     members.get(&holder.member).is_none_or(|member| member.is_superseded(holder.boot))
 }
 
 impl Shard {
-    /// One in its first epoch.
+    /// A shard in its first epoch.
     pub(crate) fn new(slots: Vec<SlotRange>, primary: Holder, in_sync: BTreeMap<MemberId, BootId>) -> Self {
         Self {
             slots,

@@ -1,6 +1,6 @@
-//! A cluster that follows a Redis or Valkey server, the *source*, until it cuts over.
+//! The state of a cluster that follows a Redis or Valkey server (the *source*) until the cut-over.
 //!
-//! Following is a restore that does not end by itself: [`Settings::restoring`] is set until [`Command::CutOver`].
+//! Following is an open-ended restore: [`Settings::restoring`] stays set until [`Command::CutOver`].
 //!
 //! ```text
 //! Forwarding ⇄ Holding ─ CutOver ─▶ Serving
@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rejection, Ring, Settings, ShardEpoch, ShardId, Version};
 
-/// A former primary may pass on a reply of the source that arrives this soon after it last held its lease.
+/// A former primary may still relay a reply from the source that arrives within this time after it last held its lease.
 pub const LATE_REPLY_MAX: Duration = Duration::from_secs(4);
-/// A cut-over begins only after every primary has served this long in its epoch. No late reply can follow then.
+/// A cut-over starts only after every primary has served this long in its epoch. By then, no former primary can relay a
+/// late reply.
 pub const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,11 +40,12 @@ pub enum FollowStage {
     Serving { writes: SourceWrites },
 }
 
-/// How many write commands each primary of the source had executed at the cut-over, by its `run_id`. The key
-/// `min-replicas-to-write` holds the value that the fence has replaced.
+/// How many write commands each primary of the source had executed at the cut-over, by its `run_id`. The extra key
+/// `min-replicas-to-write` holds that setting's value from before the source was fenced.
 pub type SourceWrites = BTreeMap<String, u64>;
 
-/// What the resource asks of the bridge, which has no access to the API server.
+/// The `CacheCluster`'s requests to the bridge. They travel in the ring, because the bridge has no access to the API
+/// server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FollowRequests {
@@ -53,19 +55,20 @@ pub struct FollowRequests {
     /// Cut over even if applications are still connected to the source.
     pub ignore_clients: bool,
     pub hold_ms: u32,
-    /// Each new value asks for a verification, whose result carries the value.
+    /// Each new value requests a verification, whose result repeats the value.
     pub verify: String,
-    /// Further requests, separated by spaces: what the user has agreed to lose, and [`COPY_REQUEST`]. They share a field
-    /// that members of every version keep.
+    /// Further requests, separated by spaces: the losses that the user has accepted, and [`COPY_REQUEST`]. They share
+    /// this field because members of every version preserve it.
     #[serde(rename = "acceptEmpty")]
     pub words: String,
 }
 
-/// Begins the word that asks for a new copy whenever it changes.
+/// The prefix of the word in [`FollowRequests::words`] that requests a new full copy whenever it changes.
 pub const COPY_REQUEST: &str = "copy=";
 
 impl FollowRequests {
-    /// `what` is the name of a loss, or the ID of a source that may erase our copy.
+    /// Whether the user has accepted `loss`: the name of a kind of loss, or the ID of a source that may erase the
+    /// cluster's copy.
     #[must_use]
     pub fn accepts(&self, what: &str) -> bool {
         self.words.split(' ').any(|word| word == what)
@@ -104,7 +107,7 @@ impl Settings {
         Self { following, ..self.clone() }
     }
 
-    /// Keeps a change of the settings from starting to follow, from skipping the cut-over, and from undoing it.
+    /// Refuses a settings change that would start following, skip the cut-over, or undo it.
     pub(crate) fn check_following(&self, next: &Self) -> Result<(), Rejection> {
         let is_allowed = match (self.stage(), next.stage()) {
             (None, after) => after.is_none(),
@@ -124,7 +127,8 @@ impl Ring {
         with_slots.map(|(id, shard)| (*id, shard.epoch)).collect()
     }
 
-    /// Another version means that primaries may have forwarded again. Another epoch means that a shard may lack data.
+    /// Commits the cut-over. A different settings version means that primaries may have resumed forwarding. A different
+    /// epoch means that a shard may lack data.
     pub(crate) fn cut_over(
         &mut self,
         if_version: Version,

@@ -1,14 +1,14 @@
-//! Where replies begin and end in what another member sends, without a look at what they say.
+//! Finds the boundaries of RESP replies in a byte stream from a member, without parsing their contents.
 //!
-//! In: bytes, cut anywhere. Out: pieces of replies, each as soon as its bytes are there, so that a large value is never held whole.
-//! Members and the kubectl plugin both relay replies with it.
+//! In: bytes, split anywhere. Out: chunks of replies, each as soon as its bytes arrive, so that a large value is never
+//! buffered whole. Members and the kubectl plugin both use this to relay replies.
 
-/// A place between two replies, or within one.
+/// The parser's state, between two replies or inside one.
 #[derive(Debug, Default)]
 pub struct Frames {
-    /// Values that the present reply still lacks; 0 between replies.
+    /// How many values of the current reply are still to come. 0 between replies.
     missing: u64,
-    /// Bytes that the present string still lacks, its end of line included.
+    /// How many bytes of the current string are still to come, including its CRLF.
     string_bytes: u64,
 }
 
@@ -16,12 +16,12 @@ pub struct Frames {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     pub len: usize,
-    /// The reply begins here; with a whole line at least.
+    /// The reply starts with this chunk, which then contains at least one whole line.
     pub begins: bool,
     pub ends: bool,
 }
 
-/// What came is no reply.
+/// The bytes are not a RESP reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a member sent what is no reply")]
 pub struct NoReply;
@@ -32,20 +32,20 @@ impl Frames {
         self.missing > 0
     }
 
-    /// Whether the next bytes are the inside of a string.
+    /// Whether the next bytes belong to a bulk string.
     pub fn is_amid_text(&self) -> bool {
         self.string_bytes > 0
     }
 
-    /// How many bytes the present string still lacks.
+    /// How many bytes of the current string are still to come.
     pub fn text_bytes_due(&self) -> usize {
         usize::try_from(self.string_bytes).unwrap_or(usize::MAX)
     }
 
-    /// The piece with which these bytes begin; none if more of them must come first.
+    /// Returns the chunk at the start of `bytes`, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// They are not RESP.
+    /// The bytes are not RESP.
     pub fn next(&mut self, bytes: &[u8]) -> Result<Option<Piece>, NoReply> {
         if self.string_bytes > 0 {
             let len = self.text_bytes_due().min(bytes.len());
@@ -73,7 +73,7 @@ impl Frames {
             },
             b'*' | b'~' | b'>' => parts(1)?,
             b'%' => parts(2)?,
-            // It goes before the value that it says something of.
+            // An attribute is followed by the value that it describes.
             b'|' => parts(2)?.saturating_add(1),
             b'+' | b'-' | b':' | b',' | b'#' | b'(' | b'_' => others,
             _ => return Err(NoReply),
@@ -82,7 +82,7 @@ impl Frames {
     }
 }
 
-/// The number on a line; none for a null.
+/// Parses the length in a header line. `None` for a null.
 fn length(line: &[u8]) -> Result<Option<u64>, NoReply> {
     let number =
         line.strip_suffix(b"\r").and_then(|digits| str::from_utf8(digits).ok()?.parse::<i64>().ok()).ok_or(NoReply)?;
@@ -93,7 +93,7 @@ fn length(line: &[u8]) -> Result<Option<u64>, NoReply> {
 mod tests {
     use super::*;
 
-    /// The replies in these bytes, if no more than `cut` of them are seen at a time.
+    /// Splits `wire` into replies, feeding the parser at most `cut` new bytes at a time.
     fn replies(wire: &[u8], cut: usize) -> Vec<Vec<u8>> {
         let (mut frames, mut all, mut at, mut seen) = (Frames::default(), Vec::new(), 0, 0);
         while seen < wire.len() {

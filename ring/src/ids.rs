@@ -1,4 +1,4 @@
-//! The names of things in the ring, as types: nothing here is a bare integer once it is parsed.
+//! Newtypes for the ring's identifiers and counters, so that none is a bare integer after parsing.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The number that follows. Saturates, so that a corrupt document cannot panic a reader.
+            /// The next number. Saturates, so that a corrupt ring cannot cause a panic.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -45,7 +45,7 @@ macro_rules! number {
 }
 
 number! {
-    /// A member's serial in its ring. Given out once, never reused.
+    /// A member's serial in its ring. Serials are never reused.
     MemberId(u32)
 }
 number! {
@@ -53,11 +53,12 @@ number! {
     ShardId(u16)
 }
 number! {
-    /// A place of a shard, from 0: it has an address that outlives the members behind it.
+    /// The index of one of a shard's stable addresses, from 0. The address outlives the members that it routes to.
+    /// Serialized fields call it a `place`.
     Place(u16)
 }
 number! {
-    /// Counts the changes of one shard's primary. Positions, leases and streams name it.
+    /// Counts the changes of one shard's primary. Positions, leases and replication streams carry it.
     ShardEpoch(u64)
 }
 number! {
@@ -73,11 +74,11 @@ number! {
     Seq(u64)
 }
 number! {
-    /// Which formation of a cluster's ring this is. The first is 1.
+    /// Counts how often a cluster's ring was formed. The first generation is 1.
     Generation(u32)
 }
 number! {
-    /// What all members of a ring can do: see [`Feature`](crate::Feature).
+    /// The protocol version that all members of a ring support: see [`Feature`](crate::Feature).
     FeatureLevel(u32)
 }
 
@@ -106,7 +107,7 @@ macro_rules! random {
             }
         }
 
-        // Hexadecimal text where a person or JavaScript reads it, which cannot hold 64 bits in a number.
+        // Human-readable formats use hexadecimal text, because a JavaScript number cannot hold 64 bits.
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
                 if s.is_human_readable() {
@@ -131,11 +132,11 @@ macro_rules! random {
 }
 
 random! {
-    /// Made at random with the data directory; the Raft node id. It dies with the disk and is never reused.
+    /// The Raft node ID, generated randomly with the data directory. It is lost with the disk and never reused.
     VoterId(u64, "16")
 }
 random! {
-    /// Made at random at each start of a process. Roles, in-sync membership and leases name it.
+    /// Generated randomly at each process start. Roles, in-sync membership and leases refer to it.
     BootId(u64, "16")
 }
 random! {
@@ -143,7 +144,7 @@ random! {
     ClusterUuid(u128, "32")
 }
 
-/// A place in a shard's log. Ordered by epoch first: a longer tail of an older epoch is not ahead.
+/// A position in a shard's log. Ordered by epoch first, so a longer log from an older epoch is not ahead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Position {
     pub epoch: ShardEpoch,
@@ -219,7 +220,7 @@ impl From<Slot> for u16 {
     }
 }
 
-/// A number that is no slot.
+/// A number that is not a valid slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("slot {0} is out of range (0 to 16383)")]
 pub struct SlotOutOfRange(pub u16);
@@ -236,8 +237,8 @@ fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// Whether there is a `{`. Every request asks, and most keys have none, so eight bytes are tested at a time: a
-/// subtraction borrows from a byte that is zero (Warren, "Hacker's Delight", "find first 0-byte").
+/// Whether `key` contains a `{`. This runs for every request, and most keys have none, so it tests eight bytes at a
+/// time: a subtraction borrows from a byte that is zero (Warren, "Hacker's Delight", "find first 0-byte").
 fn has_brace(key: &[u8]) -> bool {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     const TOPS: u64 = u64::from_ne_bytes([0x80; 8]);

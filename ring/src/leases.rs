@@ -1,6 +1,7 @@
-//! What the ring knows about leases from replicas: which shards use them, and when a long lease must be outwaited.
+//! The ring's state for leases from replicas: which shards use them, and when a leader must wait for a long lease to
+//! expire.
 //!
-//! Rules L1 to L12 are those of `docs/internals/leases.md`. All of this is of level [`Feature::ReplicaLeases`].
+//! Rules L1 to L12 are in `docs/internals/leases.md`. All of this requires [`Feature::ReplicaLeases`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Feature, Holder, Presence, Ring, Shard};
 
-/// How long a primary may serve on its replicas' grants after it last asked the leader. Like `leaseMs`, it can never
-/// shrink: a leader would wait for less than its predecessor granted.
+/// How long a primary may serve on its replicas' grants after its last request to the leader. Like `leaseMs`, this must
+/// never shrink, or a new leader would wait for less time than its predecessor granted.
 pub const LONG_LEASE: Duration = Duration::from_secs(90);
 
-/// What a shard's leases depend on that must outlive a leader.
+/// A shard's lease state that must survive a change of leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ShardLeases {
@@ -30,7 +31,8 @@ impl ShardLeases {
 }
 
 impl Shard {
-    /// An in-sync process that has withdrawn from grants. One lease later, no long lease is of any use (rule L10).
+    /// An in-sync process that has withdrawn from grants. One lease later, no primary can serve on a long lease (rule
+    /// L10).
     #[must_use]
     pub fn withdrawn_copy(&self) -> Option<Holder> {
         self.leases.withdrawn.iter().copied().find(|holder| self.holds(*holder))
@@ -38,8 +40,8 @@ impl Shard {
 }
 
 impl Presence {
-    /// Whether this process can run only because `earlier` is dead. A volume proves nothing, because it can be
-    /// detached from a node that keeps running.
+    /// Whether the existence of this process proves that `earlier` is dead. Sharing a volume is no proof, because a
+    /// volume can be detached from a node that keeps running.
     pub(crate) fn proves_death_of(&self, earlier: &Self) -> bool {
         let has_its_place = self.pod.is_some() || self.voter == earlier.voter || self.address == earlier.address;
         self.boot != earlier.boot && self.pod == earlier.pod && has_its_place
@@ -53,7 +55,7 @@ impl Ring {
         self.has(Feature::ReplicaLeases) && self.settings.copies > 1
     }
 
-    /// Whether the shard can do without the leader's short leases and probes. Its replicas then watch the primary.
+    /// Whether the shard works without the leader's short leases and probes. Its replicas then monitor the primary.
     #[must_use]
     pub fn is_self_sufficient(&self, shard: &Shard) -> bool {
         self.has_replica_leases()
@@ -69,7 +71,7 @@ impl Ring {
         self.has_replica_leases() || shard.leases.was_replicated
     }
 
-    /// Notes that a process has withdrawn from grants, if it is in sync.
+    /// Records that a process has withdrawn from grants, if it is in sync.
     pub(crate) fn note_withdrawn(&mut self, holder: Holder) {
         let id = self.members.get(&holder.member).and_then(|member| member.shard);
         if let Some(shard) = id.filter(|_| self.has(Feature::ReplicaLeases)).and_then(|id| self.shards.get_mut(&id)) {

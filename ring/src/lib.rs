@@ -1,8 +1,8 @@
-//! The ring: the one document that says who serves what, and the rules by which it may change.
+//! The ring, which records which member serves which slots, and the rules by which it may change.
 //!
-//! Owns: [`Ring`], the [`Command`]s that change it, [`Ring::apply`], and the names of things in it.
-//! In: a document and a command. Out: the next document, or a [`Rejection`] that says which rule it would break.
-//! Pure: no clock, no randomness, no I/O; `apply` is deterministic and total.
+//! Owns [`Ring`], the [`Command`]s that change it, [`Ring::apply`], and the ID types.
+//! In: a ring and a command. Out: the next ring, or a [`Rejection`] with the rule that the command would break. The
+//! crate is pure: it has no clock, randomness or I/O, and `apply` is deterministic and total.
 
 mod apply;
 mod bridge_report;

@@ -1,7 +1,9 @@
-//! How slots change their shard, and how shards begin and end. The letter of it is `docs/internals/protocol.md`, "Slot moves".
+//! The ring's rules for migrating slots, and for creating and removing shards. See "Slot moves" in
+//! `docs/internals/protocol.md`.
 //!
-//! Three commits move slots. `MoveSlots` says where they are to go, `TakeSlots` gives them to their new shard, and `AbortMove` may come instead
-//! of that. The data travels between the first two; the ring only sees to it that nothing else happened to the two shards meanwhile.
+//! A migration uses three commands. `MoveSlots` names the target shard, and then either `TakeSlots` transfers ownership
+//! or `AbortMove` cancels the migration. The data is copied between `MoveSlots` and `TakeSlots`. The ring only checks
+//! that neither shard has changed since the proposal.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +11,19 @@ use crate::apply::{announced_of_shard, living};
 use crate::{Feature, Holder, MemberState, Rejection, Ring, Rule, Shard, ShardCondition, ShardId, SlotMove, SlotRange};
 
 impl Ring {
-    /// The number that the next shard gets. None is given out twice: epochs begin at 1 in each shard.
+    /// The number of the next shard. Numbers are never reused, because each shard's epochs start at 1.
     #[must_use]
     pub fn next_shard(&self) -> ShardId {
         self.next_shard.unwrap_or_else(|| self.shards.keys().next_back().map_or(ShardId(0), |last| last.next()))
     }
 
-    /// The epoch and version of a shard, for a command that names them.
+    /// The shard's current epoch and version, for use in a conditional command.
     #[must_use]
     pub fn condition(&self, shard: ShardId) -> Option<ShardCondition> {
         self.shards.get(&shard).map(|now| ShardCondition { shard, epoch: now.epoch, version: now.version })
     }
 
-    /// Whether a shard has as many in-sync copies as are wanted, none of them known to be gone. It takes no slots otherwise.
+    /// Whether the shard has `copies` in-sync copies that are not known to be gone. Otherwise it cannot take slots.
     #[must_use]
     pub fn has_its_copies(&self, shard: ShardId) -> bool {
         self.living_copies(shard) >= usize::from(self.settings.copies)
@@ -31,7 +33,8 @@ impl Ring {
         self.shards.get(&shard).map_or(0, |shard| living(&self.members, shard).count())
     }
 
-    /// Lets a member be made for a shard: one that is there, the next one, or one of which members were made and none has begun it yet.
+    /// Checks that a member may be reserved for `shard`. The shard must exist, be the next one (whose number this
+    /// allocates), or have reserved members without being founded yet.
     pub(crate) fn reserve_shard(&mut self, shard: ShardId) -> Result<(), Rejection> {
         if self.shards.contains_key(&shard) {
             return Ok(());
@@ -45,7 +48,7 @@ impl Ring {
         if is_reserved { Ok(()) } else { Err(Rejection::UnknownShard { shard }) }
     }
 
-    /// A shard begins without slots, on a member without data. The others join it as any replica does.
+    /// Creates a shard without slots, on a member without data. Its other members join like any replica.
     pub(crate) fn found_shard(&mut self, shard: ShardId, on: Holder) -> Result<(), Rejection> {
         if self.shards.contains_key(&shard) {
             return Err(Rejection::ShardExists { shard });
@@ -58,7 +61,8 @@ impl Ring {
         Ok(())
     }
 
-    /// The versions rise also where the same move is under way: that ends a freeze, and refuses a `TakeSlots` that was decided before.
+    /// Starts a migration. The versions rise even if the same migration is already in progress, which ends a freeze and
+    /// invalidates any earlier `TakeSlots` proposal.
     pub(crate) fn move_slots(&mut self, slots: SlotRange, from: ShardId, to: ShardId) -> Result<(), Rejection> {
         if from == to {
             return Err(Rejection::MoveToSelf { shard: to });
@@ -82,8 +86,8 @@ impl Ring {
         self.raise_versions(from, to, Rule::MovesRaiseVersions.holds())
     }
 
-    /// The source has stopped these slots in the epoch and version that the command names, and the target holds all that it had of them. So both
-    /// shards have to be as they were then.
+    /// Transfers the slots to the target. The source froze them at the epoch and version in the command, and the target
+    /// has all of their data. So neither shard may have changed since.
     pub(crate) fn take_slots(
         &mut self,
         slots: SlotRange,
@@ -112,7 +116,8 @@ impl Ring {
         self.raise_versions(from.shard, to.shard, true)
     }
 
-    /// Nobody needs the members of a shard without slots: they are retired with it. One that votes would take its vote along.
+    /// Removes a shard without slots, and retires its members. Refused while one of them is a voter, since its vote
+    /// would be lost.
     pub(crate) fn dissolve_shard(&mut self, ends: ShardCondition) -> Result<(), Rejection> {
         let id = ends.shard;
         let shard = self.shards.get(&id).ok_or(Rejection::UnknownShard { shard: id })?;

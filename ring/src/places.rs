@@ -1,7 +1,9 @@
-//! Addresses that clients keep while the members behind them change (docs/internals/adr/0009).
+//! Stable addresses, which clients keep using while the members behind them are replaced (docs/internals/adr/0009).
+//! Serialized names call them "places".
 //!
-//! Owns which member has which place of its shard, and the addresses of all places. A shard has one place more than copies: so the member
-//! that replaces another has an address of its own before it takes over. A retired member gives its place away at once.
+//! This module assigns each member one of its shard's stable addresses, and stores their hosts. A shard has one more
+//! address than copies, so that a spare has its own address before it takes over. A retired member's address is freed
+//! immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,47 +11,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Feature, Holder, Member, MemberId, Place, Rejection, Ring, ShardId, Version};
 
-/// Where clients reach the places of each shard. Empty where they are told of the members' own addresses.
+/// The stable addresses of all shards. Empty if clients are given the members' own addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Places {
-    /// Counts the changes.
+    /// Raised by every change.
     pub version: Version,
     pub addresses: PlaceAddresses,
 }
 
-/// The addresses of all places.
+/// The port, IP addresses and DNS names of all stable addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlaceAddresses {
     pub port: u16,
-    /// For each shard the IP addresses of its places: the first one is that of place 0.
+    /// Each shard's IP addresses, indexed by [`StableAddress`].
     pub hosts: BTreeMap<ShardId, Vec<String>>,
-    /// The DNS name of each place, with [`ANY_SHARD`] and [`ANY_PLACE`] for the numbers.
+    /// The template for DNS names. [`SHARD_PLACEHOLDER`] and [`ADDRESS_PLACEHOLDER`] stand for the two numbers.
     pub names: String,
 }
 
-/// To whom the address of a place leads.
+/// The member that a stable address routes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Behind {
     pub member: MemberId,
-    /// Nobody whom clients may use is there, and the primary serves them.
+    /// No member that clients may use has this address, so it routes to the primary.
     pub stands_in: bool,
 }
 
-/// Stands for the number of a shard in [`PlaceAddresses::names`].
+/// Stands for the number of a shard in [`StableAddressTable::names`].
 pub const ANY_SHARD: &str = "{shard}";
-/// Stands for the number of a place there.
+/// Stands for the index of a stable address in [`StableAddressTable::names`].
 pub const ANY_PLACE: &str = "{place}";
 
 impl Places {
-    /// Whether clients were never told of addresses that stay.
+    /// Whether stable addresses were never configured.
     #[must_use]
     pub fn are_untouched(&self) -> bool {
         self.version == Version::default()
     }
 
-    /// The places after a command that was decided on `if_version`.
+    /// Replaces the addresses, if `if_version` is current.
     pub(crate) fn after(&self, if_version: Version, addresses: PlaceAddresses) -> Result<Self, Rejection> {
         match if_version == self.version {
             true => Ok(Self { version: self.version.next(), addresses }),
@@ -57,13 +59,13 @@ impl Places {
         }
     }
 
-    /// The IP addresses of a shard's places. None are there while clients are told of its members' own addresses.
+    /// The IP addresses of a shard's stable addresses. Empty while clients are given its members' own addresses.
     #[must_use]
     pub fn of_shard(&self, shard: ShardId) -> &[String] {
         self.addresses.hosts.get(&shard).map_or(&[], Vec::as_slice)
     }
 
-    /// The name under which clients over TLS reach a place.
+    /// The DNS name under which TLS clients reach a stable address.
     #[must_use]
     pub fn name(&self, shard: ShardId, place: Place) -> String {
         self.addresses.names.replace(ANY_SHARD, &shard.to_string()).replace(ANY_PLACE, &place.to_string())
@@ -71,11 +73,13 @@ impl Places {
 }
 
 impl Ring {
-    /// Gives each active copy that has no place the first free one of its shard. Where more members than copies and a spare are active, the others
-    /// get theirs once one is free. No change is decided on a place, so the member's version stays.
+    /// Assigns the shard's first free stable address to each active member that has none. If there are more active
+    /// members than `copies` plus one spare, the others wait until an address is free. No proposal depends on this
+    /// assignment, so the member's version is not raised.
     ///
-    /// The address of a free place may still lead to the member that was retired there, which would send clients back to itself. So a primary that
-    /// runs is given none: its clients stay with the address that they know, and those who come by that of a free place are its guests.
+    /// A free address may still route to the retired member that last had it, which would redirect clients to itself.
+    /// So a running primary is not assigned one. Its clients keep using the address that they know, and it also serves
+    /// clients that arrive at an unassigned address.
     pub(crate) fn give_places(&mut self) {
         if !self.has(Feature::Places) {
             return;
@@ -92,13 +96,13 @@ impl Ring {
         }
     }
 
-    /// Whether a member without a place is a primary that runs, in a shard whose places have addresses.
+    /// Whether a member without a stable address is a running primary, in a shard that has stable addresses configured.
     fn keeps_own_address(&self, id: MemberId, member: &Member) -> bool {
         let has_addresses = member.shard.is_some_and(|shard| !self.places.of_shard(shard).is_empty());
         has_addresses && member.present.is_some() && self.is_primary(id)
     }
 
-    /// Whether clients may use a member: it is its shard's primary, or its present process is in sync.
+    /// Whether clients may use a member: it is its shard's primary, or its current process is in sync.
     #[must_use]
     pub fn is_offered(&self, id: MemberId) -> bool {
         let Some(member) = self.members.get(&id).filter(|member| member.is_active()) else { return false };
@@ -106,8 +110,8 @@ impl Ring {
         is_primary || member.boot().is_some_and(|boot| self.is_ready(Holder { member: id, boot }))
     }
 
-    /// To whom the address of a place has to lead: the member that clients are told of there or, if there is none, the primary. None for a
-    /// shard that has not begun, or is no more.
+    /// The member that a stable address must route to: the advertised member with that address, or else the primary.
+    /// `None` if the shard does not exist yet, or no longer exists.
     #[must_use]
     pub fn behind(&self, shard: ShardId, place: Place) -> Option<Behind> {
         let primary = self.shards.get(&shard)?.primary.member;
@@ -116,7 +120,8 @@ impl Ring {
         Some(Behind { member: there.unwrap_or(primary), stands_in: there.is_none() })
     }
 
-    /// The place at which clients reach a member, if it has one with an address, and the IP address of that.
+    /// The shard, index and IP address of a member's stable address. `None` if it has no such address, or the address
+    /// has no IP.
     #[must_use]
     pub fn reached_at(&self, id: MemberId) -> Option<(ShardId, Place, &str)> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
@@ -125,7 +130,7 @@ impl Ring {
         Some((shard, place, host))
     }
 
-    /// Two active members of a shard that have the same place.
+    /// Finds a stable address that is assigned to two active members of one shard.
     pub(crate) fn shared_place(&self) -> Option<(ShardId, Place)> {
         let mut taken = BTreeSet::new();
         let active = self.members.values().filter(|member| member.is_active());

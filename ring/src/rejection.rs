@@ -1,4 +1,4 @@
-//! Why the ring refused a command, also where a later version says so.
+//! The reasons why the ring refuses a command, and their deserialization, which tolerates reasons from later versions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -84,16 +84,17 @@ pub enum Rejection {
     CopyInOtherPod { member: MemberId },
     #[error("the data of member {member} differs from its primary's")]
     CopyDiffers { member: MemberId },
-    /// A rule of a later version refused it. Members answer so only above the levels that this version supports.
+    /// A rejection that only a later version knows. Members return one only at feature levels above what this version
+    /// supports.
     #[error("{why}")]
     Newer {
-        /// What the later version said of it, or at least the name of its rejection.
+        /// The later version's message, or at least the name of its rejection.
         why: String,
     },
 }
 
 impl Rejection {
-    /// The lowest feature level at which the ring answers so.
+    /// The lowest feature level at which the ring returns this rejection.
     #[must_use]
     pub const fn level(&self) -> FeatureLevel {
         match self {
@@ -143,14 +144,14 @@ impl Serialize for Rejection {
     }
 }
 
-/// A rejection that this version does not know is read as [`Rejection::Newer`]: the command was refused all the same.
+/// An unknown rejection is parsed as [`Rejection::Newer`], since the command was still refused.
 impl<'de> Deserialize<'de> for Rejection {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         Self::deserialize(OrNewer(from))
     }
 }
 
-/// Gives the derived code the variant `newer` in place of one that it does not know. For formats that describe themselves.
+/// A deserializer that replaces an unknown enum variant with `newer`. It works only with self-describing formats.
 struct OrNewer<D>(D);
 
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for OrNewer<D> {
@@ -195,7 +196,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for AnyVariant<V> {
         self.visitor.expecting(f)
     }
 
-    /// A variant without fields is its name.
+    /// A variant without fields is serialized as its name.
     fn visit_str<E: Error>(self, name: &str) -> Result<V::Value, E> {
         if !self.variants.contains(&name) {
             return self.newer(name);
@@ -203,7 +204,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for AnyVariant<V> {
         self.visitor.visit_enum(StrDeserializer::new(name))
     }
 
-    /// A variant with fields is a map from its name to them.
+    /// A variant with fields is serialized as a map from its name to its fields.
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<V::Value, M::Error> {
         let name: String = map.next_key()?.ok_or_else(|| M::Error::invalid_length(0, &self))?;
         if !self.variants.contains(&&*name) {

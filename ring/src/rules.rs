@@ -1,69 +1,73 @@
-//! The rules of the safety protocol by name, so that a test can drop one and show that it finds what goes wrong without it.
+//! The rules of the safety protocol as an enum, so that a test can disable one and show that it detects the resulting
+//! failure.
 //!
-//! The code that keeps a rule asks [`Rule::holds`]. The answer is a constant in production, where the compiler removes the other way. A build
-//! with the feature `mutations` looks at what the test dropped on its thread: see [`Mutations::during`].
+//! Code that enforces a rule calls [`Rule::holds`]. In production that is a constant, so the compiler removes the other
+//! branch. With the feature `mutations`, it checks which rules the test has disabled on the current thread: see
+//! [`Mutations::during`].
 
-/// One rule of the protocol. Each was a hole in a first version of the design; `docs/internals/protocol.md` gives the shortest failure
-/// without it.
+/// One rule of the protocol. Each closes a hole in an early version of the design. `docs/internals/verification.md`
+/// describes what fails without it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
-    /// A failover waits for the end of every grant on the shard.
+    /// A failover waits until every grant on the shard has expired.
     FailoverWaitsForGrants,
-    /// A lease runs from when it was asked for, not from the answer.
+    /// A lease is timed from the request, not from the reply.
     LeaseRunsFromAsk,
-    /// A lease is shorter than its grant by what two clocks may drift apart.
+    /// A lease is shorter than its grant by the maximum drift between two clocks.
     LeaseAllowsForDrift,
     /// No lease is granted on a shard from the proposal of a failover to its outcome.
     NoGrantsDuringFailover,
-    /// A new leader promotes nobody before one lease has passed.
+    /// A new leader promotes no replica until one lease length has passed.
     NewLeaderWaits,
-    /// A lease is granted only after a quorum confirmed the leader since the request came.
+    /// The leader grants a lease only after a quorum has confirmed its leadership since the request arrived.
     QuorumAfterAsk,
-    /// A removal from the in-sync set counts only once it is seen committed.
+    /// A removal from the in-sync set takes effect only once the primary sees its commit.
     RemovalSeenCommitted,
-    /// From sending an addition on, acknowledgements of the old and the new set are needed.
+    /// Once a primary has proposed an addition, it needs acknowledgements from both the old and the new set.
     AdditionNeedsUnion,
-    /// A timeout is no outcome of an addition.
+    /// A timeout does not decide the outcome of an addition.
     AdditionHasNoTimeout,
-    /// An addition is sent only once the replica holds everything up to the mark.
+    /// An addition is proposed only once the replica has every record up to the mark.
     AdditionNeedsMark,
     /// An addition names the process that acknowledged.
     AdditionNamesBoot,
     /// A role belongs to one process of a member.
     RolesNameBoot,
-    /// An acknowledgement counts for the process that sent it.
+    /// An acknowledgement counts only for the process that sent it.
     AcksNameBoot,
     /// A change of a shard is conditional on its epoch and version.
     ChangesAreConditional,
     /// A replica discards nothing while it is in the in-sync set.
     NoDiscardInSet,
-    /// A frozen primary unfreezes only by a commit of the ring.
+    /// A frozen primary unfreezes only after a ring commit.
     UnfreezeByCommit,
-    /// The new primary of a handover waits for the release or the end of the former's lease.
+    /// The successor in a handover waits for the release, or for the old primary's lease to expire.
     SuccessorWaits,
-    /// One handover at a time, released only by a member that served in the epoch before.
+    /// A shard has one handover at a time, and only a member that served in the previous epoch may send the release.
     OneHandoverAtATime,
-    /// A successor hears that the former lease is over only when every other grant is over and the leader has waited.
+    /// The leader reports the old lease as expired to a successor only once all other grants have expired and it has
+    /// led for one lease length.
     PreviousOverMeansAllGrants,
-    /// A primary that has stopped for a handover says so, and nobody waits for the end of its lease. The one rule here that is not for
-    /// safety: without it clients wait.
+    /// A primary that has frozen for a handover sends the release, so that its successor need not wait for the lease to
+    /// expire. This rule is for latency, not safety: without it, clients wait.
     StoppedReleases,
-    /// A release counts only once its last sequence is held.
+    /// The successor honours a release only once it has the release's last sequence.
     ReleaseNeedsTail,
-    /// A former primary answers by what its successor counts as committed, not by what it holds.
+    /// A former primary sends replies based on what its successor has committed, not merely received.
     FormerAnswersByMark,
     /// A read is answered once everything that it may have seen is committed.
     ReadsAreGated,
     /// The lease is checked again when a reply is flushed.
     LeaseAtFlush,
-    /// A retirement counts the in-sync copies at commit.
+    /// A retirement counts the in-sync copies at commit time.
     RetireCounts,
     /// A replica's tail is compared by epoch, not by sequence alone.
     TailMatchesByEpoch,
 
-    /// The source stops slots before the ring gives them away.
+    /// The source freezes slots before the ring changes their owner.
     FreezeBeforeTake,
-    /// The source serves frozen slots again only when it sees a higher version, and nothing runs there any more when they count as frozen.
+    /// The source serves frozen slots again only when it sees a higher version. Slots count as frozen only once no
+    /// command is running on them.
     FreezeEndsByVersion,
     /// A freeze stops reads, too.
     FreezeStopsReads,
@@ -77,32 +81,34 @@ pub enum Rule {
     TakeNamesSource,
     /// Taking slots is conditional on the target's epoch and version.
     TakeNamesTarget,
-    /// To begin or abort a move raises the versions of both shards.
+    /// Starting or aborting a migration raises the versions of both shards.
     MovesRaiseVersions,
-    /// While the target's proposal to take slots may pass, it writes nothing to them: it neither imports them anew nor takes in what comes.
+    /// While the target's `TakeSlots` may still commit, it writes nothing to the slots: it neither restarts the import
+    /// nor accepts data from the source.
     ImportStandsWhileTaking,
-    /// The target serves slots only when it sees that they are its own.
+    /// The target serves slots only once it sees that it owns them.
     ServeAfterTake,
-    /// The target goes on behind a new source by epoch, not by sequence alone.
+    /// The target resumes an import from a new source primary by comparing epochs, not only sequences.
     ImportMatchesByEpoch,
-    /// How far an import is stands in the target's log.
+    /// The progress of an import is stored in the target's log.
     ImportInLog,
     /// An import first empties the slots.
     ImportEmptiesFirst,
-    /// The source empties slots only when it sees that they are another shard's.
+    /// The source empties slots only once it sees that another shard owns them.
     EmptyAfterTake,
     /// A shard does not empty the slots that it imports.
     ImportsAreNoLeftovers,
-    /// Slots are emptied by the primary's log, not by each member's own view.
+    /// Slots are emptied by records in the primary's log, not by each member's own view of the ring.
     EmptyByLog,
-    /// A replica answers reads of slots that were emptied or imported by no older ring than the writer of that record knew.
+    /// A replica answers reads of emptied or imported slots only if its ring is at least as new as the ring of that
+    /// record's writer.
     ReplicasGoByNoOlderRing,
     /// A shard empties slots that it neither owns nor imports. For progress and memory, not for safety.
     LeftoversAreEmptied,
 
-    /// A disk counts only if the in-sync set names one of its boots.
+    /// A disk is eligible only if the in-sync set names one of its boots.
     DiskNamesBoot,
-    /// A process follows nobody while the in-sync set names an earlier boot of its disk.
+    /// A process does not replicate while the in-sync set names an earlier boot of its disk.
     DiskStandsInSet,
     /// With `sync: always` a replica acknowledges only what its disk has.
     AcksFollowSync,
@@ -110,15 +116,15 @@ pub enum Rule {
     CommitFollowsSync,
     /// A replica joins the in-sync set only once its disk has caught up.
     AdditionNeedsDisk,
-    /// What a disk says of data that was discarded since does not count.
+    /// A sync of data that has since been discarded does not count.
     SyncNamesLineage,
-    /// A shard goes on from a disk that is not complete only once every in-sync process is proven gone.
+    /// A shard recovers from an incomplete disk only once every in-sync process is proven gone.
     RecoveryWaitsForAll,
-    /// A shard goes on from the disk that goes furthest.
+    /// A shard recovers from the disk with the highest position.
     RecoveryTakesGreatest,
-    /// A disk that begins or ceases to count raises the version of its shard.
+    /// When a disk becomes or stops being eligible, its shard's version rises.
     DisksRaiseVersion,
-    /// Once a shard has started empty, older data on its disks is void.
+    /// Once a shard has started empty, older data on its disks is invalid.
     EmptyVoidsDisks,
     /// The target takes slots only when the disks of its in-sync set hold them.
     TakeNeedsDisks,
@@ -127,13 +133,13 @@ pub enum Rule {
     AllReplicasGrant,
     /// A primary also needs the grant of a replica that is being added.
     AdditionMustGrant,
-    /// A promoted replica outwaits its own last grant before it activates.
+    /// A promoted replica waits for its own last grant to expire before it activates.
     PromotedOutwaitsGrant,
     /// Grants from replicas count only within a long lease.
     GrantsNeedLongLease,
-    /// A shard starts empty, or from a disk, only after its long lease.
+    /// A shard starts empty, or from a disk, only after its long lease has expired.
     LossOutwaitsLongLease,
-    /// Where a copy has withdrawn, such a start still outwaits that copy's last grant.
+    /// If a copy has withdrawn, an empty start or disk recovery still waits for that copy's last grant to expire.
     LossOutwaitsLastGrant,
     /// A terminating process neither gives nor accepts grants.
     LeavingEndsGrants,
@@ -170,7 +176,7 @@ impl Rule {
         Self::TailMatchesByEpoch,
     ];
 
-    /// The rules of slot moves, in the order of the protocol's table.
+    /// The rules of slot migration, in the order of the protocol's table.
     pub const OF_MOVES: [Self; 19] = [
         Self::FreezeBeforeTake,
         Self::FreezeEndsByVersion,
@@ -219,7 +225,7 @@ impl Rule {
         Self::LeavingEndsGrants,
     ];
 
-    /// Whether this rule is kept: always, unless a test dropped it.
+    /// Whether this rule is enforced. Always true, unless a test disabled it.
     #[cfg(not(feature = "mutations"))]
     #[inline(always)]
     #[must_use]
@@ -227,7 +233,7 @@ impl Rule {
         true
     }
 
-    /// Whether this rule is kept: always, unless a test dropped it.
+    /// Whether this rule is enforced. Always true, unless a test disabled it.
     #[cfg(feature = "mutations")]
     #[must_use]
     pub fn holds(self) -> bool {
@@ -235,7 +241,7 @@ impl Rule {
     }
 }
 
-/// Rules that a test does without. [`Mutations::none`] is the only value in a program that was built without the feature `mutations`.
+/// The rules that a test disables. Without the feature `mutations`, [`Mutations::none`] is the only value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mutations {
     #[cfg(feature = "mutations")]
@@ -259,7 +265,7 @@ impl Mutations {
         Self { dropped: 1 << rule as u64 }
     }
 
-    /// Every rule but `rule` holds. None in a program that cannot drop any.
+    /// Every rule but `rule` holds. `None` without the feature `mutations`.
     #[must_use]
     pub const fn without(rule: Rule) -> Option<Self> {
         #[cfg(feature = "mutations")]
@@ -271,7 +277,7 @@ impl Mutations {
         }
     }
 
-    /// Does `run` without these rules. Other threads keep them, and so does this one afterwards.
+    /// Calls `run` with these rules disabled. This affects only the current thread, and only during the call.
     pub fn during<T>(self, run: impl FnOnce() -> T) -> T {
         #[cfg(feature = "mutations")]
         let _restored = dropped::Restored(dropped::DROPPED.replace(self.dropped));
@@ -284,11 +290,11 @@ mod dropped {
     use std::cell::Cell;
 
     thread_local! {
-        /// A bit for each [`Rule`](super::Rule) that this thread does without.
+        /// One bit for each [`Rule`](super::Rule) that is disabled on this thread.
         pub(super) static DROPPED: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// Puts back what was dropped before, even where a test panics.
+    /// Restores the previous set of disabled rules, even if the test panics.
     pub(super) struct Restored(pub(super) u64);
 
     impl Drop for Restored {

@@ -1,7 +1,7 @@
-//! Ranges of slots, and what sets of them have in common.
+//! Slot ranges, and set operations on lists of them.
 //!
-//! A set is a list of ranges. What comes out of [`SlotRange::union`] and [`SlotRange::difference`] is sorted, its ranges do not touch, and equal
-//! sets are equal lists.
+//! A set is a list of ranges. [`SlotRange::union`] and [`SlotRange::difference`] return sorted ranges that neither
+//! overlap nor touch, so equal sets are equal lists.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{SLOT_COUNT, Slot};
 
-/// A run of slots, both ends included. One that ends before it begins holds none.
+/// An inclusive range of slots. It is empty if `last` is less than `first`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SlotRange {
     pub first: Slot,
@@ -20,7 +20,7 @@ impl SlotRange {
     /// Every slot.
     pub const ALL: Self = Self { first: Slot::FIRST, last: Slot::LAST };
 
-    /// From these numbers; none where one of them is no slot, or the range ends before it begins.
+    /// Returns `None` if either number is not a valid slot, or if `last` is less than `first`.
     #[must_use]
     pub fn new(first: u16, last: u16) -> Option<Self> {
         let range = Self { first: Slot::new(first)?, last: Slot::new(last)? };
@@ -37,7 +37,7 @@ impl SlotRange {
         self.first > self.last
     }
 
-    /// How many slots it has.
+    /// The number of slots in the range.
     #[must_use]
     pub fn count(&self) -> usize {
         if self.is_empty() { 0 } else { usize::from(self.last.number() - self.first.number()) + 1 }
@@ -48,7 +48,7 @@ impl SlotRange {
         self.first.max(other.first) <= self.last.min(other.last)
     }
 
-    /// The even split of all slots over `shards`: the first ranges are one longer where it does not divide.
+    /// Splits all slots evenly over `shards`. If there is a remainder, the first ranges get one more slot.
     #[must_use]
     pub fn split(shards: u16) -> Vec<Self> {
         let shards = shards.max(1);
@@ -89,7 +89,7 @@ impl SlotRange {
         left
     }
 
-    /// What lies before `taken` and what lies behind it.
+    /// The parts of this range before and after `removed`.
     fn without(self, taken: Self) -> impl Iterator<Item = Self> {
         let (first, last) = (self.first.number(), self.last.number());
         let before = taken.first.number().checked_sub(1).and_then(|end| Self::new(first, last.min(end)));

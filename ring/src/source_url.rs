@@ -1,4 +1,4 @@
-//! The address of a server from which a cluster takes its data.
+//! The URL of a source: the server from which a cluster migrates its data.
 
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -21,7 +21,7 @@ pub enum SourceKind {
     Memcached,
 }
 
-/// No message repeats the URL, which may contain a password.
+/// Why a source URL is invalid. No message quotes the URL, since it may contain a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadSourceUrl {
     #[error("the URL must begin with redis://, rediss://, redis+sentinel://, rediss+sentinel:// or memcached://")]

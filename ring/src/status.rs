@@ -1,4 +1,4 @@
-//! What a member says of itself, to the operator, to tools and to people: the body of `GET /v1/status`.
+//! A member's status report for the operator, tools and users: the body of `GET /v1/status`.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::{
     StorageStatus, VoterId, Work,
 };
 
-/// One member's own view. It decides nothing: the ring does.
+/// One member's own view. It is informational: only the ring is authoritative.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberStatus {
@@ -19,74 +19,78 @@ pub struct MemberStatus {
     pub shard: Option<ShardId>,
     /// What this process announces, or would announce once there is a ring.
     pub presence: Presence,
-    /// The newest ring that it knows; none before the ring was formed or found.
+    /// The epoch of the newest ring that this member knows. `None` until the ring is formed or discovered.
     pub ring_epoch: Option<RingEpoch>,
-    /// A later ring, which its primary knew when it emptied or took in slots. Older members do not say.
+    /// The epoch of a newer ring, which this member's primary knew when it emptied or imported slots. Older members
+    /// omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring_epoch_of_data: Option<RingEpoch>,
-    /// The member that it takes for the ring's leader.
+    /// The member that this member believes to be the Raft leader.
     pub ring_leader: Option<MemberId>,
     pub role: Role,
-    /// Whether it would execute a write now: it is primary, has a lease, and enough copies are in sync. Members that
-    /// leave this out serve if their role says so.
+    /// Whether the member would execute a write now: it is the primary, has a lease, and enough copies are in sync. If
+    /// a member omits this field, its role alone says whether it serves.
     #[serde(default = "unless_denied")]
     pub serves: bool,
     /// Whether the ring has this process in the in-sync set of its shard.
     pub in_sync: bool,
     pub position: Position,
-    /// How many records behind its primary it is, as far as it knows; 0 at the primary.
+    /// How many records the member is behind its primary, as far as it knows. 0 on a primary.
     pub lag_records: u64,
-    /// The full sync that it receives.
+    /// The full sync that the member is receiving.
     pub sync: Option<SyncProgress>,
-    /// The replicas that follow it, where it is a primary.
+    /// On a primary: its replicas.
     pub copies: Vec<ReplicaStatus>,
     pub keys: u64,
     pub used_bytes: u64,
     pub clients: u64,
-    /// How many of them use TLS. It is at least 1 until `linger_s` after the last one has left: some clients connect for each request.
+    /// How many clients use TLS. It stays at least 1 until `linger_s` after the last one has left, because some clients
+    /// reconnect for each request.
     #[serde(default, skip_serializing_if = "is_none")]
     pub clients_over_tls: u64,
     /// How many ms ago a client last sent a command, or the member was retired, whichever was later. None if neither
     /// happened.
     pub last_client_use_ms: Option<u64>,
-    /// How many ms ago it heard that it is retired.
+    /// How many ms ago the member learned that it is retired.
     #[serde(default)]
     pub retired_ms: Option<u64>,
-    /// The process was asked to end and waits for its replacement.
+    /// The process was asked to exit, and waits for its replacement.
     pub terminating: bool,
-    /// It gives no votes for the ring, since its disk is full. It serves all the same.
+    /// The member does not vote in Raft, because its disk is full. It still serves clients.
     #[serde(default)]
     pub disk_full: bool,
-    /// This process has begun anew, with its data, for a generation that is not formed yet. Until it is, it tells the ring before that, which
-    /// knew it under this boot.
+    /// Set if this process has restarted, with its data, for a generation that is not formed yet. Until then it reports
+    /// the previous ring, in which it had this boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_boot: Option<BootId>,
-    /// The voters by this member's own log, which outlives its process: whoever leads the ring needs a majority of each
-    /// set. There are two sets while votes move, and none before the member took part. Older members do not say.
+    /// The voters according to this member's own Raft log, which outlives its process. A leader needs a majority of
+    /// each set. There are two sets during a membership change, and none before the member has joined Raft. Older
+    /// members omit this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub electorates: Option<Vec<BTreeSet<VoterId>>>,
-    /// The slots that it takes in from other shards, where it is a primary.
+    /// On a primary: the slots that it is importing from other shards.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub imports: Vec<ImportProgress>,
-    /// None if no write has ended here in the last minute, or the member is too old to say.
+    /// `None` if no write has completed here in the last minute, or if the member's version does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub longest_write: Option<LongestWrite>,
-    /// What it has executed for clients. Older members do not say.
+    /// Statistics of the commands that the member has executed for clients. Older members omit them.
     #[serde(default, skip_serializing_if = "Work::is_empty")]
     pub work: Work,
-    /// What it holds in the databases of buckets, also of deleted ones. Those without keys are left out.
+    /// The member's usage by bucket number, including deleted buckets. Buckets without keys are omitted.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub buckets: std::collections::BTreeMap<u8, crate::BucketUse>,
-    /// For how much data its container has room now. None if it would not notice more room.
+    /// How much data fits into the container's current memory limit. `None` if the member would not notice a higher
+    /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
-    /// None if it keeps its data in memory alone.
+    /// `None` if the member stores data only in memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<StorageStatus>,
-    /// Older members do not say.
+    /// Older members omit this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rates: Option<crate::RequestRates>,
-    /// By the bucket's name, and under the empty name for the keys outside buckets. Those without lookups are left out.
+    /// By bucket name, with the empty name for keys outside buckets. Entries without lookups are omitted.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub hit_curves: std::collections::BTreeMap<String, crate::HitCurve>,
 }
@@ -99,21 +103,21 @@ fn unless_denied() -> bool {
     true
 }
 
-/// What a member does at present.
+/// A member's current role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// Serves its shard.
     Primary,
     /// About to serve, or about to stop: requests wait.
     Handover,
-    /// Follows its primary. `Copy` in what members and tools say to each other, as at feature level 1.
+    /// Replicates from its primary. Serialized as `Copy`, its name at feature level 1.
     #[serde(rename = "Copy")]
     Replica,
     /// Votes, and holds no data.
     Witness,
-    /// Holds no role: it has just started, or knows no ring.
+    /// Has no role, because it has just started or has not received a ring yet.
     Idle,
-    /// Holds no role and gets none again.
+    /// Has no role, permanently.
     Retired,
 }
 
@@ -126,7 +130,7 @@ pub struct SyncProgress {
     pub bytes_per_second: u64,
 }
 
-/// How far the data has come of slots that move to this shard.
+/// The progress of a slot migration to this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImportProgress {
@@ -135,12 +139,12 @@ pub struct ImportProgress {
     pub progress: SyncProgress,
 }
 
-/// The write of the last minute that took longest, from when the member turned to it until its reply could leave.
+/// The slowest write of the last minute, timed from when the member started on it until its reply could be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LongestWrite {
     pub took_us: u64,
-    /// How many seconds ago it ended.
+    /// How many seconds ago the write completed.
     pub ago_s: u64,
 }
 
@@ -151,21 +155,21 @@ pub struct ReplicaStatus {
     pub acknowledged: Position,
     pub lag_records: u64,
     pub in_sync: bool,
-    /// Whether it follows at present. One that was lost stays in sync until the ring takes it out, but nobody should
-    /// rely on it.
+    /// Whether the replica is currently connected. A disconnected replica stays in sync until the ring removes it, but
+    /// should not be relied on.
     #[serde(default)]
     pub follows: bool,
 }
 
-/// The answer to an accepted proposal.
+/// The response to an accepted proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Applied {
     pub ring_epoch: RingEpoch,
 }
 
-/// The answer to a proposal that was not applied. With a rejection the ring refused it; without one it is unknown
-/// whether it was applied (no leader answered in time).
+/// The response to a proposal that failed. If `rejection` is set, the ring refused it. Otherwise no leader answered in
+/// time, and the proposal may or may not have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", from = "Refusal")]
 pub struct NotApplied {
@@ -173,7 +177,7 @@ pub struct NotApplied {
     pub message: String,
 }
 
-/// [`NotApplied`] as it is read.
+/// The deserialized form of [`ProposalFailure`].
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Refusal {
@@ -182,7 +186,8 @@ struct Refusal {
 }
 
 impl From<Refusal> for NotApplied {
-    /// Of a rejection that this version does not know the message says more than its name.
+    /// For a rejection that this version does not know, uses the message, which is more informative than the
+    /// rejection's name.
     fn from(Refusal { rejection, message }: Refusal) -> Self {
         let rejection = rejection.map(|rejection| match rejection {
             Rejection::Newer { .. } => Rejection::Newer { why: message.clone() },

@@ -1,8 +1,9 @@
-//! How a cluster goes on whose ring has lost the majority of its voters for good: what survived forms the next generation.
+//! Recovery from permanent quorum loss: the surviving members form the next generation of the ring.
 //!
-//! In: the newest ring that any survivor knows, and what each survivor holds. Out: the first document of the next generation, in which each
-//! shard goes on with the best copy that is left. Whether those who do not answer are gone for good is not decided here: whoever asks has
-//! proven it, because a voter that lived on would hear nothing of this.
+//! In: the newest ring that any survivor knows, and each survivor's data position. Out: the first ring of the next
+//! generation, in which each shard continues with its best remaining copy. The caller must have proven that the
+//! unreachable members are permanently gone, because a voter that was still running would never learn of the new
+//! generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,37 +15,37 @@ use crate::{
     Rejection, Ring, RingEpoch, Shard, ShardEpoch, ShardId, ShardLeases, Version,
 };
 
-/// What the next generation is formed from.
+/// The input from which the next generation is formed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Succession {
     pub generation: Generation,
     /// The newest ring that any survivor knows. Settings, owners of slots, epochs and losses come from it.
     pub former: Ring,
-    /// Whether those that were lost knew a newer ring than `former`. It may have taken any survivor out of the in-sync set, so that no copy
-    /// counts as in sync.
+    /// Whether the lost members knew a newer ring than `former`. That ring may have removed any survivor from the
+    /// in-sync set, so no copy counts as in sync.
     pub is_former_outdated: bool,
     pub survivors: BTreeMap<MemberId, Survivor>,
-    /// Whether a shard without a copy that was in sync goes on with one that was not. It counts as a loss.
+    /// Whether a shard without an in-sync copy continues with an out-of-sync copy. That counts as a loss.
     pub takes_stale: bool,
-    /// What members are made from that are to hold the shards of which nothing is left.
+    /// The template hash for the new members of shards that have no surviving data.
     pub template: String,
-    /// No serial below this one was ever given out to anybody else.
+    /// The serial of the next new member. It is above every serial that was ever allocated.
     pub next_serial: MemberId,
 }
 
-/// A process that lived through the end of its ring, and has begun anew in the next generation.
+/// A process that outlived its ring, and has restarted with a new boot for the next generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Survivor {
-    /// The boot under which the former ring knew it.
+    /// The process's boot in the former ring.
     pub former_boot: BootId,
     pub presence: Presence,
-    /// How far its data goes.
+    /// The position of the process's last record.
     pub position: Position,
 }
 
-/// What is left of a shard.
+/// The best data that survives of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Remnant {
     /// Copies that were in sync, and so hold every acknowledged write that the survivors can know of.
@@ -52,23 +53,24 @@ pub enum Remnant {
         most_advanced: MemberId,
         copies: BTreeSet<MemberId>,
     },
-    /// The best disk of those whose process was in sync and is no more. A survivor has loaded it.
+    /// The best disk whose process was in sync and is now gone. A survivor has loaded it.
     Disk(CountingDisk),
     /// The most advanced of the copies that were not in sync: acknowledged writes may be missing.
     Stale(MemberId),
     Nothing,
 }
 
-/// How many epochs a shard is set ahead. Those that were lost may have begun some of which no survivor has heard.
+/// How many epochs each shard skips, because the lost members may have started epochs that no survivor saw.
 const EPOCHS_UNHEARD_OF: u64 = 1_000;
-/// The same for the ring's own epochs, of which every commit begins one. Records name the ring that their writer knew, and a replica answers no
-/// reads of their slots by an older one.
+/// How many ring epochs the new generation skips, to pass any commits that no survivor saw. Records carry their
+/// writer's ring epoch, and a replica with an older ring does not answer reads of their slots.
 const RING_EPOCHS_UNHEARD_OF: u64 = 1_000_000;
-/// The boot of a copy that is lost. No process has it.
+/// A placeholder boot for a lost copy. No real process has it.
 const NO_BOOT: BootId = BootId(0);
 
 impl Succession {
-    /// The same as a ring of this level takes it: fields of later levels have their defaults. The former ring has none above its own level.
+    /// Resets the fields of levels above `level` to their defaults. The former ring already has no fields above its own
+    /// level.
     #[must_use]
     pub fn at(self, level: FeatureLevel) -> Self {
         let Self { generation, former, is_former_outdated, survivors, takes_stale, template, next_serial } = self;
@@ -76,7 +78,7 @@ impl Succession {
         Self { generation, former, is_former_outdated, survivors, takes_stale, template, next_serial }
     }
 
-    /// What is left of a shard of the former ring, whether it may be used or not.
+    /// The best surviving data of a shard of the former ring, whether or not it may be used.
     #[must_use]
     pub fn remnant(&self, id: ShardId) -> Remnant {
         let Some(shard) = self.former.shards.get(&id) else { return Remnant::Nothing };
@@ -84,8 +86,8 @@ impl Succession {
             let members = self.former.members_of(id);
             members.filter_map(|(member, _)| Some((member, self.survivors.get(&member)?)))
         };
-        // Of equals the former primary: nobody else knows what it answered. Then a copy that does not differ, then
-        // the lowest serial.
+        // At equal positions, prefer the former primary, since only it knows which requests it answered. Then prefer a
+        // copy that does not differ, and then the lowest serial.
         let rank = |(member, survivor): &(MemberId, &Survivor)| {
             let is_equal = !self.former.differs(*member);
             (survivor.position, shard.primary.member == *member, is_equal, std::cmp::Reverse(*member))
@@ -114,8 +116,9 @@ impl Succession {
         }
     }
 
-    /// How long after the last survivor has begun anew a primary of the former ring may still serve a shard that the
-    /// next ring serves at once (rule L11). For a shard that starts empty, the next leader waits by itself.
+    /// How long to wait after the last survivor has restarted. Until then, a primary of the former ring may still serve
+    /// a shard that the next ring would serve immediately (rule L11). For a shard that starts empty, the next leader
+    /// does the waiting.
     #[must_use]
     pub fn lease_wait(&self) -> Duration {
         let resumes = |id| match self.remnant(id) {
@@ -123,7 +126,7 @@ impl Succession {
             Remnant::Stale(_) => self.takes_stale,
             Remnant::Nothing => false,
         };
-        // It may have taken slots in a commit that no survivor saw.
+        // An importing shard may have taken slots in a commit that no survivor saw.
         let imports = |id| self.former.moves.iter().any(|slots| slots.to == id);
         match self
             .former
@@ -146,7 +149,7 @@ impl Succession {
         };
         let lacks_a_copy =
             shard.withdrawn_copy().is_some() || shard.in_sync.iter().any(|(member, boot)| has_ended(*member, *boot));
-        // Any two of them may have become the in-sync set in a commit that no survivor saw.
+        // Any two of the shard's processes may have become the in-sync set in a commit that no survivor saw.
         let announced = self.former.members_of(id).map(|(id, member)| (id, member.boot()));
         let known: BTreeSet<_> = announced.chain(shard.in_sync.iter().map(|(id, boot)| (*id, Some(*boot)))).collect();
         let may_run = known.into_iter().filter(|(id, boot)| !boot.is_some_and(|boot| has_ended(*id, boot)));
@@ -180,7 +183,7 @@ impl Succession {
             place: *place,
             placement: placement.clone(),
             template: template.clone(),
-            // The member that it was to replace may be gone.
+            // The member that this spare was replacing may be gone.
             replaces: replaces.clone().filter(|replaces| self.survivors.contains_key(&replaces.member)),
             present: Some(survivor.presence.clone()),
             leaving: false,
@@ -189,7 +192,7 @@ impl Succession {
         })
     }
 
-    /// Greater than every epoch in which a member of the shard can have served.
+    /// Returns an epoch greater than every epoch in which a member of the shard can have served.
     fn epoch_after(&self, id: ShardId, former: &Shard) -> ShardEpoch {
         let held = self
             .survivors
@@ -209,13 +212,14 @@ impl Survivor {
 }
 
 impl Ring {
-    /// The first document of the next generation.
+    /// Creates the first ring of the next generation.
     ///
-    /// A shard goes on with its copies that were in sync, as after a failover to the most advanced one, or else from the best disk. One of which nothing is left gets a
-    /// member that has yet to be made, and is lost until [`Settings::on_data_loss`](crate::Settings::on_data_loss) has it start empty there.
+    /// A shard continues with its in-sync copies, as after a failover to the most advanced one, or else from its best
+    /// disk. A shard without usable data gets a newly reserved member, and stays lost until
+    /// [`Settings::on_data_loss`](crate::Settings::on_data_loss) lets it start empty there.
     ///
     /// # Errors
-    /// [`Rejection::BadFormation`] or [`Rejection::FeatureUnsupported`]: nothing exists afterwards.
+    /// [`Rejection::BadFormation`] or [`Rejection::FeatureUnsupported`] if `succession` is invalid.
     pub fn succeed(succession: &Succession) -> Result<Self, Rejection> {
         let bad = |why: &str| Err(Rejection::BadFormation { why: why.to_owned() });
         let Some(level) = succession.survivors.values().map(|survivor| survivor.presence.feature_level).min() else {
@@ -231,7 +235,7 @@ impl Ring {
         if level < needed {
             return Err(Rejection::FeatureUnsupported { level: needed });
         }
-        // Below this level no record names a ring, and the members of before begin with the next epoch.
+        // Below this level, records carry no ring epoch, and older members continue with the very next epoch.
         let skipped = if level.has(Feature::SlotMoves) { RING_EPOCHS_UNHEARD_OF } else { 0 };
         let mut next = Self {
             cluster: former.cluster,
@@ -246,7 +250,7 @@ impl Ring {
             places: former.places.clone(),
             members: BTreeMap::new(),
             shards: BTreeMap::new(),
-            // A slot move that was under way ends: its slots stay with the shard that owns them.
+            // Slot migrations in progress are aborted, and their slots keep their owner.
             moves: Vec::new(),
             voters: BTreeSet::new(),
             next_serial: former.next_serial.max(*next_serial),
@@ -270,7 +274,7 @@ impl Ring {
                     (holder(&most_advanced), copies.iter().filter_map(holder).collect(), shard.losses)
                 }
                 Remnant::Stale(member) if *takes_stale => {
-                    // Its data may be older than an empty start, and counts from now on.
+                    // The stale copy's data may predate an empty start, but is valid from now on.
                     (disks.recovery, disks.empty_since) = (None, ShardEpoch(0));
                     (holder(&member), holder(&member).into_iter().collect(), shard.losses.saturating_add(1))
                 }
@@ -278,7 +282,7 @@ impl Ring {
             };
             let primary = primary.unwrap_or_else(|| next.reserve_for_lost(*id, template));
             let in_sync = in_sync.into_iter().chain([primary]).map(|copy| (copy.member, copy.boot)).collect();
-            // What was decided on the former ring is refused.
+            // The higher version invalidates proposals that were based on the former ring.
             let version = Version(shard.version.0.max(epoch.0)).next();
             let mut leases = ShardLeases { was_replicated: shard.leases.was_replicated, ..ShardLeases::default() };
             if primary.boot == NO_BOOT && level.has(Feature::ReplicaLeases) && !succession.may_still_serve(*id, shard) {
@@ -292,8 +296,8 @@ impl Ring {
         Ok(next)
     }
 
-    /// Gives out the serial of a member that is to hold a shard of which nothing is left. The copy that the shard needs to have is one that is
-    /// known to be gone.
+    /// Reserves a member for a shard without surviving data. A shard must have a primary, so this returns a placeholder
+    /// process that is already marked as gone.
     fn reserve_for_lost(&mut self, shard: ShardId, template: &str) -> Holder {
         let member = Member { gone: Some(NO_BOOT), ..Member::new(Some(shard), template.to_owned()) };
         let id = self.add_member(member);

@@ -15,7 +15,7 @@ pub struct TopRequest {
     pub seconds: u8,
     /// The length of each list.
     pub count: u8,
-    /// Whether to report sizes. All copies of a shard have the same.
+    /// Whether to report sizes, which are the same on all copies of a shard.
     pub with_sizes: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct TopReport {
 #[serde(rename_all = "camelCase")]
 pub struct Load {
     pub operations: f64,
-    /// Those operations that may write.
+    /// The operations that may write.
     pub writes: f64,
     /// The size of requests and replies.
     pub traffic_bytes: f64,
@@ -130,7 +130,7 @@ impl TopReport {
     }
 }
 
-/// Adds up rows of the same key or slot: replicas serve reads, too.
+/// Keeps the `count` busiest rows. Rows of the same key or slot are added up first, because replicas serve reads too.
 fn rank_by_load<T: Ord>(rows: &mut Vec<(T, Load)>, count: usize) {
     let mut sums = BTreeMap::<T, Load>::new();
     for (subject, load) in rows.drain(..) {

@@ -1,8 +1,8 @@
-//! What a member reports of its clients' requests: their present rate, and what other amounts of memory would give.
+//! A member's traffic statistics: current request rates, and estimated hit ratios for other memory sizes.
 
 use serde::{Deserialize, Serialize};
 
-/// Counts of about the last second, per second.
+/// Rates per second, measured over about the last second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestRates {
     pub requests: u64,
@@ -24,11 +24,12 @@ pub struct HitCurve {
     pub is_warming: bool,
 }
 
-/// Members with at most this share of the lookups may be warming, or lack an estimate and count as measured.
+/// Members that together have at most this share of the lookups do not affect `is_warming`. If they lack an estimate,
+/// their measured hit ratio is used instead.
 const MINOR_SHARE: f64 = 0.1;
 
 impl HitCurve {
-    /// The amounts of memory for which there are estimates, as multiples of the present one.
+    /// The memory sizes for which there are estimates, as multiples of the current size.
     pub const MEMORY_FACTORS: [f64; 3] = [0.5, 2.0, 4.0];
 
     /// The curve of several members together. `None` if they had no lookups.

@@ -1,7 +1,9 @@
-//! The users of the whole cluster, as `ACL LIST` names them: the part of the ring from which every member takes them, new members too.
+//! The cluster's ACL users, as `ACL LIST` shows them. They are stored in the ring, so that every member gets them,
+//! including new members.
 //!
-//! They stand beside [`Settings`](crate::Settings), which the operator replaces as a whole. Members know what the rules mean, and check them
-//! before they propose them; to the ring they are text. Passwords are digests there, and [`UserRules`] shows none of them where it is printed.
+//! They are separate from [`Settings`](crate::Settings), which the operator replaces as a whole. The ring treats rules
+//! as opaque text, and members validate them before they propose a change. Passwords are stored as digests, which the
+//! `Debug` output of [`UserRules`] hides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,9 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Author, Rejection, Ring, Version};
 
-/// How many users the resource may make, and clients as many again, and how long a name, the rules of one and all of them together may be, as JSON
-/// writes them. Every member holds the ring, and is sent all of it after each change. A user with a password and a few rules has some 150 bytes: 3,000
-/// of them are half a megabyte.
+/// Limits on the number of users, and on the JSON size of a name, of one user's rules and of all users. They apply
+/// separately to the resource's users and to users that clients create. Every member stores the ring, and receives all
+/// of it after each change. A user with a password and a few rules takes about 150 bytes, so 3,000 users take half a
+/// megabyte.
 const USERS_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 1 << 10;
 const RULES_BYTES_MAX: usize = 64 << 10;
@@ -24,7 +27,7 @@ const BYTES_MAX: usize = 2 << 20;
 pub struct Users {
     /// Raised by every change.
     pub version: Version,
-    /// By name. Where `default` is missing, each member has its own.
+    /// By name. If `default` is absent, each member uses its own default user.
     pub users: BTreeMap<String, RingUser>,
 }
 
@@ -35,12 +38,13 @@ pub struct RingUser {
     pub author: Author,
 }
 
-/// What follows the name in a line of `ACL LIST`: `on #DIGEST ~shop:* +@read`. The digests of passwords are SHA-256, in hexadecimal digits.
+/// What follows the name in a line of `ACL LIST`: `on #DIGEST ~shop:* +@read`. The digests of passwords are SHA-256, in
+/// hexadecimal digits.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct UserRules(pub String);
 
-/// Digests are left out: a password that people can remember can be found by its digest.
+/// Hides digests, because a weak password can be recovered from its digest.
 impl fmt::Debug for UserRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = self.0.split_ascii_whitespace();
@@ -55,16 +59,16 @@ impl fmt::Debug for UserRules {
 pub struct UsersChange {
     pub if_version: Version,
     pub author: Author,
-    /// A client's are added, or take the place of those of the same names. The resource's are all that it names: others that it has set before
-    /// are deleted.
+    /// A client's users are added, or replace users of the same name. The resource's users replace all that the
+    /// resource defined before.
     pub users: BTreeMap<String, UserRules>,
-    /// Whom a client deletes.
+    /// The users that a client deletes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub deleted: BTreeSet<String>,
 }
 
 impl Users {
-    /// The users of a ring that is formed with these of the resource.
+    /// The initial users of a ring, from those that the `CacheCluster` defines.
     pub(crate) fn first(users: &BTreeMap<String, UserRules>) -> Result<Self, Rejection> {
         let none = Self::default();
         if users.is_empty() {
@@ -78,13 +82,13 @@ impl Users {
         *self == Self::default()
     }
 
-    /// Whether the resource names this user: then clients cannot change it.
+    /// Whether the `CacheCluster` defines this user. If so, clients cannot change it.
     #[must_use]
     pub fn is_of_resource(&self, name: &str) -> bool {
         self.users.get(name).is_some_and(|user| user.author == Author::Resource)
     }
 
-    /// Whether a change would change nothing: applications set the same at each start.
+    /// Whether `change` would have no effect. Applications often set the same users at every start.
     #[must_use]
     pub fn holds(&self, change: &UsersChange) -> bool {
         let UsersChange { if_version: _, author, users, deleted } = change;
@@ -100,7 +104,7 @@ impl Users {
             }
     }
 
-    /// The same after a change.
+    /// Validates `change`, and returns the resulting users.
     pub(crate) fn after(&self, change: UsersChange) -> Result<Self, Rejection> {
         let UsersChange { if_version, author, users: wanted, deleted } = change;
         if if_version != self.version {
@@ -122,7 +126,7 @@ impl Users {
     }
 }
 
-/// Looks at the users of one author: whatever clients have made, there is room for those of the resource.
+/// Checks the limits for one author's users only, so that users created by clients cannot crowd out the resource's.
 fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), Rejection> {
     let (mut count, mut bytes) = (0_usize, 0_usize);
     for (name, RingUser { rules, .. }) in users.iter().filter(|(_, user)| user.author == author) {
@@ -143,14 +147,14 @@ fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), 
     Ok(())
 }
 
-/// How long a text is in JSON, which the operator reads: a control character takes six bytes there.
+/// The length of `text` in JSON, which is how the operator reads the ring. A control character takes six bytes there.
 fn written_bytes(text: &str) -> usize {
     let escaped = text.bytes().filter(|byte| byte.is_ascii_control() || matches!(byte, b'"' | b'\\')).count();
     text.len().saturating_add(escaped.saturating_mul(5))
 }
 
 impl Ring {
-    /// The ring as everybody may see it.
+    /// The ring without users and buckets, which is safe to show to unauthenticated callers.
     #[must_use]
     pub fn without_users(&self) -> Self {
         Self { users: Arc::default(), buckets: Arc::default(), ..self.clone() }

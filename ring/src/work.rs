@@ -1,29 +1,29 @@
-//! What a process has executed for clients. The operator compares two members by it.
+//! Per-command statistics of a process. The operator uses them to compare two members.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// By the name of the command, since the process started or since `CONFIG RESETSTAT`.
+/// Statistics by command name, since the process started or since `CONFIG RESETSTAT`.
 pub type Work = BTreeMap<String, CommandWork>;
 
-/// The requests for one command. Those that were sent elsewhere, or are to be sent again, do not count.
+/// The request counts for one command. Requests that were sent to another member, or must be retried, do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CommandWork {
     pub succeeded: u64,
     pub failed: u64,
-    /// How many of those that succeeded were timed.
+    /// How many of the successful requests were timed.
     pub timed: u64,
-    /// The sum of [`log_time`] over those that were timed. It gives their geometric mean, which hardly changes when a busy machine
-    /// interrupts a few of them for a thousand times their duration.
+    /// The sum of [`log_time`] over the timed requests. It gives their geometric mean, which hardly changes when a busy
+    /// machine makes a few of them a thousand times slower.
     pub log_time: u64,
 }
 
-/// By so much [`log_time`] grows when a time doubles.
+/// How much [`log_time`] grows when a duration doubles.
 pub const LOG_TIME_DOUBLING: u64 = 16;
 
-/// The binary logarithm of a time in sixteenths, with straight lines between powers of two.
+/// The binary logarithm of a duration, in sixteenths, interpolated linearly between powers of two.
 #[must_use]
 pub fn log_time(nanos: u64) -> u64 {
     let nanos = nanos.max(LOG_TIME_DOUBLING);
@@ -33,7 +33,7 @@ pub fn log_time(nanos: u64) -> u64 {
 }
 
 impl CommandWork {
-    /// What was added since `before`; none if the counters were reset.
+    /// The increase since `before`, or `None` if the counters were reset.
     #[must_use]
     pub fn since(self, before: Self) -> Option<Self> {
         Some(Self {
@@ -49,7 +49,7 @@ impl CommandWork {
 mod tests {
     use super::*;
 
-    /// Members of two versions are compared by these numbers.
+    /// The operator compares these numbers between members of different versions.
     #[test]
     fn the_logarithm_of_a_time_never_changes() {
         assert_eq!([0, 16, 1_024, 1_536, 2_048, u64::MAX].map(log_time), [64, 64, 160, 168, 176, 1_023]);

@@ -1,4 +1,4 @@
-//! The list of buckets: each has a database and a name of its own.
+//! Tests of the ring's bucket list, in which each bucket has a unique name and number.
 
 use ringmaster_ring::*;
 

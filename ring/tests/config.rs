@@ -1,4 +1,4 @@
-//! What clients set stands in the ring, for all members.
+//! Tests of the `CONFIG SET` parameters that the ring stores for all members.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ fn clients_cannot_change_what_the_resource_names() {
     let ring = set(&ring, Author::Resource, &[(EVENTS, "KEA"), ("slowlog-max-len", "7")]).unwrap();
     let refused = Rejection::SetByResource { name: EVENTS.into() };
     assert_eq!(set(&ring, Author::Client, &[("timeout", "6"), (EVENTS, "")]), Err(refused));
-    // What it names no more is free again, and has its default.
+    // A setting that the resource no longer defines returns to its default, and clients may set it again.
     let ring = set(&ring, Author::Resource, &[("slowlog-max-len", "7")]).unwrap();
     assert_eq!(values(&ring), [("slowlog-max-len", "7", Author::Resource), ("timeout", "5", Author::Client)]);
     assert_eq!(values(&set(&ring, Author::Client, &[(EVENTS, "")]).unwrap()).len(), 3);

@@ -1,4 +1,4 @@
-//! What the ring makes of the disks that members announce.
+//! Tests of how the ring handles the disks that members announce.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ fn process(member: u32, nth: u64) -> Holder {
     Holder { member: MemberId(member), boot: BootId(u64::from(member) * 100 + nth) }
 }
 
-/// A volume that holds what the member's first process had, up to `position`.
+/// A disk that holds the data of the member's first process, up to `position`.
 fn claim(member: u32, position: Position, is_complete: bool) -> DiskClaim {
     let boots = vec![DiskBoot { boot: process(member, 1).boot, is_complete }];
     DiskClaim { lasts: true, is_loading: false, boots, position, written_ms: 1_800_000_000_000 }

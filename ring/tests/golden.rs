@@ -1,9 +1,9 @@
-//! What feature level 1 wrote is read for ever: members keep the image that they were made with, so a newer operator reads the rings,
-//! statuses and rejections of older members, and sends them commands. A new field therefore has a default
-//! (`#[serde(default)]`), and no field or variant is renamed.
+//! Checks that the JSON of feature level 1 stays readable forever. Members keep the image that they were created with,
+//! so a newer operator reads the rings, statuses and rejections of older members, and sends them commands. A new field
+//! therefore needs a default (`#[serde(default)]`), and no field or variant may be renamed.
 //!
-//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring --test integration golden::` writes the files anew, which only a release that nobody
-//! runs yet may do.
+//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring --test integration golden::` regenerates the files. Do that only for a
+//! release that is not in use yet.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -57,7 +57,7 @@ fn reservation() -> ReserveMember {
     }
 }
 
-/// A ring in the middle of things: a spare that is in sync, and a handover to it under way.
+/// A ring in mid-replacement: the spare is in sync, and a handover to it is in progress.
 fn ring() -> Ring {
     let mut ring = Ring::form(&formation()).unwrap();
     ring = ring.apply(&Command::ReserveMember(reservation())).unwrap();
@@ -135,7 +135,7 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-/// Reads the golden file as what the sample is today.
+/// Asserts that the golden file parses to `sample`.
 fn is_read<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, sample: &T) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("WRITE_GOLDEN").is_some() {

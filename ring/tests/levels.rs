@@ -1,11 +1,12 @@
-//! Members of two versions in one ring: what one of them does not know changes nothing for the other.
+//! Tests of rings with members of two versions: fields that the older version does not know must not make their rings
+//! diverge.
 
 use std::collections::BTreeMap;
 
 use ringmaster_ring::*;
 use serde_json::json;
 
-/// What a process of member `member` announces: one that supports level 2 runs in a pod, and says so.
+/// The announcement of a process of `member`. From level 2 on, it includes a pod.
 fn presence(member: u32, boot: u64, level: u32) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
     let pod = (level >= 2).then(|| format!("pod-{member}"));

@@ -1,4 +1,5 @@
-//! Slots move between shards, and shards come and go: each rule of the ring, and random commands that never break it.
+//! Tests of slot migration, and of creating and removing shards: one for each rule, and a randomized test of the
+//! invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use ringmaster_ring::*;
 const FIRST: ShardId = ShardId(0);
 const SECOND: ShardId = ShardId(1);
 const THIRD: ShardId = ShardId(2);
-/// The first that has slot moves.
+/// The first level with slot migration.
 const LEVEL: FeatureLevel = Feature::SlotMoves.level();
 
 fn slots(first: u16, last: u16) -> SlotRange {
@@ -23,7 +24,7 @@ fn holder(member: u32) -> Holder {
     Holder { member: MemberId(member), boot: BootId(1) }
 }
 
-/// Two shards of so many copies; the first has members 0, 2, … and the slots up to 8191.
+/// Two shards with `copies` members each. The first has members 0, 2, … and the slots up to 8191.
 fn two_shards(copies: u16, level: FeatureLevel) -> Ring {
     let founder = |member: u32| FoundingMember {
         shard: Some(ShardId((member % 2) as u16)),
@@ -74,7 +75,7 @@ fn versions(ring: &Ring) -> [u64; 2] {
     [FIRST, SECOND].map(|id| ring.shards[&id].version.0)
 }
 
-/// With a member that was made for the third shard and has come up.
+/// Adds a member that is reserved for the third shard and has announced itself.
 fn with_spare_for_third(ring: &Ring) -> (Ring, Holder) {
     let member = ring.next_serial;
     let announce = Command::Announce { member, if_version: Version(1), presence: presence(member.0, 1, LEVEL) };
@@ -240,7 +241,7 @@ fn a_shard_without_slots_gets_no_votes_and_so_can_end() {
     assert!(ring.voters.len() == 3 && !ring.voters.contains(&VoterId(on.member.0.into())), "{:?}", ring.voters);
 }
 
-/// With one voter fewer at a time there would be two in between, and the loss of either would be that of the ring.
+/// Going from three voters to one passes through two, where losing either voter would lose the quorum.
 #[test]
 fn a_shard_that_ends_keeps_a_vote_until_others_are_enough() {
     let mut ring = two_shards(2, LEVEL);
@@ -283,7 +284,7 @@ impl Rng {
     }
 }
 
-/// Slots that there may be a rule about: those of a shard or a move, or a part of them.
+/// A random range that is likely to exercise a rule: the slots of a shard or a migration, or a part of them.
 fn some_slots(rng: &mut Rng, ring: &Ring) -> SlotRange {
     let owned = ring.shards.values().flat_map(|shard| shard.slots.iter().copied());
     let known: Vec<SlotRange> = owned.chain(ring.moves.iter().map(|m| m.slots)).collect();
@@ -353,7 +354,7 @@ fn command(rng: &mut Rng, ring: &Ring) -> Command {
     }
 }
 
-/// What a step may do to the owners of slots and to the shards.
+/// Checks that one command changed slot owners and shards only in permitted ways.
 fn check_step(before: &Ring, command: &Command, now: &Ring) {
     assert!(now.next_shard() >= before.next_shard(), "a number comes back: {command:?}");
     for (id, shard) in &now.shards {

@@ -1,4 +1,4 @@
-//! Places of shards: addresses that members take over from each other.
+//! Tests of stable addresses, which members of a shard take over from each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,7 @@ fn change(ring: &Ring, change: ShardChange) -> Ring {
     apply(ring, Command::on_shard(ring, SHARD, change).unwrap())
 }
 
-/// A spare of `member` comes in sync.
+/// Creates a spare for `member`, and adds it to the in-sync set.
 fn bring(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
     let (ring, spare) = reserve(ring, Some(member));
     let presence = presence(spare, 6);
@@ -71,7 +71,7 @@ fn retire(ring: &Ring, member: MemberId) -> Ring {
     apply(ring, Command::Retire { member, if_version: ring.members[&member].version })
 }
 
-/// A spare takes the place of `member`, which is retired.
+/// Replaces `member` with a spare, and retires it.
 fn replace(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
     let (mut ring, spare) = bring(ring, member);
     if ring.is_primary(member) {
@@ -170,7 +170,7 @@ fn an_address_leads_to_the_primary_while_no_member_there_may_be_used() {
     assert_eq!(behind(&ring), [primary(3), primary(3), there(3)], "it is out of sync");
 }
 
-/// The address of a member that has just been retired leads to it until the operator has looked.
+/// A retired member's address keeps routing to that member until the operator's next reconcile.
 #[test]
 fn a_primary_without_a_place_is_not_given_that_of_a_retired_member() {
     let (primary, replica) = (MemberId(1), MemberId(2));
@@ -206,7 +206,7 @@ impl Rng {
     }
 }
 
-/// Members come, catch up, take over, restart and go in any order, and the number of copies changes.
+/// Members join, catch up, take over, restart and retire in any order, and the number of copies changes.
 fn random_command(rng: &mut Rng, ring: &Ring) -> Option<Command> {
     let active: Vec<_> = ring.members.iter().filter(|(_, member)| member.is_active()).collect();
     let (&id, member) = active[rng.below(active.len() as u64) as usize];

@@ -1,4 +1,5 @@
-//! Random commands, many of them stale or absurd: the ring takes them or refuses them, and never breaks.
+//! Property tests with random commands, many of them stale or absurd. The ring accepts or refuses each, and its
+//! invariants always hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +21,7 @@ impl Rng {
         self.next() % n.max(1)
     }
 
-    /// Once in `n` times.
+    /// True with probability 1/`n`.
     fn once_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
@@ -119,7 +120,7 @@ fn command(rng: &mut Rng, ring: &Ring) -> Command {
     }
 }
 
-/// What one step may never do, whatever the command.
+/// Checks the invariants that hold across any command.
 fn check_step(before: &Ring, command: &Command, after: &Ring) {
     assert_eq!(after.epoch, before.epoch.next());
     assert!(after.feature_level >= before.feature_level && after.next_serial >= before.next_serial);
@@ -148,7 +149,7 @@ fn check_step(before: &Ring, command: &Command, after: &Ring) {
     }
 }
 
-/// Who may leave the in-sync set, and by what.
+/// Checks which processes may leave or join the in-sync set, and through which commands.
 fn check_copies(id: ShardId, before: &Ring, command: &Command, after: &Ring) {
     let (then, now) = (&before.shards[&id], &after.shards[&id]);
     let gone: Vec<_> = then.in_sync.iter().filter(|(member, boot)| now.in_sync.get(member) != Some(*boot)).collect();
@@ -173,7 +174,7 @@ fn check_copies(id: ShardId, before: &Ring, command: &Command, after: &Ring) {
                 }
                 assert_eq!(now.losses, then.losses + 1);
             }
-            // A newer process of a copy takes the place of the one that is no more.
+            // A member's newer process replaces its dead process in the set.
             ShardChange::Add(copy) => assert!(gone.iter().all(|(member, _)| **member == copy.member)),
             other => panic!("{other:?} took a copy away"),
         },
@@ -237,7 +238,7 @@ fn another_process_of_the_primary_cannot_be_added_beside_it() {
     assert_eq!(ring.apply(&add), Err(Rejection::IsPrimary { member: MemberId(0) }));
 }
 
-/// A ring in which member 1 is being replaced, with the spare.
+/// Returns a ring in which member 1 is being replaced, and the spare.
 fn with_spare() -> (Ring, Holder) {
     with_spare_of(form(1, 3), MemberId(1))
 }
@@ -258,7 +259,7 @@ fn with_spare_of(mut ring: Ring, member: MemberId) -> (Ring, Holder) {
     (ring, Holder { member: spare, boot })
 }
 
-/// Where it does not matter who leads.
+/// For tests in which the leader does not matter.
 const NO_LEADER: VoterId = VoterId(u64::MAX);
 
 fn voter_of(ring: &Ring, member: MemberId) -> VoterId {
@@ -340,14 +341,14 @@ fn a_shard_starts_empty_only_when_every_in_sync_process_is_proven_gone() {
     assert_eq!((shard.primary, shard.losses, shard.recovered_at), (on, 1, Some(Position::default())));
 }
 
-/// A ring of two shards or three, each voter on a node of its own, with the voters that it wants.
+/// A ring whose voters are already the desired ones.
 fn with_settled_voters(shards: u16, copies: u16) -> Ring {
     let ring = form(shards, copies);
     let voters = wanted_voters(&ring);
     ring.with_voters(voters)
 }
 
-/// The member comes back on an empty disk: another boot, and another voter.
+/// Restarts the voter's member on an empty disk, with a new boot and a new voter ID.
 fn lose_disk(ring: &Ring, voter: VoterId) -> Ring {
     let (member, present) = ring.member_of_voter(voter).unwrap();
     let mut presence = present.present.clone().unwrap();
@@ -368,7 +369,7 @@ fn after(ring: &Ring, step: VoteMove) -> Ring {
     ring.with_voters(voters)
 }
 
-/// Moves votes until none moves any more.
+/// Applies membership changes until none is left.
 fn settle_votes(mut ring: Ring, is_alive: impl Fn(VoterId) -> bool) -> Ring {
     for _ in 0..20 {
         let Some(step) = next_vote_move(&ring, NO_LEADER, &is_alive) else { return ring };
@@ -440,7 +441,8 @@ fn no_vote_moves_once_the_majority_is_silent_or_while_a_wanted_voter_is() {
     assert_eq!(next_vote_move(&ring, NO_LEADER, |voter| voter != lost[0]), None);
 }
 
-/// Its node is being drained, and it takes its vote along once its time is over: with one more voter silent, the ring would stop.
+/// The member's node is being drained, so its vote is lost when its grace period ends. With another voter unreachable,
+/// that would lose the quorum.
 #[test]
 fn a_member_that_is_replaced_gives_its_vote_away_although_another_voter_is_silent() {
     let (ring, spare) = with_spare_of(with_settled_voters(3, 1), MemberId(0));
@@ -452,14 +454,14 @@ fn a_member_that_is_replaced_gives_its_vote_away_although_another_voter_is_silen
     assert_eq!(moves(&[silent, voter_of(&ring, MemberId(2))]), None, "without a majority nothing moves");
 }
 
-/// A change of voters was under way when its member was retired. The member is deleted once its vote has moved.
+/// A membership change was in progress when the member was retired. The member is deleted once its vote has moved.
 #[test]
 fn a_retired_member_gives_its_vote_away_although_another_voter_is_silent() {
     let ring = with_settled_voters(3, 1);
     let (retired, silent) = (MemberId(0), voter_of(&ring, MemberId(1)));
     let voter = voter_of(&ring, retired);
     let (mut ring, spare) = with_spare_of(ring, retired);
-    // The swap ends so.
+    // This is the state after the replacement has finished.
     ring.members.get_mut(&retired).unwrap().state = MemberState::Retired;
     ring.members.get_mut(&spare.member).unwrap().replaces = None;
     let to = voter_of(&ring, spare.member);
@@ -469,8 +471,8 @@ fn a_retired_member_gives_its_vote_away_although_another_voter_is_silent() {
     );
 }
 
-/// Whoever is silent, and whatever became of the disks: a step while voters are silent takes the vote of a silent one, or moves one between two
-/// that answer, gives one to nobody who is silent, and leaves a majority that answers.
+/// While any voter is unreachable, each step either removes an unreachable voter, or moves a vote between two reachable
+/// members. No step adds an unreachable voter, and each leaves a reachable majority.
 #[test]
 fn no_vote_move_makes_a_quorum_harder_to_reach() {
     let mut moved_with_silent = 0;
@@ -490,7 +492,7 @@ fn no_vote_move_makes_a_quorum_harder_to_reach() {
             let Some(step) = next_vote_move(&ring, NO_LEADER, is_alive) else { break };
             let next = after(&ring, step);
             if silent(&ring) > 0 {
-                // Either a silent one loses its vote, or one that answers takes it from another.
+                // Either an unreachable voter is removed, or a vote moves between two reachable members.
                 let is_exchange = silent(&next) == silent(&ring) && next.voters.len() == ring.voters.len();
                 assert!(silent(&next) < silent(&ring) || is_exchange, "seed {seed}: {step:?}");
                 moved_with_silent += 1;

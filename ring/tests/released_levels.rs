@@ -1,13 +1,14 @@
-//! Members of a released version vote beside those of this one. So at each released feature level [`Ring::apply`] makes what that release
-//! made of the same commands, faults included.
+//! Checks that at each released feature level, [`Ring::apply`] gives the same results as that release did, bugs
+//! included. Members of a released version may vote in the same ring as members of this version.
 //!
-//! `golden/level-N.txt` holds what the release that brought level N made of random commands, many of them stale or absurd: for each seed a
-//! line, for each command the digest of the ring (`=`) or of the rejection (`!`) to which it led.
+//! `golden/level-N.txt` holds the results of random commands, many of them stale or absurd, from the release that
+//! introduced level N. It has one line per seed, and for each command the digest of the resulting ring (`=`) or
+//! rejection (`!`).
 //!
-//! When the next level is released, add it to [`RELEASED`] and write its file there and then. A file is written by the release itself: check
-//! that release out, copy this file to its `ring/tests`, and run
-//! `WRITE_GOLDEN=1 cargo test -p ringmaster-ring released_level`. This file names no field of a Rust type, only what the release
-//! reads and writes as JSON, so it compiles there. The generator has to stay as it is, or each file has to be written again.
+//! When the next level is released, add it to [`RELEASED`] and generate its file right away. The release itself must
+//! generate the file: check out that release, copy this file to its `ring/tests`, and run `WRITE_GOLDEN=1 cargo test -p
+//! ringmaster-ring released_level`. This file compiles there because it uses only JSON, and no field of a Rust type. If
+//! the command generator changes, every file must be regenerated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -15,7 +16,7 @@ use std::path::Path;
 use ringmaster_ring::{Command, Formation, Rejection, Ring};
 use serde_json::{Value, from_value, json, to_value};
 
-/// The feature levels that a release has, each the highest of that release.
+/// The highest feature level of each release.
 const RELEASED: [u64; 3] = [1, 9, 13];
 const SEEDS: u64 = 50;
 const STEPS: usize = 120;
@@ -36,7 +37,7 @@ impl Rng {
         self.next() % n.max(1)
     }
 
-    /// Once in `n` times.
+    /// True with probability 1/`n`.
     fn once_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
@@ -46,7 +47,7 @@ impl Rng {
     }
 }
 
-/// With the fields of later levels, which the release drops when it reads them.
+/// A random presence. It includes fields of later levels, which the release drops when parsing.
 fn presence(rng: &mut Rng, member: u64, boot: u64, level: u64) -> Value {
     json!({
         "boot": format!("{boot:x}"),
@@ -78,7 +79,7 @@ fn formation(rng: &mut Rng, level: u64) -> Value {
     let founders = shards * (1 + rng.below(3)) + rng.below(2);
     let mut members = BTreeMap::new();
     for member in 0..founders {
-        // One more than the shards need is a witness, or of no shard at all.
+        // A founder beyond those that the shards need is a witness, and has no shard.
         let shard = if member / shards < founders / shards { Some(member % shards) } else { None };
         let shard = if rng.once_in(40) { Some(7) } else { shard };
         let supported = level + rng.below(2) * member;
@@ -104,7 +105,7 @@ fn formation(rng: &mut Rng, level: u64) -> Value {
     })
 }
 
-/// A member that there may be, under the boot that it announced, mostly.
+/// A random member, which may not exist, usually with the boot that it announced.
 fn holder(rng: &mut Rng, ring: &Value) -> Value {
     let member = rng.below(ring["nextSerial"].as_u64().unwrap() + 1);
     let known = ring["members"][member.to_string()]["present"]["boot"].as_str().unwrap_or("1");
@@ -148,7 +149,7 @@ fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
         14 => json!({"raiseFeatureLevel": {"to": level + rng.below(4) - 1}}),
         15 if rng.once_in(3) => json!({"form": formation(rng, level)}),
         _ => {
-            // Mostly of the shard to which the member belongs.
+            // Usually the member's own shard.
             let shard = member["shard"].as_u64().filter(|_| !rng.once_in(9)).unwrap_or_else(|| rng.below(3));
             let now = &ring["shards"][shard.to_string()];
             let change = match rng.below(10) {
@@ -168,7 +169,7 @@ fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
     }
 }
 
-/// Some of the members that are there get the votes.
+/// Picks a random subset of the announced members as voters.
 fn voters(rng: &mut Rng, ring: &Value) -> Value {
     let members = ring["members"].as_object().unwrap().values();
     members
@@ -178,7 +179,7 @@ fn voters(rng: &mut Rng, ring: &Value) -> Value {
         .collect()
 }
 
-/// What was done, and what came of it.
+/// One input, and its result.
 struct Step {
     done: Value,
     outcome: Result<Ring, Rejection>,
@@ -199,7 +200,8 @@ impl Step {
     }
 }
 
-/// Forms a ring of this level, and keeps it there: a step that would raise the level is tried, and taken back.
+/// Forms a ring at `level` and applies random commands. A step that raises the level is recorded, but its ring is
+/// discarded.
 fn run(level: u64, seed: u64) -> Vec<Step> {
     let mut rng = Rng(seed);
     let mut ring: Option<Ring> = None;

@@ -1,4 +1,4 @@
-//! A ring that lost its majority for good goes on with what survived.
+//! Tests of forming the next generation from the survivors of permanent quorum loss.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn at(epoch: u64, seq: u64) -> Position {
     Position { epoch: ShardEpoch(epoch), seq: Seq(seq) }
 }
 
-/// Members 1 to 3 of the first shard and 4 to 6 of the second, each under the boot of its own number.
+/// Members 1 to 3 form the first shard, and 4 to 6 the second. Each member's boot equals its serial.
 fn former() -> Ring {
     let members = (1..=6).map(|member| {
         let shard = if member <= 3 { FIRST } else { SECOND };
@@ -48,7 +48,8 @@ fn change(ring: &Ring, shard: ShardId, change: ShardChange) -> Ring {
     ring.apply(&Command::on_shard(ring, shard, change).unwrap()).unwrap()
 }
 
-/// Each survivor with the boot that the former ring knew, and how far its data goes. Its boot is a hundred more now.
+/// Each survivor is given as its serial, its boot in the former ring, and its position. Its new boot is its serial plus
+/// 100.
 fn succession(former: Ring, survivors: &[(u32, u64, Position)]) -> Succession {
     let survivors = survivors.iter().map(|(member, former_boot, position)| {
         let presence = presence(*member, u64::from(*member) + 100);
@@ -79,7 +80,7 @@ fn each_shard_goes_on_with_its_copies_in_sync_and_the_most_advanced_serves() {
     let (first, second) = (&ring.shards[&FIRST], &ring.shards[&SECOND]);
     assert_eq!(first.primary, holder(3));
     assert_eq!(first.in_sync, BTreeMap::from([2, 3].map(|id| (holder(id).member, holder(id).boot))));
-    // Member 5 is ahead, but what it lacks may have been acknowledged.
+    // Member 5 is ahead, but it was out of sync, so it may lack acknowledged writes.
     assert_eq!((second.primary, second.in_sync.len()), (holder(4), 1));
     for (id, shard) in &ring.shards {
         assert!(shard.epoch > former.shards[id].epoch && shard.version > former.shards[id].version);
@@ -99,7 +100,7 @@ fn a_half_done_slot_move_is_not_carried_into_the_next_generation() {
     assert_eq!((ring.moves, &ring.shards[&FIRST].slots), (Vec::new(), &vec![slots]));
 }
 
-/// A replica may hold what a lost primary wrote after the last ring that the replica heard of.
+/// A replica may hold records that a lost primary wrote under a ring that the replica never received.
 #[test]
 fn the_ring_begins_above_epochs_that_records_of_survivors_may_name() {
     let succeed = |level: u32| {
@@ -122,7 +123,7 @@ fn an_epoch_is_above_any_that_a_survivor_has_seen() {
 
 #[test]
 fn a_copy_that_was_not_in_sync_begins_a_shard_only_where_that_was_asked_for_and_counts_as_a_loss() {
-    // Its process was another one when the ring last heard of it.
+    // Members 4 and 6 have restarted since the former ring recorded their boots.
     let mut succession = succession(former(), &[(1, 1, at(1, 9)), (4, 77, at(1, 3)), (6, 78, at(1, 4))]);
     assert_eq!(succession.remnant(SECOND), Remnant::Stale(MemberId(6)));
     let without = Ring::succeed(&succession).unwrap();

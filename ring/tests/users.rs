@@ -1,4 +1,4 @@
-//! The users of the whole cluster stand in the ring, whoever has made them.
+//! Tests of the ACL users that the ring stores, both from clients and from the `CacheCluster`.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ fn clients_cannot_change_users_that_the_resource_names() {
     let refused = Rejection::SetByResource { name: "the user shop".into() };
     assert_eq!(set(&ring, Author::Client, &[("ann", "off"), ("shop", ALL)]), Err(refused.clone()));
     assert_eq!(delete(&ring, &["ann", "shop"]), Err(refused));
-    // Whom it names no more is gone.
+    // A user that the resource no longer defines is deleted.
     let ring = set(&ring, Author::Resource, &[("job", SHOP)]).unwrap();
     assert_eq!(names(&ring), [("ann", Author::Client), ("job", Author::Resource)]);
 }
@@ -115,7 +115,7 @@ fn there_is_room_for_a_user_of_each_tenant_and_the_ring_stays_small() {
     assert!(set(&full, Author::Resource, &of_resource).is_ok(), "clients cannot keep the resource's out");
 }
 
-/// Random changes, many of them stale or of somebody else's users.
+/// Applies random changes, many of which are stale or target another author's users.
 #[test]
 fn no_client_ever_changes_a_user_of_the_resource() {
     let mut seed = 1_u64;

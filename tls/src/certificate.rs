@@ -1,4 +1,4 @@
-//! A certificate with its key, and what clients would find wrong with it.
+//! Loads a certificate with its key, and checks it for problems that would make clients reject it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,21 +13,21 @@ use x509_cert::der::{Decode, Encode};
 
 use crate::{UserField, pem};
 
-/// In a mounted Secret each file is a link into this folder, which Kubernetes exchanges as a whole.
+/// In a mounted Secret, each file is a symlink into this directory, which Kubernetes swaps atomically.
 const NEWEST: &str = "..data";
-/// How often a pair is read that vanishes under the reader's eyes.
+/// How many attempts are made to read the files, since a Secret update can remove them during a read.
 const READS_MAX: usize = 3;
 const SUPPORTED_KEYS: &str =
     "it must be RSA with 2048 to 4096 bits, ECDSA with the named curve P-256 or P-384, or Ed25519";
 const NO_HOSTS: &str = "no host (its subjectAltName has no DNS name, and most clients ignore the common name)";
 
-/// A certificate that belongs to its key.
+/// A certificate chain with its matching private key.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     pub key: Arc<CertifiedKey>,
-    /// The hosts that it names.
+    /// The certificate's DNS names.
     hosts: Vec<String>,
-    /// From when and until when it is valid, in seconds since 1970.
+    /// The validity period, in seconds since 1970.
     pub not_before_s: u64,
     pub not_after_s: u64,
 }
@@ -43,13 +43,13 @@ pub enum CertificateProblem {
     Expired { ago: String },
     #[error("the certificate is valid only {from} from now on")]
     NotYetValid { from: String },
-    /// `named` are the hosts that it does name.
+    /// `named` lists the hosts that the certificate does cover.
     #[error("the certificate names {named}, and not {name}")]
     LacksName { name: String, named: String },
 }
 
 impl CertificateProblem {
-    /// One CamelCase word, as conditions have it.
+    /// The CamelCase reason for a Kubernetes condition.
     #[must_use]
     pub fn reason(&self) -> &'static str {
         match self {
@@ -66,7 +66,7 @@ impl Certificate {
     /// Reads a chain, in any order, and the key of one of its certificates: PKCS#1, SEC1 or PKCS#8.
     ///
     /// # Errors
-    /// One of them cannot be read, or they do not belong together.
+    /// The chain or the key cannot be parsed, or the key matches no certificate.
     pub fn parse(chain: &[u8], key: &[u8]) -> Result<Self, CertificateProblem> {
         let unreadable = |what: &str, why: &str| CertificateProblem::Unreadable { what: what.into(), why: why.into() };
         let mut chain = pem::certificates(chain).map_err(|why| unreadable("the certificate", why))?;
@@ -82,14 +82,14 @@ impl Certificate {
             let damage = parsed.iter().find_map(|one| one.as_ref().err().map(ToString::to_string));
             return Err(damage.map_or(CertificateProblem::Mismatched, |why| unreadable("the certificate", &why)));
         };
-        // A chain that was written from the root down is then in the right order.
+        // Puts the leaf first, which also corrects a chain that was written from the root down.
         chain.get_mut(..=at).unwrap_or_default().reverse();
         let hosts = chain.first().map(|own| UserField::Dns.values(own)).unwrap_or_default();
         let (not_before_s, not_after_s) = validity_s(own);
         Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), hosts, not_before_s, not_after_s })
     }
 
-    /// Whether clients find a host's name in it. A wildcard stands for the first label alone.
+    /// Whether the certificate's DNS names match `host`. A wildcard matches only the first label.
     pub fn names(&self, host: &str) -> bool {
         let rest = host.split_once('.').map(|(_, rest)| rest);
         self.hosts.iter().any(|named| match named.strip_prefix("*.") {
@@ -98,7 +98,7 @@ impl Certificate {
         })
     }
 
-    /// What clients would find wrong with it now, if they asked for `name`.
+    /// Why a client that connects to `name` at `now_s` would reject the certificate, if it would.
     #[must_use]
     pub fn problem(&self, name: &str, now_s: u64) -> Option<CertificateProblem> {
         if now_s > self.not_after_s {
@@ -121,14 +121,14 @@ pub(crate) fn validity_s(certificate: &x509_cert::Certificate) -> (u64, u64) {
     (validity.not_before.to_unix_duration().as_secs(), validity.not_after.to_unix_duration().as_secs())
 }
 
-/// In the greatest unit of which there are two or more.
+/// Formats a duration in the largest unit that fits at least twice.
 fn span(seconds: u64) -> String {
     let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
     let unit = units.into_iter().find(|(length, _)| seconds >= 2 * length);
     unit.map_or_else(|| format!("{seconds} seconds"), |(length, name)| format!("{} {name}", seconds / length))
 }
 
-/// Where a certificate and its key are kept.
+/// The paths of a certificate and its key.
 #[derive(Clone, Debug)]
 pub struct CertificateFiles {
     pub certificate: PathBuf,
@@ -136,13 +136,13 @@ pub struct CertificateFiles {
 }
 
 impl CertificateFiles {
-    /// The texts of both. Those of a mounted Secret come from one version of it.
+    /// Reads both files. In a mounted Secret, both come from the same version of the Secret.
     ///
     /// # Errors
-    /// One of them cannot be read.
+    /// One of the files cannot be read.
     pub fn read(&self) -> Result<(Vec<u8>, Vec<u8>), CertificateProblem> {
         let mut attempts = (0..READS_MAX).map(|_| self.read_once());
-        // Kubernetes removes the former folder once there is a new one.
+        // Kubernetes removes the old directory as soon as it has written a new one.
         attempts.find_map(Result::ok).map_or_else(|| self.read_once(), Ok)
     }
 

@@ -13,7 +13,7 @@ use x509_cert::ext::pkix::name::GeneralName;
 pub struct ClientCertificates {
     pub ca_file: PathBuf,
     pub are_required: bool,
-    /// None if certificates log nobody in.
+    /// The field that names the user. `None` if certificates do not log clients in.
     pub user_from: Option<UserField>,
 }
 
@@ -58,7 +58,7 @@ impl UserField {
     }
 }
 
-/// The last one is the most specific: Active Directory puts `CN=Users` before it.
+/// Returns the last common name, which is the most specific: Active Directory puts `CN=Users` before it.
 fn common_name(subject: &x509_cert::name::Name) -> Option<String> {
     let name = &subject.0.iter().flat_map(|part| part.0.iter()).rfind(|part| part.oid == COMMON_NAME)?.value;
     let is_text = matches!(name.tag(), Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::TeletexString);

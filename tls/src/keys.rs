@@ -1,9 +1,10 @@
-//! TLS between members: a key pair that all of them derive from the ring's secret, without certificates. Nothing expires, and whoever does not know the
-//! secret has no such key.
+//! TLS between members, without certificates. All members derive the same key pair from the ring's secret. The key
+//! never expires, and cannot be obtained without the secret.
 //!
-//! It carries what members say to each other, what the operator asks with the ring's token, and the requests that one member forwards to another. On the
-//! clients' port a member tells such a connection from a client's by the name that is asked for. The caller proves itself inside the connection. Where
-//! clients need a certificate, it must also show the key, because anybody can ask for that name.
+//! It protects traffic between members, the operator's requests with the ring's token, and forwarded client requests.
+//! On the client port, a member recognizes such a connection by its SNI name. The caller then authenticates inside the
+//! connection. If clients need a certificate, the caller must also present the derived key, because anyone can send
+//! that SNI name.
 
 use std::io;
 use std::sync::Arc;
@@ -25,13 +26,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use crate::Secrets;
 
-/// The name that members ask for. No certificate can have it.
+/// The SNI name that members send to each other. No certificate can have it.
 pub const MEMBERS_NAME: &str = "member.ringmaster.invalid";
 
-/// The first byte of a handshake. It begins no request, of RESP or of HTTP.
+/// The first byte of a TLS handshake. No RESP or HTTP request starts with it.
 const HANDSHAKE: u8 = 22;
 const ROLE: &[u8] = b"key pair of members";
-/// An Ed25519 key as PKCS#8 writes it, up to its 32 bytes.
+/// The PKCS#8 prefix of an Ed25519 key. The 32-byte seed follows it.
 const ED25519: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
 /// Which end of a connection a process has.
@@ -41,7 +42,7 @@ pub enum Side {
     Callee,
 }
 
-/// Both sides of TLS by the key pair of a ring.
+/// The server and client TLS configurations for a ring's key pair.
 #[derive(Clone, Debug)]
 pub struct MemberKeys {
     pub server: Arc<ServerConfig>,
@@ -50,15 +51,15 @@ pub struct MemberKeys {
 
 impl MemberKeys {
     /// # Errors
-    /// The library does not take the keys.
+    /// rustls rejects the keys.
     pub fn new(secrets: &Secrets) -> Result<Self, Error> {
         Self::with_verifier(secrets, Arc::new(NoClientAuth))
     }
 
-    /// Accepts only callers that show a key of the ring. Members below feature level 13 show none.
+    /// Accepts only callers that present one of the ring's keys. Members below feature level 13 present none.
     ///
     /// # Errors
-    /// The library does not take the keys.
+    /// rustls rejects the keys.
     pub fn mutual(secrets: &Secrets) -> Result<Self, Error> {
         Self::with_verifier(secrets, Arc::new(OfThisRing::new(secrets, &ring::default_provider())?))
     }
@@ -79,7 +80,7 @@ impl MemberKeys {
     }
 }
 
-/// Why a member was not reached over TLS.
+/// Why a TLS connection to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsFailure {
     /// Nothing but the handshake was sent.
@@ -92,10 +93,10 @@ pub enum TlsFailure {
     Broken(#[from] io::Error),
 }
 
-/// Begins TLS on a connection to a member's HTTP or client port.
+/// Starts TLS on a connection to a member's HTTP or client port.
 ///
 /// # Errors
-/// The connection is of no further use.
+/// The handshake failed. The connection cannot be reused.
 pub async fn connect_over_tls(socket: TcpStream, secrets: &Secrets) -> Result<TlsStream<TcpStream>, TlsFailure> {
     let to_members = ToMembers::new(secrets, &Arc::new(ring::default_provider())).map_err(io::Error::other)?;
     let failure = |error: io::Error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
@@ -106,13 +107,14 @@ pub async fn connect_over_tls(socket: TcpStream, secrets: &Secrets) -> Result<Tl
     Ok(to_members.open(socket).await.map_err(failure)?.into())
 }
 
-/// Waits for the first byte of a connection, and leaves it there. If that fails, the next read does, too.
+/// Peeks at the connection's first byte, and returns whether it starts a TLS handshake. Errors are ignored, since the
+/// next read fails too.
 pub async fn begins_with_tls(socket: &TcpStream) -> bool {
     let mut first = [0];
     matches!(socket.peek(&mut first).await, Ok(1)) && first == [HANDSHAKE]
 }
 
-/// What a member serves other members with.
+/// The server configuration for connections from other members.
 fn server(
     secrets: &Secrets,
     provider: &Arc<CryptoProvider>,
@@ -123,19 +125,20 @@ fn server(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(callers)
         .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(key))));
-    // All members have one name, so a ticket would mostly be shown to a member that did not give it.
+    // All members share one name, so a client would usually present a session ticket to a member that did not issue it.
     config.send_tls13_tickets = 0;
     Ok(config)
 }
 
-/// The way to other members.
+/// Opens TLS connections to other members.
 #[derive(Clone)]
 pub struct ToMembers(TlsConnector);
 
 impl ToMembers {
     fn new(secrets: &Secrets, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
         let verifier = OfThisRing::new(secrets, provider)?;
-        // It is not announced as a raw public key: a callee that asks for no key would reject that extension.
+        // The key is not advertised as a raw public key, because a callee that requests no key would reject that
+        // extension.
         let own = SingleCertAndKey::from(own_key(secrets, provider)?);
         let config = ClientConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -166,7 +169,7 @@ fn own_key(secrets: &Secrets, provider: &CryptoProvider) -> Result<CertifiedKey,
     Ok(CertifiedKey::new(vec![CertificateDer::from(public(&*key)?.to_vec())], key))
 }
 
-/// One for each secret that is valid.
+/// Derives one key pair from each valid secret.
 fn pairs(secrets: &Secrets, provider: &CryptoProvider) -> Result<Vec<Arc<dyn SigningKey>>, Error> {
     let key = |seed: [u8; 32]| PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from([&ED25519[..], &seed].concat()));
     secrets.derive(ROLE).map(|seed| provider.key_provider.load_private_key(key(seed))).collect()
@@ -176,7 +179,7 @@ fn public(key: &dyn SigningKey) -> Result<SubjectPublicKeyInfoDer<'static>, Erro
     key.public_key().map(SubjectPublicKeyInfoDer::into_owned).ok_or(Error::General("a key without a public one".into()))
 }
 
-/// Accepts whoever has a key that is derived from a secret of the ring.
+/// Accepts any peer whose key is derived from one of the ring's secrets.
 #[derive(Debug)]
 struct OfThisRing {
     accepted: Vec<SubjectPublicKeyInfoDer<'static>>,

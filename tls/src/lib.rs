@@ -1,6 +1,6 @@
 //! Reads and verifies the certificates that users provide, and derives the members' keys from the ring's secret.
 //!
-//! In: the contents of files. Out: what rustls needs, or a message that names the cause and holds no part of a key.
+//! In: file contents. Out: the types that rustls needs, or an error that names the cause and never quotes key material.
 //! Members and the operator share this code, so the status predicts what a member will do with a Secret.
 
 mod certificate;

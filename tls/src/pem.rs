@@ -8,7 +8,7 @@ use x509_cert::der::Decode;
 const BEGIN_IN_BASE64: &str = "LS0tLS1CRUdJT";
 const DAMAGED: &str = "its PEM is damaged or cut off: copy the file again";
 
-/// At least one certificate, or why there is none.
+/// Parses at least one certificate, or returns the reason why there is none.
 pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     if x509_cert::Certificate::from_der(bytes).is_ok() {
         return Ok(vec![bytes.to_vec().into()]);
@@ -41,7 +41,7 @@ pub(crate) fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> 
     })
 }
 
-/// What a file holds instead of the expected section.
+/// Describes what a file contains instead of the expected PEM section.
 fn other_content(bytes: &[u8], text: &str) -> Option<&'static str> {
     let signs = [
         (BEGIN_IN_BASE64, "it is base64-encoded twice: in a Secret, put plain PEM under stringData"),

@@ -4,12 +4,12 @@ use hmac::{Hmac, Mac};
 use ringmaster_ring::ClusterUuid;
 use sha2::Sha256;
 
-/// The secrets of a ring. The first is the one to prove with; all of them are accepted.
+/// The secrets of a ring. Proofs are created with the first, and accepted with any of them.
 #[derive(Clone)]
 pub struct Secrets(Vec<Vec<u8>>);
 
 impl Secrets {
-    /// One secret a line; empty lines do not count. None where there is no secret at all.
+    /// Parses one secret per line, skipping empty lines. `None` if there is no secret.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let secrets: Vec<Vec<u8>> =
@@ -17,7 +17,7 @@ impl Secrets {
         (!secrets.is_empty()).then_some(Self(secrets))
     }
 
-    /// A seed for hashes that all members of a cluster derive alike, and that clients cannot know.
+    /// A hash seed that is the same on all members of a cluster, and that clients cannot predict.
     #[must_use]
     pub fn hash_seed(&self, cluster: ClusterUuid) -> [u64; 2] {
         let mac = self.0.first().and_then(|secret| keyed(secret)).map(|mut mac| {
@@ -30,7 +30,8 @@ impl Secrets {
         [0, 1].map(|at| words.get(at).map_or(0, |word| u64::from_le_bytes(*word)))
     }
 
-    /// 32 bytes for each secret that members derive alike for this purpose, and that nobody else knows.
+    /// Derives 32 bytes from each secret for `purpose`. All members derive the same bytes, which stay unknown to anyone
+    /// else.
     pub fn derive(&self, purpose: &[u8]) -> impl Iterator<Item = [u8; 32]> {
         self.0.iter().filter_map(|secret| proof(secret, purpose, b"")).map(|mac| mac.finalize().into_bytes().into())
     }

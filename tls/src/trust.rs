@@ -20,7 +20,7 @@ use crate::{CertificateProblem, pem};
 /// Trusted certificates.
 #[derive(Clone, Debug)]
 pub struct Authorities {
-    /// Those that the user gave.
+    /// The certificates that the user provided.
     given: Vec<CertificateDer<'static>>,
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -141,7 +141,7 @@ pub fn explain(error: &Error) -> Option<String> {
     }
 }
 
-/// OpenSSL's shortest commands make certificates that webpki rejects with a bare code.
+/// Explains how to fix certificates from OpenSSL's simplest commands, which webpki rejects with only an error code.
 fn remedy(error: &Error) -> Option<&'static str> {
     let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error else { return None };
     match cause.downcast_ref()? {

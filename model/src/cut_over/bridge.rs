@@ -6,7 +6,7 @@ use crate::search::Successors;
 
 const BOTH_SHARDS: u8 = 0b11;
 
-/// How far an attempt has come.
+/// The progress of one cut-over attempt.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Bridge {
     epochs: Option<Epochs>,
@@ -14,7 +14,7 @@ pub(super) struct Bridge {
     /// The shards that have confirmed the hold, one bit each.
     held: u8,
     position: Option<Writes>,
-    /// The shards that had the position.
+    /// The shards that have reached the source's position, one bit each.
     reached: u8,
 }
 
@@ -75,7 +75,7 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>) {
     let is_outdated =
         now.epochs.is_some_and(|named| named != epochs) || now.hold.is_some_and(|hold| hold != state.version);
     add(is_outdated, Step::GiveUp, &|state| state.bridge = Bridge::default());
-    // The timeout of a hold that nobody works on is no fault, so it has no limit.
+    // Timing out an abandoned hold is not a fault, so it does not count against `aborts`.
     let is_abandoned = now.hold.is_none() && state.proposal.is_none();
     add(is_holding(state.version) && (is_abandoned || state.left.aborts > 0), Step::HoldTimesOut, &|state| {
         state.left.aborts -= u8::from(!is_abandoned);

@@ -6,22 +6,22 @@ use crate::search::Successors;
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Shard {
     pub(super) epoch: u8,
-    /// The settings' version that its primary knows.
+    /// The newest settings version that the shard's primary has seen.
     pub(super) known: u8,
     pub(super) former: Former,
     pub(super) sent: Writes,
-    /// The writes whose replies its primary awaits. Former primaries await the others that are not acknowledged.
+    /// The writes whose replies the current primary awaits. Any other unacknowledged write belongs to a former primary.
     pub(super) in_flight: Writes,
-    /// The writes whose replies would come too late to be passed on.
+    /// The writes whose replies would arrive too late to be relayed to the client.
     overdue: Writes,
     pub(super) acknowledged: Writes,
     pub(super) copied: Writes,
 }
 
-/// What the primary of the epoch before can still do. One that has crashed does none of it.
+/// What the previous epoch's primary can still do. A crashed primary corresponds to `Nothing`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) enum Former {
-    /// Its lease lasts, so its successor does not serve yet.
+    /// Its lease is still valid, so its successor does not serve yet.
     Forwards,
     Replies,
     #[default]
@@ -68,7 +68,7 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>, index: usize, n
         });
     }
     add(!state.is_serving, Step::Copy, &|state, shard| shard.copied = state.at_source & shard.sent);
-    // The former primary may still learn an older ring that has it forward.
+    // The former primary may still receive an older ring, whose stage is `Forwarding`.
     let may_forward = is_by_former || now.known < state.version || !is_holding(now.known);
     let former = if may_forward { Former::Forwards } else { Former::Replies };
     let succeeded = Shard { epoch: now.epoch + 1, known: state.version, former, in_flight: 0, ..now };

@@ -1,4 +1,4 @@
-//! The ring loses its majority for good, and a new generation takes over while old processes may run on (rule L11).
+//! Permanent quorum loss: a new generation takes over while old processes may keep running (rule L11).
 
 use super::state::{ELSEWHERE, Limits, Ring, Set, Wait, ids};
 use super::{Mutation, Next, Step};
@@ -22,7 +22,7 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
     }
 }
 
-/// The survivors leave the old ring, which ends their processes as far as that ring is concerned.
+/// The survivors leave the old ring. From that ring's point of view, their processes have exited.
 fn lose_ring(next: &mut Next<'_>, survivors: Set, known_version: u8) {
     let wait = wait_for(next, next.state.ring_at(known_version), survivors);
     next.add(Step::LoseRing { survivors, known_version }, |state| {

@@ -1,4 +1,5 @@
-//! What processes do, and how their leases end. Timers end in any order, but the holder's ends before the granter's.
+//! The steps of member processes, and the expiry of their leases. Timers expire in any order, except that the lease
+//! holder's timer expires before the granter's.
 
 use super::state::{Id, Leases, Role, bit, ids};
 use super::{Mutation, Next, Step};
@@ -36,7 +37,7 @@ pub(super) fn add_ends_of_grants(next: &mut Next<'_>) {
     }
 }
 
-/// A replica would only grant less for what it learns, so only former and future primaries learn here.
+/// Only former and future primaries learn newer rings here. A newer ring could only make a replica grant less.
 fn learn(next: &mut Next<'_>, id: Id) {
     let (process, view) = (*next.state.process(id), next.state.view(id));
     for version in process.version + 1..=next.state.version {
@@ -93,7 +94,7 @@ fn grant(next: &mut Next<'_>, from: Id, to: Id) {
     let (model, state) = (next.model, next.state);
     let takes_part = |id, mutation| state.terminating & bit(id) == 0 || model.has(mutation);
     let (view, epoch) = (state.view(from), state.view(to).epoch);
-    // A primary of an older epoch must learn that it is deposed before it follows.
+    // A primary of an older epoch must learn that it is deposed before it acts as a replica.
     let follows = (view.epoch <= epoch && view.primary != from) || model.has(Mutation::GrantInOlderEpoch);
     if follows
         && takes_part(from, Mutation::WithdrawnReplicaGrants)
@@ -110,7 +111,7 @@ fn grant(next: &mut Next<'_>, from: Id, to: Id) {
 /// Rule L2.
 fn change_replicas(next: &mut Next<'_>, by: Id, role: Role) {
     let (state, view) = (next.state, next.state.view(by));
-    // A proposal on an older version is refused, and only takes replies away.
+    // A proposal on an older version is not modelled: the ring would refuse it, and it could only prevent replies.
     if role.adding == 0 && state.process(by).version == state.version && state.left.commits > 0 {
         for of in ids(view.living() & !view.in_sync) {
             next.add(Step::ProposeAddition { by, of }, |state| {

@@ -1,4 +1,5 @@
-//! What the ring commits. A promotion is decided and committed in one step: the model `shard` covers the time between.
+//! The steps that the ring commits. A promotion is decided and committed in one step, because the model `shard` covers
+//! the time in between.
 
 use super::state::{ELSEWHERE, Id, Leases, RESTARTED, Ring, bit, ids};
 use super::{Mutation, Next, Step};
@@ -66,7 +67,7 @@ fn promote(next: &mut Next<'_>, ring: Ring, to: Id) {
         && ring.in_sync & next.state.replaced() != 0
         && grants_are_useless(next, Mutation::RecoverIgnoresLongLease)
     {
-        // A complete disk counts even while other copies live.
+        // A complete disk is eligible even while other copies are alive.
         commit(next, Step::Recover(to), alone);
     }
 }
@@ -82,7 +83,8 @@ fn grants_are_useless(next: &Next<'_>, skips: Mutation) -> bool {
         || state.those(|role| role.has_long_lease) == 0
 }
 
-/// A process runs on after each of these, except after a restart in its own pod.
+/// The ring declares a process gone, records its withdrawal, or sees it restart. The process keeps running in each
+/// case, except after a restart in the same pod.
 fn report_process(next: &mut Next<'_>, id: Id) {
     let (left, ring) = (next.state.left, next.state.ring());
     if left.false_deaths > 0 && ring.in_sync & !ring.gone & bit(id) != 0 {

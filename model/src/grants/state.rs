@@ -2,7 +2,7 @@
 
 #![allow(clippy::indexing_slicing, reason = "the options bound process numbers and versions")]
 
-/// A process. 0 to 2 are the first ones of the three members.
+/// A process ID. IDs 0 to 2 are the first processes of the three members.
 pub(crate) type Id = u8;
 /// Processes, one bit each.
 pub(crate) type Set = u8;
@@ -61,14 +61,14 @@ impl Ring {
     }
 }
 
-/// What a primary holds within one epoch.
+/// A primary's state within one epoch.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Role {
     pub is_active: bool,
     pub has_short_lease: bool,
     pub has_long_lease: bool,
     pub grants: Set,
-    /// The grants that date from before the current wait of one lease. That wait ends no sooner than they do.
+    /// The grants that were given before the current one-lease wait began. That wait lasts until they have expired.
     pub older_grants: Set,
     pub adding: Set,
     pub has_frozen_slots: bool,
@@ -80,7 +80,7 @@ pub(super) struct Role {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Process {
-    /// The newest version that it knows.
+    /// The newest shard version that this process has seen.
     pub version: u8,
     pub role: Role,
 }
@@ -94,14 +94,14 @@ pub(super) enum Wait {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct State {
-    /// By version. The check of progress may commit once more.
+    /// Indexed by version. The progress check may need one extra commit.
     rings: [Ring; COMMITS_MAX as usize + 2],
     pub(super) version: u8,
     pub(super) leases: Leases,
     processes: [Process; RESTARTED as usize + 1],
     pub(super) alive: Set,
     pub(super) terminating: Set,
-    /// Processes whose last grant still runs, by their own clocks.
+    /// Processes whose last grant has not expired yet, by their own clocks.
     pub(super) granting: Set,
     /// The withdrawn in-sync process for which the leader has begun its wait.
     pub(super) watched: Set,
@@ -109,7 +109,7 @@ pub(crate) struct State {
     pub(super) proposed: Set,
     /// The epoch for which a former primary has sent its release.
     pub(super) released: u8,
-    /// The newest epoch in which anybody could reply.
+    /// The newest epoch in which any primary was able to reply.
     pub(super) served: u8,
     /// None until the ring is lost.
     pub(super) succession: Option<Wait>,
@@ -156,7 +156,7 @@ impl State {
         ids(self.alive)
     }
 
-    /// The processes whose role is such.
+    /// The running processes whose role satisfies `predicate`.
     pub(super) fn those(&self, is_such: impl Fn(Role) -> bool) -> Set {
         self.running().filter(|id| is_such(self.process(*id).role)).map(bit).sum()
     }
@@ -190,7 +190,7 @@ impl State {
         self.those(|role| role.older_grants != 0) == 0
     }
 
-    /// The leader begins its wait anew if the withdrawn process leaves the in-sync set (rule L7).
+    /// The leader restarts its wait if the withdrawn process leaves the in-sync set (rule L7).
     pub(super) fn watch_withdrawals(&mut self) {
         let ring = self.ring();
         if self.watched & ring.in_sync == 0 && self.succession.is_none() {
@@ -199,7 +199,7 @@ impl State {
         }
     }
 
-    /// Only the recovery of a lost ring reads what older versions say about processes.
+    /// Clears the process sets of older versions. Only the recovery of a lost ring reads them.
     pub(super) fn forget_the_past(&mut self) {
         let versions = if self.left.lost_rings == 0 { self.version + u8::from(self.succession.is_some()) } else { 0 };
         for ring in self.rings.iter_mut().take(versions.into()) {

@@ -1,4 +1,4 @@
-//! Erases from a state what can no longer affect the future, so that equivalent states become equal.
+//! Removes data that cannot affect later steps from a state, so that equivalent states compare equal.
 
 use super::state::{Condition, ShardId, SourcePosition, State, member_ids, other_shard, shard_ids, shard_of};
 use super::{MovesModel, Mutation};
@@ -44,7 +44,7 @@ fn forget_expired_conditions(model: &MovesModel, state: &mut State) {
     }
 }
 
-/// After the last migration, its counters and the owner's record of the import have no effect.
+/// After the last migration, its counters and the new owner's import progress no longer matter.
 fn forget_last_move(model: &MovesModel, state: &mut State) {
     let ring = *state.ring();
     if !ring.is_moving {

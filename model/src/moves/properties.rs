@@ -1,4 +1,4 @@
-//! What must hold for a migration: safety in every state, and progress once faults stop.
+//! The properties of a slot migration: safety in every state, and progress once faults stop.
 
 use super::state::{Counts, Import, MemberId, State, member_ids, other_shard, peer_of, shard_ids, shard_of};
 use super::{MovesModel, Mutation, Step};

@@ -1,4 +1,4 @@
-//! What happens inside each shard during a migration: replication, leases, changes of the primary, and crashes.
+//! The steps inside each shard during a migration: replication, leases, changes of the primary, and crashes.
 
 use super::state::{Ack, Import, LAST_EPOCH, Log, Member, MemberId, Ring, Slot, State, peer_of, shard_ids, shard_of};
 use super::{MovesModel, Mutation, Step, Steps};
@@ -189,7 +189,7 @@ fn leases_have_expired(state: &State, id: MemberId) -> bool {
     state.members[id].lease == 0 && state.members[peer_of(id)].lease == 0
 }
 
-/// Whether the ring names this process as the primary of an epoch that it has yet to start.
+/// Whether the ring names this process as the primary of an epoch in which it has not started serving yet.
 fn is_promoted_by(state: &State, id: MemberId, ring: &Ring) -> bool {
     let (member, epoch) = (&state.members[id], ring.shards[shard_of(id)].epoch);
     state.is_named_primary(id, ring) && member.served_epoch != epoch && member.stream_epoch <= epoch

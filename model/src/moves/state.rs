@@ -95,21 +95,22 @@ pub(super) struct Member {
     pub(super) view: Option<u8>,
     /// The last epoch in which this process served as the primary.
     pub(super) served_epoch: Epoch,
-    /// The newest epoch whose replication stream it has sent or accepted.
+    /// The newest epoch whose replication stream this process has sent or accepted.
     pub(super) stream_epoch: Epoch,
-    /// The epoch for which it holds an unexpired lease.
+    /// The epoch for which this process holds an unexpired lease.
     pub(super) lease: Epoch,
-    /// As the primary: what its replica has acknowledged in this epoch.
+    /// On a primary: its replica's latest acknowledgement in this epoch.
     pub(super) ack: Option<Ack>,
     pub(super) log: Log,
     pub(super) slot: Slot,
-    /// As the source: its freeze of the slot.
+    /// On the source's primary: its freeze of the slot.
     pub(super) freeze: Option<Freeze>,
-    /// As the target: the condition of the release that it has received.
+    /// On the target's primary: the source's epoch and version in the release that it has received.
     pub(super) release: Option<Condition>,
-    /// As the target: the version of each shard in its proposal, until it knows the outcome (rule M6).
+    /// On the target's primary: both shards' versions in its `TakeSlots` proposal, until the outcome is known (rule
+    /// M6).
     pub(super) pending_take: Option<Table<u8, 2>>,
-    /// For each write that it has executed but not yet answered, the length of the log after that write.
+    /// For each write that this process has executed but not yet answered, the length of the log after that write.
     pub(super) unanswered: Table<Option<u8>, 3>,
     pub(super) pending_read: Option<Read>,
 }
@@ -118,13 +119,13 @@ pub(super) struct Member {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Log(Table<u8, { LAST_EPOCH as usize }>);
 
-/// What a log says about the slot. Each write deletes the key of the previous write and sets a key of its own.
+/// The slot's contents after applying a log. Each write deletes the previous write's key and sets a key of its own.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Slot {
     pub(super) writes: List<u8, 3>,
-    /// It holds a key that a later write has deleted.
+    /// The slot holds a key that a later write has deleted.
     pub(super) has_deleted_key: bool,
-    /// How often it was emptied.
+    /// How often the slot was emptied.
     pub(super) generation: u8,
     pub(super) import: Import,
     /// The length of this shard's log after the import's latest record.
@@ -143,7 +144,7 @@ pub(super) enum Import {
     Scanned,
 }
 
-/// How far an import has followed the source.
+/// The position in the source's log that an import has reached.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct SourcePosition {
     pub(super) log: Log,
@@ -238,7 +239,7 @@ impl Member {
         self.view.map_or(0, |index| index + 1)
     }
 
-    /// What a member knows of a migration, outside its log, is valid for only one epoch.
+    /// Starts a new epoch. Migration state outside the log is valid for only one epoch, so it is cleared.
     pub(super) fn enter_epoch(&mut self, epoch: Epoch) {
         self.stream_epoch = epoch;
         self.freeze = None;
@@ -319,7 +320,7 @@ impl State {
         self.is_primary_of_slot(id, model) && !self.is_frozen(id)
     }
 
-    /// The processes of its peer that a primary waits for. The latest ring stands in for a pending addition.
+    /// The boots of its peer whose acknowledgements a primary needs. The latest ring stands in for a pending addition.
     pub(super) fn awaited_boots(&self, id: MemberId) -> impl Iterator<Item = Boot> {
         self.view(id).into_iter().chain([self.ring()]).filter_map(move |ring| ring.in_sync[peer_of(id)])
     }

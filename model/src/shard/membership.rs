@@ -119,7 +119,7 @@ pub(super) fn apply_ring(model: &ShardModel, state: &mut State, id: MemberId, in
         return;
     }
 
-    // Only the ring tells the outcome of an addition: a newer version, or a newer boot of the member (rule 5).
+    // The outcome of an addition is known only from the ring: a newer version, or a newer boot of the member (rule 5).
     member.pending_addition.take_if(|addition| {
         let has_restarted = ring.announced[addition.member] > addition.boot;
         ring.version > addition.version || (has_restarted && !model.has(Mutation::AdditionNeverWithdrawn))

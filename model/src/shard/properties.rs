@@ -1,4 +1,4 @@
-//! What must hold for a shard: safety in every state, and progress once faults stop.
+//! The properties of a shard: safety in every state, and progress once faults stop.
 
 use super::state::{Counts, Faults, MemberId, State, member_ids};
 use super::{ShardModel, Step};
@@ -100,7 +100,8 @@ fn exchange_messages(model: &ShardModel, state: &mut State) {
     }
 }
 
-/// What timeouts do: fail over from a dead primary, remove a replica that does not acknowledge, or end the leases.
+/// Simulates timeouts: fails over from a dead primary, removes a replica that does not acknowledge, or expires the
+/// leases.
 fn time_out(model: &ShardModel, state: &mut State) {
     let before = *state;
     let (ring, id) = (before.ring(), before.ring().primary);

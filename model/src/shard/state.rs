@@ -58,22 +58,22 @@ pub(super) struct Member {
     pub(super) view: Option<u8>,
     /// The last epoch in which this process served as the primary.
     pub(super) served_epoch: Epoch,
-    /// The newest epoch whose replication stream it has sent or accepted.
+    /// The newest epoch whose replication stream this process has sent or accepted.
     pub(super) stream_epoch: Epoch,
-    /// The epoch for which it holds an unexpired lease.
+    /// The epoch for which this process holds an unexpired lease.
     pub(super) lease: Epoch,
     pub(super) lease_reply: Option<LeaseReply>,
     pub(super) log: Log,
-    /// It has discarded its log, and waits for a full sync.
+    /// The member has discarded its log, and waits for a full sync.
     pub(super) is_resyncing: bool,
-    /// As the primary: what each replica has acknowledged in this epoch.
+    /// On a primary: each replica's latest acknowledgement in this epoch.
     pub(super) acks: PerMember<Option<Ack>>,
-    /// As the primary: the log length that a replica needs before it may be added (rule 3).
+    /// On a primary: the log length that a replica needs before it may be added (rule 3).
     pub(super) commit_mark: u8,
-    /// As a former primary: how much of the log its successor has committed.
+    /// On a former primary: how much of the log its successor has committed.
     pub(super) successor_mark: u8,
     pub(super) pending_addition: Option<Addition>,
-    /// The writes that it has executed but not yet answered.
+    /// The writes that this process has executed but not yet answered.
     pub(super) unanswered: Set,
     pub(super) pending_read: Option<Read>,
     /// Only with [`Mutation::RemovalCountsWhenProposed`]: replicas that it no longer waits for.
@@ -120,12 +120,12 @@ pub(super) struct LeaseReply {
     pub(super) others_have_expired: bool,
 }
 
-/// What the Raft leader knows besides the ring. Raft itself is not modelled.
+/// The Raft leader's state outside the ring. Raft itself is not modelled.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Leader {
-    /// The members to which it has granted a lease that has not expired.
+    /// The members that hold an unexpired lease from this leader.
     pub(super) grants: Set,
-    /// It has led for less than one lease period, so leases of its predecessor may still be valid.
+    /// The leader was elected less than one lease period ago, so its predecessor's leases may still be valid.
     pub(super) is_new: bool,
     pub(super) failover: Option<Failover>,
 }
@@ -169,7 +169,7 @@ pub(super) struct Counts {
 pub(super) struct Faults {
     pub(super) crash: bool,
     pub(super) removal: bool,
-    /// Also a handover that ended without the old primary's release.
+    /// Also set by a handover that ended without the old primary's release.
     pub(super) failover: bool,
 }
 
@@ -194,7 +194,7 @@ impl Member {
         self.writes_up_to(self.log.length())
     }
 
-    /// Whether it has served as the primary, and has not followed another one since.
+    /// Whether this process has served as the primary, and has not replicated from another primary since.
     pub(super) fn owns_stream(&self) -> bool {
         self.served_epoch != 0 && self.stream_epoch == self.served_epoch
     }
@@ -207,7 +207,7 @@ impl Member {
         self.pending_addition.filter(|addition| addition.member == replica)
     }
 
-    /// Whether the ring names this process as the primary of an epoch that it has yet to start.
+    /// Whether the ring names this process as the primary of an epoch in which it has not started serving yet.
     pub(super) fn is_promoted_by(&self, id: MemberId, ring: &Ring) -> bool {
         let is_new_epoch = self.served_epoch != ring.epoch && self.stream_epoch <= ring.epoch;
         ring.primary == id && ring.primary_boot == self.boot && is_new_epoch
@@ -312,7 +312,7 @@ impl State {
         }
     }
 
-    /// A member that has no role and can never get one may as well know the latest ring.
+    /// Gives the latest ring to each member that has no role and can never get one, since its view does not matter.
     fn update_bystanders(&mut self) {
         let ring = *self.ring();
         for id in member_ids() {
@@ -326,7 +326,7 @@ impl State {
     }
 }
 
-/// Whether the member has, or may still get, what it needs to answer a read of this epoch.
+/// Whether the member has, or may still get, the lease that it needs to answer a read of this epoch.
 fn may_get_lease(model: &ShardModel, ring: &Ring, member: &Member, epoch: Epoch) -> bool {
     let is_usable = |reply: LeaseReply| !reply.has_expired || model.has(Mutation::LeaseStartsAtReply);
     epoch >= ring.epoch

@@ -1,4 +1,4 @@
-//! A ring of one member, and what follows it.
+//! Shared fixtures: a ring of one member, and its next generation.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub fn ring(level: u32) -> Ring {
     .unwrap()
 }
 
-/// The ring of the next generation, which its member forms after the majority of the voters was lost.
+/// The ring of the next generation, which the member forms after permanent quorum loss.
 pub fn successor(former: &Ring) -> Ring {
     let mut presence = former.members[&MemberId(1)].present.clone().unwrap();
     presence.boot = BootId(2);
