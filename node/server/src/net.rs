@@ -1,4 +1,4 @@
-//! Bytes on a connection: sockets with or without TLS, buffers, and the framing of requests and replies.
+//! Byte-level I/O: sockets with or without TLS, buffers, and the framing of requests and replies.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod input;

@@ -1,5 +1,5 @@
-//! Connections to other members on behalf of clients: pooled between clients, or pinned to one. [`source`]
-//! has those to the servers that the cluster follows.
+//! Connections to other members on behalf of clients: pooled between clients, or pinned to one. [`source`] has the
+//! connections to the migration source.
 
 pub(crate) mod agreed;
 pub(crate) mod exchange;

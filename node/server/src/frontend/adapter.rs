@@ -1,8 +1,9 @@
-//! Has Redis commands executed for a client that speaks another protocol, whichever member has their keys.
+//! Executes Redis commands for a memcached or HTTP client, on whichever member owns their keys.
 //!
-//! Owns one batch of requests until each has a reply. This member executes those of its own slots, under the gate. The others go by the connections that
-//! clients share. Requests for one slot are executed in their order. Nothing waits for ever, and nothing closes the client's connection: a request
-//! that gets no reply in time, or whose fate is unknown, has an error for its reply.
+//! The adapter holds one batch of requests until each has a reply. This member executes the requests for its own slots,
+//! under the gate, and proxies the others over pooled connections. Requests for one slot are executed in order. No
+//! request waits forever or closes the client's connection: if it times out, or its outcome is unknown, it gets an
+//! error reply.
 
 mod reply;
 
@@ -42,43 +43,44 @@ const UNFINISHED: &str = "TRYAGAIN the request has waited too long, and may have
 const TOO_EARLY: &str = "TRYAGAIN this port serves data once all members have a version that knows it";
 const FOLLOWING: &str = "FOLLOWING this port is not available until the cut-over";
 
-/// A batch is full with so many bytes of requests and replies.
+/// A batch is full once its requests and replies take this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// How many requests a batch takes at first, and at most. Nobody knows how long the replies of other members will be, so it grows while they are short.
+/// The initial and the maximum number of requests in a batch. The size of other members' replies is not known in
+/// advance, so the limit grows only while replies are short.
 const BATCH_STEPS_FIRST: usize = 32;
 const BATCH_STEPS_MAX: usize = 512;
-/// So many requests are under way at a time in a batch that has met the rate of its bucket.
+/// The maximum number of requests in flight once a batch has hit its bucket's rate limit.
 const THROTTLED_STEPS: usize = 8;
-/// Large values need time to travel: each byte of a batch adds so many nanoseconds to its patience.
+/// Large values take time to transfer, so each request byte adds this many nanoseconds to the batch's timeout.
 const NS_A_BYTE: u64 = 50;
 /// Buffers that grew beyond this are freed after their batch.
 const KEPT_BYTES: usize = 64 << 10;
 /// About how many bytes a connection takes besides its buffers.
 const FIXED_BYTES: usize = 2 << 10;
 
-/// Who executes a request.
+/// The member that executes a request.
 #[derive(Clone, Copy, Debug)]
 enum Executor {
-    /// This member, since any member can. Such a request is alone in its batch.
+    /// This member, because any member can execute the request. Such a request is the only one in its batch.
     Here,
-    /// The primary of a slot. The request is about a key of it, and never waits for data.
+    /// The primary of a slot. The request accesses a key in that slot, and never blocks.
     Key(Slot),
-    /// The primary of a shard, on a connection also if that leads to this member: some commands need all that a RESP connection can do. The slot
-    /// keeps such requests in their order, and may leave the shard meanwhile.
+    /// The primary of a shard. The request is proxied even if the primary is this member, because some commands need a
+    /// full RESP connection. The slot only keeps such requests in order, and may migrate to another shard meanwhile.
     Shard(ShardId, Slot),
 }
 
-/// The arguments of a request, and the place of the first one if it was located as a key.
+/// A request's arguments, and the location of its key if that was already looked up.
 type Request<'a> = (&'a [&'a [u8]], Option<Located>);
 
-/// The client's connection is to end.
+/// The client's connection must be closed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Closed;
 
 pub(crate) struct Adapter {
     pub(crate) thread: Rc<Thread>,
     pub(crate) session: Session,
-    /// The next batch is refused beyond the rate of its bucket, instead of waiting.
+    /// If the next batch exceeds its bucket's rate limit, it is rejected instead of delayed.
     pub(crate) is_impatient: bool,
     /// How long a batch waits while none of its requests gets a reply.
     patience: Duration,
@@ -87,27 +89,29 @@ pub(crate) struct Adapter {
     steps: Vec<Step>,
     steps_max: usize,
     replies: ReplyBuf,
-    /// The arguments of the requests that may have to be executed later, or again: their bytes, and where each one ends.
+    /// The arguments of requests that may be executed later or retried: their concatenated bytes, and the end offset of
+    /// each.
     kept: Vec<u8>,
     ends: Vec<usize>,
-    /// When the batch began, and by which ring.
+    /// When the batch began, and the ring's epoch at that time.
     began: Option<(Moment, Option<RingEpoch>)>,
-    /// Some request could not begin at once. Those behind it have to look at their order.
+    /// A request could not start immediately, so later requests must take care not to overtake it.
     is_behind: bool,
-    /// The client's bucket has a rate. Another member may then refuse a request and execute the next one, so a slot has one under way at a time.
+    /// The client's bucket has a rate limit. Another member may then reject one request and execute the next, so each
+    /// slot has only one request in flight.
     has_rate: bool,
-    /// If the batch has met that rate: when it may go on.
+    /// When the batch may resume, if it has hit the rate limit.
     resumes_at: Option<Mono>,
-    /// How long its requests are together.
+    /// The total size of the batch's requests.
     request_bytes: usize,
-    /// What the connection holds besides the batch.
+    /// The connection's memory use besides the batch.
     others_bytes: usize,
 }
 
 /// One request of a batch.
 struct Step {
     executor: Executor,
-    /// Its arguments in `ends`.
+    /// The indices of the request's arguments in `arg_ends`.
     args: Range<usize>,
     is_read: bool,
     was_lost: bool,
@@ -115,9 +119,9 @@ struct Step {
 }
 
 enum State {
-    /// It was not executed.
+    /// The request has not been executed yet.
     Due,
-    /// This member has executed it, and the gate says whether its reply holds.
+    /// This member has executed the request, and the gate decides whether the reply may be sent.
     Gated {
         ticket: Ticket,
         after: Seq,
@@ -142,7 +146,8 @@ impl Executor {
 impl Adapter {
     pub(crate) fn new(thread: Rc<Thread>, client: &Arc<Client>, patience: Duration) -> Self {
         let mut session = Session::connected(Arc::clone(client), &thread.shared.acl);
-        // It is told when another member is the primary, and is neither redirected nor lent.
+        // If another member is the primary, the dispatcher reports that to the adapter instead of redirecting or
+        // forwarding the client.
         session.is_forwarded = true;
         Self {
             session,
@@ -169,8 +174,8 @@ impl Adapter {
         self.session.is_authenticated(&self.thread.shared.acl)
     }
 
-    /// Adds a request to the batch, and returns its numbers: one for each member that executes it. Nothing may be awaited
-    /// between the requests of one batch.
+    /// Adds a request to the batch, and returns its step numbers: one for each member that executes it. The caller must
+    /// not await between the requests of one batch.
     pub(crate) fn add(&mut self, args: &[&[u8]]) -> Range<usize> {
         let spec = args.first().and_then(|name| lookup(name));
         let executor = match spec.map(|spec| route(Entry::Proxy { is_sharded: true }, self.session.db, spec, args)) {
@@ -181,7 +186,7 @@ impl Adapter {
         self.add_request(executor, (args, None))..self.steps.len()
     }
 
-    /// The same for a request whose first argument is this key.
+    /// Like [`Self::add`], for a request whose first argument is `key`.
     pub(crate) fn add_for_key(&mut self, key: Located, args: &[&[u8]]) -> usize {
         self.add_request(Executor::Key(key.slot()), (args, Some(key)))
     }
@@ -191,7 +196,8 @@ impl Adapter {
         let ring = topology.as_ref().map(|topology| topology.ring.epoch);
         if self.began.is_none() {
             let db = self.session.bucket().map(|bucket| bucket.db);
-            // Requests wait for the rate here. At the primary they would go on waiting after their client was told an error, and take the turns of later ones.
+            // Throttled requests wait here. At the primary they would keep waiting after their client got a timeout
+            // error, and use up the quota of later requests.
             self.session.is_impatient = db.is_some();
             let mut buckets =
                 topology.iter().filter(|_| db.is_some()).flat_map(|topology| topology.ring.buckets.buckets.values());
@@ -218,7 +224,7 @@ impl Adapter {
         self.steps.len() - 1
     }
 
-    /// Adds a request for the primary of each shard, and returns their numbers.
+    /// Adds a request for the primary of each shard, and returns the step numbers.
     fn add_for_all_shards(&mut self, args: &[&[u8]]) -> Range<usize> {
         let topology = self.thread.rings.newest();
         let shards = topology.iter().flat_map(|topology| &topology.ring.shards);
@@ -227,7 +233,7 @@ impl Adapter {
             self.add_request(Executor::Shard(id, range.first), (args, None));
         }
         if self.steps.len() == first {
-            // A ring that comes later has shards which would not be asked.
+            // There are no shards yet. Waiting would not help: the shards of a later ring would not get the request.
             let state = self.fail(NOT_EXECUTED);
             self.steps.push(Step { executor: Executor::Here, args: 0..0, is_read: true, was_lost: false, state });
         }
@@ -235,7 +241,7 @@ impl Adapter {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        // The replies of requests that have to wait are not known either.
+        // The reply sizes of queued requests are unknown too, so keep the batch small.
         let steps_max = if self.is_behind { self.steps_max.min(BATCH_STEPS_FIRST) } else { self.steps_max };
         self.steps.len() >= steps_max || self.request_bytes + self.replies.len() >= BATCH_BYTES
     }
@@ -245,9 +251,9 @@ impl Adapter {
         let client = Arc::clone(&self.session.client);
         let (mut open_before, mut deadline, mut is_listed) = (usize::MAX, Mono::ZERO, false);
         let outcome = loop {
-            // The poke is taken before the look at its cause.
+            // Clear the wakeup flag before checking its cause, so that no wakeup is lost.
             client.take_poke();
-            // The time is read anew: a lease may have run out during the execution.
+            // Read the clock again: a lease may have expired during execution.
             let moment = Moment::read();
             let waits = self.advance(moment);
             if client.is_to_close() {
@@ -271,13 +277,14 @@ impl Adapter {
                 let since = self.began.filter(|_| writes).map(|(began, _)| began.now);
                 self.thread.waiters.wait(&self.waiter, until, since);
                 if !was_listed {
-                    // The gate may have changed just before the waiter was listed.
+                    // The gate may have changed just before the waiter was registered.
                     continue;
                 }
             }
             self.note_holdings(self.others_bytes, 0);
             let left = deadline.since(moment.now);
-            // Not all that lets a request begin changes the gate: a new ring does not, nor the end of a pause.
+            // Poll while requests are queued: a new ring or the end of a pause lets them start without changing the
+            // gate.
             let mut alarm = pin!(tokio::time::sleep(if waits.has_due { left.min(RETRY) } else { left }));
             poll_fn(|cx| {
                 client.register(cx.waker());
@@ -293,7 +300,7 @@ impl Adapter {
         outcome
     }
 
-    /// The reply to a request of a settled batch.
+    /// The reply to one request, after [`Self::complete`].
     pub(crate) fn reply(&self, number: usize) -> Result<Values<'_>, Refusal<'_>> {
         match self.steps.get(number).map(|step| &step.state) {
             Some(State::Replied(range)) => reply::read(self.replies.as_bytes().get(range.clone()).unwrap_or_default()),
@@ -309,7 +316,7 @@ impl Adapter {
         Ok(self.reply(number))
     }
 
-    /// Forgets the batch.
+    /// Discards the batch, and adapts the size of the next one to the size of the replies.
     pub(crate) fn clear(&mut self) {
         if self.replies.len() > 2 * BATCH_BYTES {
             self.steps_max = (self.steps_max / 2).max(1);
@@ -326,13 +333,14 @@ impl Adapter {
         }
     }
 
-    /// Frees the buffers of a batch that was forgotten.
+    /// Frees the buffers after [`Self::clear`].
     pub(crate) fn shrink(&mut self) {
         (self.steps, self.ends, self.kept) = Default::default();
         self.replies.shrink();
     }
 
-    /// Counts the batch and what else the connection holds against the memory of all clients. `free_bytes` of it are room that it could give back.
+    /// Counts the batch and the connection's other buffers (`others_bytes`) against the memory limit for all clients.
+    /// `free_bytes` of those are unused capacity.
     pub(crate) fn note_holdings(&mut self, others_bytes: usize, free_bytes: usize) {
         self.others_bytes = others_bytes;
         let steps = self.steps.capacity() * size_of::<Step>();
@@ -342,7 +350,7 @@ impl Adapter {
         self.thread.shared.registry.keep_within(self.thread.limits().memory_bytes_max);
     }
 
-    /// Executes a request, or sends it to the member that does.
+    /// Executes a request here, or proxies it to the responsible member.
     fn begin(
         &mut self,
         executor: Executor,
@@ -375,7 +383,7 @@ impl Adapter {
             self.session.client.note_command(spec, shared.ms_of(moment.now));
         }
         let terms = terms_of(&mut self.session, Protocol::Resp2, false);
-        // The exchange repeats nothing by itself: this member may be the next primary.
+        // Passed as a write, so that only the adapter retries it: this member may be the next primary.
         let exchange = Exchange::new(&self.caller, &terms, vec![Part::new(Target::Slot(slot), args, false)], Join::ONE);
         Pool::of_thread().send(&self.thread, Some(topology), &exchange);
         State::Asked { exchange, to: primary }
@@ -388,7 +396,7 @@ impl Adapter {
         match dispatch::request(thread, session, request, moment, replies) {
             RequestOutcome::Replied => self.take_reply(mark, moment.now),
             RequestOutcome::Gated { ticket, after, .. } => State::Gated { ticket, after, reply: mark..replies.len() },
-            // It is parked, or another member has become the primary.
+            // The request is parked, or another member has become the primary.
             _ => {
                 replies.truncate(mark);
                 State::Due
@@ -396,7 +404,8 @@ impl Adapter {
         }
     }
 
-    /// What becomes of the request whose reply is at the end of the buffer, from `mark` on.
+    /// Returns the next state of the request whose reply starts at `mark` and ends the buffer. A throttled request is
+    /// queued again, unless `rejects_when_throttled` is set.
     fn take_reply(&mut self, mark: usize, now: Mono) -> State {
         let reply = self.replies.as_bytes().get(mark..).unwrap_or_default();
         let wait =
@@ -413,7 +422,7 @@ impl Adapter {
         State::Replied(mark..self.replies.len())
     }
 
-    /// Does all that can be done without waiting.
+    /// Makes as much progress as is possible without waiting.
     fn advance(&mut self, moment: Moment) -> Waits {
         let mut steps = std::mem::take(&mut self.steps);
         self.take_replies(&mut steps, moment.now);
@@ -434,13 +443,13 @@ impl Adapter {
         waits
     }
 
-    /// Takes the replies that may leave, and finds the requests that are to be executed again.
+    /// Collects the replies that may be sent, and queues the requests that must be retried.
     fn take_replies(&mut self, mut steps: &mut [Step], now: Mono) {
         let thread = Rc::clone(&self.thread);
         let look = thread.shared.gate.look(now);
         while let Some((step, behind)) = std::mem::take(&mut steps).split_first_mut() {
             let slot = step.executor.slot();
-            // A request that is executed again must not show what a later one did.
+            // A retried request must not observe the effects of a later one.
             let is_overtaken = || {
                 behind
                     .iter()
@@ -475,7 +484,7 @@ impl Adapter {
                             next => Some(next),
                         }
                     }
-                    // Once only: its reply may be what ends the connection.
+                    // Retry only once: this read's oversized reply may be the reason why the connection was closed.
                     Progress::Lost if step.is_read && !step.was_lost && !is_overtaken() => {
                         step.was_lost = true;
                         Some(State::Due)
@@ -491,11 +500,11 @@ impl Adapter {
         }
     }
 
-    /// Begins the requests that cannot overtake another one of their slot. Returns whether there were any.
+    /// Starts the queued requests that cannot overtake an earlier request for their slot. Returns whether any started.
     fn begin_due(&mut self, steps: &mut [Step], moment: Moment) -> bool {
         let topology = self.thread.rings.newest();
         let (kept, ends) = (std::mem::take(&mut self.kept), std::mem::take(&mut self.ends));
-        // For each slot the member that has its earlier requests. `None` if one of them is still due.
+        // For each slot, the member to which its earlier requests were sent. `None` if later requests must wait.
         let mut earlier: BTreeMap<Option<Slot>, Option<Holder>> = BTreeMap::new();
         let mut has_begun = false;
         let mut under_way = steps.iter().filter(|step| matches!(step.state, State::Asked { .. })).count();
@@ -527,7 +536,8 @@ impl Adapter {
         has_begun
     }
 
-    /// Whether the connection is to end. Requests that had to wait may have replies of any length, which count as those of a RESP client do.
+    /// Enforces the client's memory limits, and returns whether the connection must be closed. Delayed requests may
+    /// have replies of any size, which count against the same limits as a RESP client's.
     fn holds_too_much(&mut self) -> bool {
         if self.replies.len() > BATCH_BYTES {
             self.note_holdings(self.others_bytes, 0);
@@ -538,7 +548,7 @@ impl Adapter {
         self.session.client.is_to_close()
     }
 
-    /// Gives an error to each request that has no reply.
+    /// Sets an error reply for each request that has none.
     fn give_up(&mut self) {
         self.session.give_up_flush_of_tag();
         Pool::of_thread().withdraw(&self.caller);
@@ -558,7 +568,7 @@ impl Adapter {
 /// What the requests of a batch wait for.
 #[derive(Default)]
 struct Waits {
-    /// How many have no reply.
+    /// The number of requests without a reply.
     open: usize,
     has_due: bool,
     gate: Option<Until>,

@@ -1,7 +1,8 @@
-//! One client's connection, from its first byte to its last.
+//! The event loop of one RESP client's connection.
 //!
-//! Owns the loop: read what has arrived, execute the requests, release the replies that may leave, write them at once, wait. The connection
-//! waits for its socket, for the gate if a request is parked or a reply is held, and for a request to close.
+//! Each turn of the loop reads the available input, executes the requests, releases the replies that the gate allows,
+//! and writes them together. Then it waits for the socket, for a request to close, and, if a request is parked or a
+//! reply is held, for the gate.
 
 mod ahead;
 mod moving;
@@ -49,16 +50,16 @@ use crate::state::wake::Waiter;
 
 /// No further request is executed while this many replies are held.
 const HELD_MAX: usize = 4_096;
-/// The time is read again after this many requests.
+/// The clock is read again after this many requests.
 const REQUESTS_A_MOMENT: u32 = 64;
-/// A turn ends after this time, although requests are left.
+/// A turn ends after this time, even if requests are left.
 const TURN_MAX: Duration = Duration::from_millis(1);
-/// How many turns in a row one connection takes before other connections have theirs.
+/// How many turns in a row a connection may take before it yields to other connections.
 const TURNS_MAX: u32 = 4;
-/// How long a client whose request was refused may go on sending it, and how much of that is read at a time.
+/// After a protocol error: how long the client's remaining input is read and discarded, and the size of each read.
 const HEARD_FOR: Duration = Duration::from_secs(10);
 const HEARD_BYTES: usize = 16 << 10;
-/// How much later than its deadline an alarm rings: the timer and the clock that deadlines are compared with are not the same.
+/// How long after its deadline a timer fires. Needed because timers and deadlines use different clocks.
 const ALARM_SLACK: Duration = Duration::from_millis(1);
 /// About how many bytes a connection takes besides its buffers.
 const FIXED_BYTES: usize = 2 << 10;
@@ -72,30 +73,31 @@ pub(crate) struct Connection {
     replies: Replies,
     front: Front,
     waiter: Rc<Waiter>,
-    /// Whether the connection relies on its waiter to be woken.
+    /// Whether the connection is registered with the thread's waiters, which wake it when the gate changes.
     waits: bool,
     alarm: Option<Pin<Box<Sleep>>>,
-    /// Since when the request at the front is parked, if it may write.
+    /// When the front request was parked, if it may write.
     write_parked_since: Option<Mono>,
-    /// If the front request has begun to wait for data: its offset in the input, and until when it waits.
+    /// If the front request has blocked before: its offset in the input, and its deadline.
     waits_until: Option<(u64, Option<Mono>)>,
-    /// The member's role when the connection last looked.
+    /// The member's role when the connection last checked it.
     role_seen: u64,
-    /// The client listens here, and another member is the primary by now.
+    /// The client subscribes or tracks keys here, but another member is now the primary, so the connection must be
+    /// forwarded.
     moves_on: bool,
-    /// How many more bytes the client has sent than it was given. See [`Connection::is_full`].
+    /// How many more bytes the client has sent than it has received. See [`Connection::is_full`].
     sent_more: usize,
-    /// While replies wait to be sent, more requests may be read.
+    /// More requests may be read although the reply backlog is full.
     reads_ahead: bool,
-    /// Since when more replies than the soft limit allows wait to be sent.
+    /// When the unsent replies first exceeded the soft output limit.
     lags_since_ms: Option<u64>,
-    /// The client is to look for another member: the connection ends in its next pause.
+    /// The client should reconnect to another member, so the connection is closed as soon as it is briefly idle.
     lets_go: bool,
-    /// Nothing more is read: the connection ends with its last reply.
+    /// No more input is read, and the connection is closed after its last reply.
     ending: bool,
-    /// The last reply says what is wrong with a request that the client may still be sending.
+    /// The last reply is a protocol error for a request that the client may still be sending.
     is_refused: bool,
-    /// The peer sends nothing more. The requests that it has sent are executed and answered.
+    /// The client has closed its sending side. The requests that it has sent are still executed and answered.
     has_said_all: bool,
     turns: u32,
     /// The last turn ended although there were more requests to execute.
@@ -109,32 +111,34 @@ enum Front {
     Free,
     /// The request waits for a change of the gate or of the ring.
     Parked,
-    /// Another member is to execute the request, once all replies before it have left: the primary of this slot, with cluster mode on.
+    /// The request is forwarded to another member once all earlier replies are sent. In cluster mode, that member is
+    /// the primary of this slot.
     Elsewhere(Option<Slot>),
-    /// Too many replies wait: some must leave first.
+    /// Too many replies are pending. Some must be sent first.
     Full,
     /// The request is a WAIT.
     Awaiting(Awaited),
-    /// The request waits for data.
+    /// The request is blocked until data arrives.
     Blocked { len: usize, wait: Box<Blocked> },
-    /// The request waits for the source that the cluster follows.
+    /// The request waits for a reply from the migration source.
     AtSource { len: usize, wait: Box<SourceWait> },
-    /// The request before it was executed, and flushes slots that have left this shard. Its reply waits for that.
+    /// The previous request was a flush. Its reply waits until the slots that have migrated to other shards are flushed
+    /// too.
     Flushing { flushing: Arc<Flushing>, flush: Flush, reply: Vec<u8> },
 }
 
 impl Front {
-    /// Whether the request is a command that waits: for replicas, or for data.
+    /// Whether the request is waiting for replicas, data, the source or a flush.
     fn is_waiting(&self) -> bool {
         matches!(self, Self::Awaiting(_) | Self::Blocked { .. } | Self::AtSource { .. } | Self::Flushing { .. })
     }
 }
 
-/// Whether a connection ends so that its client looks for another member.
+/// Whether a retired member closes a connection, so that the client reconnects to another member.
 enum Farewell {
     None,
     Now,
-    /// Not before what has just come.
+    /// More input has just arrived, and must be served first.
     HasMore,
 }
 
@@ -145,7 +149,7 @@ struct Awaited {
     copies: usize,
     since: Mono,
     until: Option<Mono>,
-    /// How many replicas held the client's writes when this member last looked as the primary.
+    /// How many replicas had the client's writes when this member last checked as the primary.
     known: usize,
 }
 
@@ -179,15 +183,15 @@ impl Connection {
         }
     }
 
-    /// Serves the client until either side ends it.
+    /// Serves the client until either side closes the connection.
     pub(crate) async fn run(mut self: Box<Self>) {
         loop {
-            // A session that has had a script executed will have the next one executed, too: it needs a fiber from the start.
+            // A session that ran a script in its last turn will probably run another, so start this turn on a fiber.
             let begins_on_fiber = std::mem::take(&mut self.session.runs_scripts) && !self.thread.fibers.are_taken();
             let mut goes_on = if begins_on_fiber { ControlFlow::Continue(()) } else { self.turn() };
             if goes_on.is_continue() && (begins_on_fiber || std::mem::take(&mut self.session.needs_fiber)) {
                 let thread = Rc::clone(&self.thread);
-                // A script that is suspended half-way still uses the connection, so the connection moves to the fiber and back.
+                // A suspended script still uses the connection, so the connection is moved to the fiber and back.
                 let turned = thread.fibers.run(move || (self.turn(), self)).await;
                 match turned {
                     Ok(turned) => (goes_on, self) = turned,
@@ -248,8 +252,8 @@ impl Connection {
             && self.replies.are_done()
             && !matches!(self.front, Front::Flushing { .. } | Front::AtSource { .. })
         {
-            // All that was executed is answered. Otherwise the member that forwards the client's requests would take this one for dead. If it has gone, nobody
-            // has to know.
+            // Tell the forwarding member that every executed request was answered. Otherwise it would assume that this
+            // member has died. A failed write means that it has disconnected, and is ignored.
             let _ = self.stream.try_write(ENDED);
         }
         if self.is_refused {
@@ -257,25 +261,26 @@ impl Connection {
         }
     }
 
-    /// Reads the rest of what the client has to say, and forgets it. If the connection were closed at once, a client that is still sending a long
-    /// request would learn of that alone, and never read why.
+    /// Reads and discards the client's remaining input. If the connection were closed immediately, a client that is
+    /// still sending a long request would only see the disconnect, and never the error reply.
     async fn hear_out(self: Box<Self>) {
         let Self { mut stream, registration, .. } = *self;
         stream.end_writing();
-        // Other clients have their turns: tokio ends a task's turn that reads on and on.
+        // This does not starve other clients: tokio makes a task yield if it keeps reading.
         drop(tokio::time::timeout(HEARD_FOR, stream.read_to_end(HEARD_BYTES)).await);
         drop(registration);
     }
 
-    /// Has another member execute the remaining requests. Some of what a client has set here cannot be carried over: then the client has to
-    /// connect again. With cluster mode on, that member is the primary of a slot and executes some requests, and then this one goes on.
+    /// Forwards the remaining requests to another member. If the client's connection state cannot be transferred, the
+    /// connection is closed and the client must reconnect. In cluster mode, the primary of `slot` executes only some
+    /// requests, and then the connection is returned to be served here again.
     async fn forward(self: Box<Self>, slot: Option<Slot>) -> Option<Box<Self>> {
         let Self { thread, stream, registration, mut session, input, mut replies, waiter, waits_until, .. } = *self;
         waiter.stop();
         registration.client.blocked.store(false, Ordering::Relaxed);
         let limits = limits(&thread, &session);
         if session.at_proxy_port && session.client.mail.bytes() > 0 {
-            // A request that blocks lets the held mail pass.
+            // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
         }
         let carried = session.carry(replies.buf().protocol())?;
@@ -295,7 +300,8 @@ impl Connection {
         Some(Box::new(Self { session, replies, input, has_said_all, waits_until, ..new }))
     }
 
-    /// Whether the client of a retired member's proxy port is to connect to another member now. If it is to do that later, the connection looks again then.
+    /// Checks whether a proxy-port client of a retired member should reconnect to another member now. If that is due
+    /// later, sets a timer to check again.
     fn look_for_farewell(&mut self) -> Farewell {
         let is_idle = matches!(self.front, Front::Free) && !self.session.is_queueing() && self.input.unparsed() == 0;
         if !self.session.at_proxy_port || !is_idle {
@@ -321,14 +327,16 @@ impl Connection {
         }
     }
 
-    /// Whether the next request has come while this thread was busy. Then its client only seems to be silent.
+    /// Reads once more, and returns whether input arrived while this thread was busy. If so, the client only seemed
+    /// idle.
     fn has_read_more(&mut self) -> bool {
         let Ok(count @ 1..) = self.stream.try_read_buf(self.input.room()) else { return false };
         self.input.note_read(count);
         true
     }
 
-    /// Ends the connection if its client is in a pause. Otherwise it looks again later. Says whether a request has come meanwhile.
+    /// Closes the connection if its client has been idle long enough, or sets a timer to check again. Returns whether a
+    /// request has arrived meanwhile.
     fn end_in_pause(&mut self) -> bool {
         if self.input.unparsed() > 0 || !matches!(self.front, Front::Free) {
             return false;
@@ -359,14 +367,14 @@ impl Connection {
         &self.registration.client
     }
 
-    /// Does all that can be done without waiting. Breaks if the connection must be closed as it is.
+    /// Makes as much progress as is possible without waiting. Breaks if the connection must be closed immediately.
     fn turn(&mut self) -> ControlFlow<()> {
         loop {
             self.replies.limit(self.output_limit().hard_bytes());
-            // A request that waits for a pinned connection is dispatched again in each turn. If that sends the client an
-            // invalidation each time, the replies before the request would never be done.
+            // Hold back pushes while a request waits to be forwarded. The request is dispatched again in each turn, and
+            // if that queued an invalidation each time, the earlier replies would never finish.
             let holds_mail = self.session.at_proxy_port && matches!(self.front, Front::Elsewhere(_));
-            // The poke is taken before the connection looks at its cause. A later poke then leads to another look.
+            // Clear the wakeup flag before checking its cause, so that a later wakeup leads to another check.
             if self.client().take_poke() && !holds_mail {
                 self.take_mail();
                 if self.client().take_wish_to_shrink() {
@@ -376,7 +384,8 @@ impl Connection {
             }
             if self.session.shares.caller().is_some_and(|caller| caller.take_returned()) {
                 if self.has_said_all {
-                    // Whose request has to wait is taken for gone, as elsewhere.
+                    // As elsewhere, a client that has closed its sending side counts as disconnected once its request
+                    // has to wait.
                     return ControlFlow::Break(());
                 }
                 self.replies.ask_again(&self.thread);
@@ -387,7 +396,7 @@ impl Connection {
             if holds_mail && !matches!(self.front, Front::Elsewhere(_)) {
                 self.client().poke();
             }
-            // The time is read anew: a lease may have run out during the execution.
+            // Read the clock again: a lease may have expired during execution.
             let settled = self.settle(moment.later())?;
             self.input.forget(self.replies.input_kept_from());
             self.check_sizes()?;
@@ -400,7 +409,7 @@ impl Connection {
         }
     }
 
-    /// Takes over what other threads have for this connection.
+    /// Collects the messages and invalidations that other threads have queued for this connection.
     fn take_mail(&mut self) {
         if let Front::Blocked { wait, .. } = &self.front
             && self.session.is_tracked()
@@ -429,7 +438,7 @@ impl Connection {
         }
         self.lets_go |= !session.is_subscribed() && is_to_connect_again(thread, &session.client);
         let listens = session.is_subscribed() || session.is_tracked();
-        // Who is connected through another member is called away by that one.
+        // A client that is connected through another member is moved to the new primary by that member.
         self.moves_on = listens && !session.is_forwarded && listeners_follow(thread) && is_for_primary(thread);
         if replies.mark() > mark {
             replies.hold_for_order(mark);
@@ -462,7 +471,8 @@ impl Connection {
         let mut requests = 0;
         while !self.ending {
             if self.replies.is_void() {
-                // The void reply is made by executing its request again. That execution must not show anything that a later request did.
+                // An invalidated reply is replaced by executing its request again, which must not observe the effects
+                // of a later request.
                 self.front = Front::Parked;
                 return;
             }
@@ -504,17 +514,18 @@ impl Connection {
             }
             self.session.forget_large_fetched();
             requests += 1;
-            // A script may have been suspended for long.
+            // A script may have been suspended for a long time.
             if requests % REQUESTS_A_MOMENT == 0 || is_on_fiber() {
                 moment = Moment::read();
             }
         }
     }
 
-    /// Whether some replies must leave before the next request is executed.
+    /// Whether some replies must be sent before the next request is executed.
     ///
-    /// Many clients send a pipeline as a whole before they read the first reply. So what waits for a client may be as long as what it has sent
-    /// beyond what it was given: no short requests make this member hold long replies, however long the pipeline is.
+    /// Many clients send a whole pipeline before they read the first reply, so the reply backlog may grow to
+    /// `surplus_bytes`. As that is bounded by what the client has sent, short requests cannot make this member buffer
+    /// long replies, however long the pipeline is.
     fn is_full(&self) -> bool {
         let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.sent_more);
         let shares = &self.session.shares;
@@ -533,8 +544,8 @@ impl Connection {
         self.thread.limits().may_wait(waiting, self.input.unparsed(), together_bytes)
     }
 
-    /// Breaks if the client holds more of the member's memory than it may. If all clients together hold too much, other clients may be
-    /// closed.
+    /// Breaks if the client exceeds its memory limits. If all clients together exceed theirs, other clients may be
+    /// disconnected.
     fn check_sizes(&mut self) -> ControlFlow<()> {
         let (limits, output) = (self.thread.limits(), self.output_limit());
         let (query, query_held, replies) = (self.input.bytes(), self.input.held_bytes(), self.replies.bytes());

@@ -1,7 +1,7 @@
-//! The start of a connection to a member that offers TLS.
+//! Detects TLS on a new connection, and performs the handshake.
 //!
-//! A handshake begins with byte 22, which begins no request, so one port serves clients with and without TLS. Members
-//! that forward requests use it too, and are recognized by the server name that they ask for.
+//! A handshake begins with byte 22, which no request does, so one port serves clients with and without TLS. Members
+//! that forward requests use the same port, and are recognized by the server name that they send (SNI).
 
 use std::io;
 use std::rc::Rc;
@@ -24,13 +24,13 @@ use crate::state::thread::Thread;
 use crate::state::tls::Tls;
 
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-/// How long a client that has to use TLS, and does not, is told so.
+/// How long a client that lacks the required TLS gets error replies before it is disconnected.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 /// How long a client has to read the alert of a failed handshake.
 const ALERT_LIMIT: Duration = Duration::from_secs(1);
 const REFUSAL: &[u8] = b"-ERR this cluster needs TLS: use rediss://\r\n";
 
-/// Serves a client of a member that offers TLS, from its first byte on.
+/// Serves a new client of a member that offers TLS.
 pub(crate) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, registration: Registration) {
     let Some(stream) = begin(&tls, socket, &registration.client).await else { return };
     if is_lacking(&thread, &stream) {
@@ -41,7 +41,8 @@ pub(crate) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream
     Box::new(Connection::new(thread, stream, registration)).run().await;
 }
 
-/// Waits for a client's first byte, and agrees on TLS if it wants that. None if the connection has come to nothing.
+/// Waits for a client's first byte, and performs the TLS handshake if the client starts one. Returns `None` if the
+/// handshake fails or the connection must be closed.
 pub(crate) async fn begin(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
     let opened = tokio::select! {
         biased;
@@ -52,7 +53,7 @@ pub(crate) async fn begin(tls: &Tls, socket: TcpStream, client: &Client) -> Opti
     stream.ok().inspect(|stream| client.over_tls.store(stream.is_over_tls(), Ordering::Relaxed))
 }
 
-/// Whether a client has to use TLS, and does not.
+/// Whether TLS is required and the client does not use it.
 pub(crate) fn is_lacking(thread: &Thread, stream: &ClientStream) -> bool {
     let by_ring = || thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required);
     !stream.is_over_tls() && (thread.shared.tls.get().is_some_and(|tls| tls.requires_certificates()) || by_ring())
@@ -63,7 +64,7 @@ pub(super) async fn refuse(stream: ClientStream) {
     drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
 }
 
-/// Answers each request by what is wrong. Most libraries send some requests of their own first, and hide that these fail.
+/// Replies to every request with the TLS error. Most libraries send some setup requests first, and hide their errors.
 async fn turn_away(mut stream: ClientStream) -> io::Result<()> {
     let (limits, mut input) = (ParseLimits::AUTHENTICATED.unauthenticated(), Input::new());
     loop {
@@ -94,12 +95,12 @@ pub(super) async fn asked_to_close(client: &Client) {
     .await;
 }
 
-/// Waits for the first byte. Whoever says nothing stays an ordinary client, as without TLS.
+/// Waits for the first byte. A client that sends nothing has no handshake timeout, just as when TLS is off.
 async fn open(tls: &Tls, socket: TcpStream, client: &Client) -> io::Result<ClientStream> {
     if !begins_with_tls(&socket).await {
         return Ok(ClientStream::Plain(socket));
     }
-    // Boxed, since it is large, and every connection would have room for it to its end.
+    // Boxed, because the future is large and would otherwise take up memory for the lifetime of every connection.
     let shaken = Box::pin(shake_hands(tls, socket, client));
     tokio::time::timeout(HANDSHAKE_LIMIT, shaken).await?
 }

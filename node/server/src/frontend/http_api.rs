@@ -1,7 +1,7 @@
-//! A client of the HTTP API, from its first byte to its last. hyper speaks the protocol.
+//! Serves one connection of the HTTP API. hyper implements the protocol.
 //!
-//! Owns the connection, who its present request is from, and the request's body. `routes` says what each request does. Nothing is kept from one request
-//! to the next that could show: a proxy sends those of many users on one connection.
+//! This module authenticates each request and reads its body. `routes` executes the request. No observable state is
+//! carried from one request to the next, because a proxy may send the requests of many users on one connection.
 
 mod failure;
 mod query;
@@ -38,11 +38,12 @@ use crate::state::registry::Registration;
 use crate::state::retirement::kept_now;
 use crate::state::thread::Thread;
 
-/// The longest request line with its headers.
+/// The maximum size of the request line and headers.
 const HEAD_BYTES_MAX: usize = 128 << 10;
-/// About what hyper and the socket hold for an idle connection.
+/// The approximate memory use of hyper and the socket for an idle connection.
 const BUFFER_BYTES: usize = 24 << 10;
-/// For how long the body of a refused request is read: a client that is still sending it would not read why.
+/// How long the body of a rejected request is read and discarded. Otherwise a client that is still sending it would not
+/// see the error.
 const HEARD_FOR: Duration = Duration::from_secs(10);
 
 pub(crate) const TOO_MANY: &[u8] =
@@ -52,14 +53,14 @@ pub(crate) const NEEDS_TLS: &[u8] =
 
 type Response = hyper::Response<Full<Bytes>>;
 
-/// What the requests of one connection have in common.
+/// The state that the requests of one connection share.
 struct Api {
     adapter: Adapter,
-    /// The header by which the session has its user, and the version of the users at which it was checked.
+    /// The `Authorization` header that the session was authenticated with, and the ACL's version at that time.
     authorized: Option<(Option<HeaderValue>, u64)>,
 }
 
-/// Serves a client until either side ends the connection.
+/// Serves a client until either side closes the connection.
 pub(crate) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration: Registration) {
     let client = &registration.client;
     let patience = Duration::from_millis(thread.config.http_patience_ms);
@@ -69,7 +70,7 @@ pub(crate) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration
     let service = service_fn(|request| async { Ok::<_, Infallible>(api.lock().await.answer(request).await) });
     let socket = TokioIo::new(Socket::new(stream, Rc::clone(&thread), Arc::clone(client)));
     let mut builder = http1::Builder::new();
-    // Idle clients are closed by `timeout`, as those of RESP are.
+    // The `timeout` setting closes idle clients, as it does for RESP.
     builder.max_buf_size(HEAD_BYTES_MAX).half_close(true).header_read_timeout(None);
     let mut connection = pin!(builder.serve_connection(socket, service));
     let mut farewell: Option<Pin<Box<Sleep>>> = None;
@@ -108,9 +109,9 @@ impl Api {
         }
         .unwrap_or_else(Failure::into_response);
         self.adapter.clear();
-        // With this header the client sends no body before it is asked for.
+        // With `Expect`, the client sends no body until the server asks for it.
         if !body.is_end_stream() && !head.headers.contains_key(header::EXPECT) {
-            // The response leaves meanwhile.
+            // Discard the body in the background, while the response is sent.
             let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
             tokio::task::spawn_local(tokio::time::timeout(HEARD_FOR, discard));
         }
@@ -119,13 +120,13 @@ impl Api {
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if self.adapter.thread.rings.newest().is_some_and(|topology| topology.is_retired()) {
-            // No request can cross with this end of the connection.
+            // Announcing the close in a response avoids a race with the client's next request.
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         response
     }
 
-    /// Makes the session that of the request's user. Without credentials it is `default`, as for RESP.
+    /// Authenticates the session as the request's user. Without credentials the user is `default`, as for RESP.
     async fn authorize(&mut self, headers: &HeaderMap) -> Result<(), Failure> {
         let thread = Rc::clone(&self.adapter.thread);
         let (given, version) = (headers.get(header::AUTHORIZATION), thread.shared.acl.version());
@@ -159,7 +160,7 @@ impl Api {
         }
     }
 
-    /// The whole body. It counts against the memory of all clients as it arrives.
+    /// Reads the whole body. It counts against the memory limit for all clients as it arrives.
     async fn read(&mut self, body: &mut Incoming) -> Result<Vec<u8>, Failure> {
         let bytes_max = self.adapter.thread.limits().argument_bytes_max;
         let too_large = || Failure::too_large(format!("a body may have {bytes_max} bytes at most"));
@@ -180,7 +181,7 @@ impl Api {
     }
 }
 
-/// `user:password` of the scheme Basic (RFC 7617).
+/// Decodes `user:password` from a Basic authorization header (RFC 7617).
 fn basic(header: &HeaderValue) -> Option<Vec<u8>> {
     let (scheme, encoded) = header.to_str().ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("basic").then(|| BASE64_STANDARD.decode(encoded.trim()).ok())?

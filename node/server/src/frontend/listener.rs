@@ -1,4 +1,5 @@
-//! The serving threads: each has a listener of its own on the same port, and keeps the connections that the kernel gives it.
+//! The serving threads. Each has its own listener on the same port, and serves the connections that the kernel assigns
+//! to it.
 
 use std::cell::RefCell;
 use std::io;
@@ -40,26 +41,26 @@ use crate::state::{Shared, ring_config};
 
 /// How many connections may wait in the kernel to be accepted.
 const BACKLOG: u32 = 1_024;
-/// How many connections a thread takes in before it serves those that it has.
+/// How many connections a thread accepts before it yields to its existing ones.
 const ACCEPTS_A_TURN: u32 = 16;
-/// How many keys that clients keep in caches a thread looks through before it serves its connections again.
+/// How many tracked keys (client-side caching) a thread scans before it yields to its connections.
 const KEYS_A_TURN: usize = 4_096;
-/// How long a process that has just started waits for the ring before it tells clients that it knows none.
+/// How long a new process waits for its first ring before it serves clients without one.
 const RING_LIMIT: Duration = Duration::from_secs(3);
-/// How long a thread waits when it cannot accept, for want of file descriptors as a rule.
+/// How long a thread pauses after a failed accept, which usually means that it is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// How often connections are looked through for idle and stalled ones.
+/// How often to check for idle and stalled connections.
 const SWEEP: Duration = Duration::from_secs(1);
-/// How often a thread shows that it runs, and looks whether its heap has much to give back.
+/// How often a thread records a heartbeat, and checks whether its heap has enough free memory to release.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// How long a thread may take to end. One that is stuck in a command ends with the process.
+/// How long a thread may take to exit. A thread that is stuck in a command exits with the process.
 const END_LIMIT: Duration = Duration::from_secs(2);
-/// After how long without a command a connection gives its buffers back.
+/// A connection frees its buffers after this time without a command.
 const IDLE_WITH_BUFFERS_MS: u64 = 2_000;
-/// How long connections have at a shutdown to send the replies that they may send.
+/// How long connections get at shutdown to send the replies that the gate has released.
 const SHUTDOWN_LIMIT: Duration = Duration::from_millis(200);
 
-/// Clients cannot be served.
+/// Why the serving threads could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("{0:?} is not an IP address to listen on")]
@@ -72,7 +73,7 @@ pub enum ServeError {
     Ended,
 }
 
-/// The serving threads, running.
+/// A handle to the running serving threads.
 #[derive(Debug)]
 pub struct ServeHandle {
     port: u16,
@@ -83,7 +84,7 @@ pub struct ServeHandle {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Begins to serve: returns once every thread listens.
+/// Starts the serving threads, and returns once all of them listen.
 pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, ServeError> {
     let ip: IpAddr = config.bind.parse().map_err(|_| ServeError::Bind(config.bind.clone()))?;
     shared.scripts.configure(config.busy_reply_threshold_ms, config.script_memory_bytes_max);
@@ -127,13 +128,13 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
 }
 
 impl ServeHandle {
-    /// The port that is listened on.
+    /// The RESP client port.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The port at which the whole cluster looks like one server, if there is one.
+    /// The proxy port, at which the whole cluster looks like one server, if it is open.
     #[must_use]
     pub fn outside_port(&self) -> Option<u16> {
         self.outside_port
@@ -145,13 +146,13 @@ impl ServeHandle {
         self.memcached_port
     }
 
-    /// The same for the HTTP API.
+    /// The port of the HTTP API, if one is always open.
     #[must_use]
     pub fn http_api_port(&self) -> Option<u16> {
         self.http_api_port
     }
 
-    /// Accepts nothing more, gives connections a moment to send the replies that may leave, and ends the threads.
+    /// Stops accepting, gives connections a moment to send their released replies, and stops the threads.
     pub fn shutdown(mut self) {
         self.end();
     }
@@ -178,7 +179,7 @@ impl Drop for ServeHandle {
     }
 }
 
-/// What a serving thread is made of, on its way there.
+/// The values that are moved into a new serving thread.
 struct ThreadSeed {
     number: usize,
     address: SocketAddr,
@@ -192,7 +193,7 @@ struct ThreadSeed {
 }
 
 impl ThreadSeed {
-    /// The thread's life. Says first which port it listens on, or why it cannot.
+    /// The thread's main function. It first reports its port, or the error that prevents it from listening.
     fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
         let Self { number, address, config, shared, counters, bell, mut stopped, outside, ports } = self;
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
@@ -215,7 +216,7 @@ impl ThreadSeed {
             Err(error) => return drop(report.send(Err(error))),
         };
         drop(entered);
-        // Without rings there is nothing to serve, and clients are told so.
+        // Without a ring there is nothing to serve, and clients get an error.
         let rings = shared.rings.get().cloned().unwrap_or_else(|| watch::channel(None).1);
         let thread = Rc::new(Thread {
             rings: Rings::new(shared.holder, rings),
@@ -233,7 +234,8 @@ impl ThreadSeed {
             let waker = Rc::clone(&thread);
             spawn_local(async move { waker.waiters.listen(&waker.shared.gate, boot_now).await });
             spawn_local(announce_writes(Rc::clone(&thread)));
-            // With more threads, a long command on this one would delay the others' acknowledgements.
+            // Host the shared task here only if this is the sole serving thread. With more threads, a long command on
+            // this one would delay the others' acknowledgements.
             if thread.config.threads <= 1 {
                 spawn_local(ringmaster_runtime::shared_task::host());
             }
@@ -262,7 +264,7 @@ impl ThreadSeed {
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
             drop((listener, outside, guests, ports));
-            // What may leave leaves; what is held or parked is closed with its connection.
+            // Released replies are still sent. Held replies and parked requests are dropped with their connections.
             if thread.shared.registry.count() > 0 {
                 tokio::time::sleep(SHUTDOWN_LIMIT).await;
             }
@@ -280,7 +282,7 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
     }
 }
 
-/// Shows that this thread runs, gives back what its heap has free once the data has shrunk, and defragments its heap.
+/// Records this thread's heartbeat, releases its heap's free memory once the data has shrunk, and defragments the heap.
 async fn keep_house(thread: Rc<Thread>) {
     let returns = RefCell::new(Returns::default());
     let used_bytes = || thread.shared.engine.used_bytes();
@@ -307,8 +309,8 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Listens on the proxy port. All threads accept from one socket, since another process of this user could join a port that several sockets may have: on
-/// a machine with several members clients would come to any of them.
+/// Listens on the proxy port. All threads accept from one socket. With `SO_REUSEPORT`, another process of the same user
+/// could bind the port too, and on a machine with several members clients would reach any of them.
 fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener>, ServeError> {
     let (OutsidePort::IfFree(number) | OutsidePort::At(number)) = port else { return Ok(None) };
     let address = SocketAddr::new(ip, number);
@@ -322,7 +324,7 @@ fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener
     }
 }
 
-/// One socket for all threads.
+/// Opens one listening socket for all threads.
 pub(crate) fn listen_together(address: SocketAddr) -> io::Result<SharedListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
@@ -332,8 +334,8 @@ pub(crate) fn listen_together(address: SocketAddr) -> io::Result<SharedListener>
     Ok(socket.into())
 }
 
-/// A process that has just started answers nobody for the moment that it needs to hear of the ring: a client that was told
-/// that the cluster is down may stay away for long. Its connection waits in the backlog.
+/// Delays accepting in a new process until the first ring arrives, because a client that is told that the cluster is
+/// down may back off for a long time. Connections wait in the backlog meanwhile.
 async fn until_the_ring_is_known(thread: &Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     let known = async {
@@ -346,12 +348,12 @@ async fn until_the_ring_is_known(thread: &Rc<Thread>) {
             }
         }
     };
-    // None in time: then clients are told so.
+    // After the timeout, clients are accepted and get an error.
     drop(tokio::time::timeout(RING_LIMIT, known).await);
 }
 
-/// Listens for clients that came by an address that no member has. Without them the member serves all the same: something else in its pod may have
-/// the port.
+/// Listens for clients that connect through a stable address that is not assigned to any member. A failure is only
+/// logged, because another process in the pod may use the port.
 fn listen_for_guests(address: SocketAddr) -> Option<TcpListener> {
     listen(address).inspect_err(|error| tracing::error!(%error, %address, "cannot listen on the port for guests")).ok()
 }
@@ -373,17 +375,17 @@ pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream,
         }
         accepted_in_turn += 1;
         if accepted_in_turn == ACCEPTS_A_TURN {
-            // A storm of connections must not starve those that are there.
+            // A connection storm must not starve the existing connections.
             accepted_in_turn = 0;
             yield_now().await;
         }
     }
 }
 
-/// Sets a socket up, and gives its client a place. None if there is none left.
+/// Configures a socket and registers its client. Returns `None` if the connection limit is reached.
 pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Option<Registration> {
     let local = stream.local_addr().ok()?;
-    // A connection without these options works as well, only slower.
+    // Errors are ignored: the connection works without these options, only more slowly.
     let _ = stream.set_nodelay(true);
     let keepalive_s = thread.limits().keepalive_s;
     if keepalive_s > 0 {
@@ -407,7 +409,7 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_po
         Some(registration) => {
             if at_proxy_port {
                 registration.client.at_proxy_port.store(true, std::sync::atomic::Ordering::Relaxed);
-                // It is to look for another member once this one is retired.
+                // Wake the connection when this member retires, so that the client can be moved to another member.
                 registration.client.listen_to_role();
             }
             let thread = Rc::clone(thread);
@@ -429,7 +431,7 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_po
     }
 }
 
-/// Tells clients that keep keys in caches of those that have left this shard with their slots, some at a time.
+/// Sends invalidations for tracked keys whose slots have migrated to another shard, in batches.
 async fn tell_of_moved_keys(thread: Rc<Thread>) {
     let shared = &thread.shared;
     loop {
@@ -449,7 +451,7 @@ async fn tell_of_moved_keys(thread: Rc<Thread>) {
     }
 }
 
-/// Closes idle and stalled connections, and reckons what is done a second.
+/// Closes idle and stalled connections, and computes the per-second rates.
 async fn sweep(thread: Rc<Thread>) {
     let shared = &thread.shared;
     let (mut before, mut totals_before): (Mono, Totals) = (boot_now(), shared.stats());
@@ -463,7 +465,7 @@ async fn sweep(thread: Rc<Thread>) {
         let idle_ms_max = thread.limits().idle_s_max.saturating_mul(1_000);
         for client in shared.registry.all() {
             let idle_ms = client.idle_ms(now_ms);
-            // Who waits for data or messages has nothing to say.
+            // Blocked clients, subscribers and monitors are exempt from the idle timeout.
             let listens = client.is_subscriber() || client.shown.monitors.load(std::sync::atomic::Ordering::Relaxed);
             let may_be_idle = listens || client.blocked.load(std::sync::atomic::Ordering::Relaxed);
             if idle_ms_max > 0 && idle_ms > idle_ms_max && !may_be_idle {
@@ -471,7 +473,8 @@ async fn sweep(thread: Rc<Thread>) {
             } else if idle_ms > IDLE_WITH_BUFFERS_MS {
                 client.ask_to_shrink();
             }
-            // One that could not send its requests, because all clients together held too much, may be able to now.
+            // Reading may have paused because all clients together used too much memory. Wake the connection to try
+            // again.
             if client.is_deaf() || client.stalled_ms(now_ms) > 0 {
                 client.poke();
             }

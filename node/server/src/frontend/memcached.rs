@@ -1,7 +1,7 @@
-//! A client of memcached's text, meta or binary protocol, from its first byte to its last.
+//! Serves one connection that uses memcached's text, meta or binary protocol.
 //!
-//! Owns the loop: read, hand a batch of requests to an [`Adapter`], write their replies. What a command does to its key is the engine's part
-//! (`commands::memcached`); this file has the commands about the connection and the server.
+//! The loop reads requests, passes a batch of them to an [`Adapter`], and writes the replies. The engine implements the
+//! commands on keys (`commands::memcached`). This file has the commands about the connection and the server.
 
 mod ahead;
 mod binary;
@@ -29,11 +29,11 @@ use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::thread::Thread;
 
-/// The version of memcached whose commands are meant: clients choose their features by it.
+/// The memcached version to report. Clients use it to decide which features are available.
 const VERSION: &str = "1.6.27";
-/// What a client may send at a time before it has authenticated.
+/// The request size limits for a client that has not authenticated.
 const UNAUTHENTICATED: FrameLimits = FrameLimits { line_bytes_max: 0, data_bytes_max: 16 << 10 };
-/// No further request is taken while so many replies are owed.
+/// No further request is added to a batch while this many replies are pending.
 const OWED_MAX: usize = 2_048;
 
 pub(crate) const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
@@ -42,44 +42,46 @@ pub(crate) const NEEDS_TLS: &[u8] = b"SERVER_ERROR this cluster needs TLS\r\n";
 struct Connection {
     stream: ClientStream,
     adapter: Adapter,
-    /// The name of the open bucket whose port the client came to. No other user may log in there.
+    /// If the client connected to the port of an open (passwordless) bucket: the bucket's name. No other user may log
+    /// in there.
     port_owner: Option<String>,
     input: Vec<u8>,
     /// Where the next request begins in the input.
     at: usize,
     framer: Framer,
-    /// A request with many keys, of which the last batch could not take all.
+    /// A multi-key request whose keys did not all fit into the last batch.
     retrieval: Option<Retrieval>,
     owed: Vec<Owed>,
-    /// The reply that ends the present request with many keys, if one of them has failed.
+    /// The error reply that ends the current multi-key request, if one of its keys has failed.
     failure: Option<Vec<u8>>,
     wins: Wins,
     output: Vec<u8>,
 }
 
-/// The keys of a request that are still to be asked for.
+/// The keys of a multi-key request that are not in a batch yet.
 struct Retrieval {
     command: &'static str,
-    /// Where the line is in the input, up to its keys; and where these are.
+    /// The positions in the input of the line up to its keys, and of the remaining keys.
     head: Range<usize>,
     keys: Range<usize>,
 }
 
-/// What follows a batch.
+/// What the connection does after a batch.
 enum AfterBatch {
-    /// More bytes: at least so many.
+    /// Read at least this many more bytes.
     Read(usize),
     Batch,
-    /// Requests that wait for all before them, as all behind them wait for these.
+    /// This and the next three requests run alone: after all earlier requests, and before all later ones.
     LogIn(Dialect, Vec<u8>, Vec<u8>),
     FlushAll(Dialect),
     Stats(Dialect, Vec<u8>),
     Quit,
-    /// The connection ends with these bytes.
+    /// Send these bytes, and close the connection.
     Refuse(Vec<u8>),
 }
 
-/// Serves a client until either side ends the connection. `bucket` is the name and the database of the open bucket whose port it came to.
+/// Serves a client until either side closes the connection. If the client connected to the port of an open bucket,
+/// `bucket` is that bucket's name and database.
 pub(crate) async fn serve(
     thread: Rc<Thread>,
     stream: ClientStream,
@@ -111,7 +113,7 @@ pub(crate) async fn serve(
 }
 
 impl Connection {
-    /// Returns what is wrong with the client's bytes, if that ends the connection.
+    /// Runs the connection's loop. Returns `Ok` with the error reply if invalid input ends the connection.
     async fn run(&mut self) -> Result<Vec<u8>, Closed> {
         loop {
             let next = self.take_requests();
@@ -133,13 +135,13 @@ impl Connection {
                 AfterBatch::Read(wanted) => self.read(wanted).await?,
                 AfterBatch::Quit => return Err(Closed),
                 AfterBatch::Refuse(refusal) => return Ok(refusal),
-                // Other connections have their turns.
+                // Yield to other connections.
                 _ => tokio::task::yield_now().await,
             }
         }
     }
 
-    /// Takes the requests that have arrived, as far as one batch holds them.
+    /// Adds the requests that have arrived to the batch, until it is full.
     fn take_requests(&mut self) -> AfterBatch {
         let input = std::mem::take(&mut self.input);
         let is_authenticated = self.adapter.is_authenticated();
@@ -191,7 +193,8 @@ impl Connection {
         next
     }
 
-    /// Takes one request, whose line begins at `start` in the input. Returns what follows the batch, if the request ends it.
+    /// Adds one request, whose line begins at `start` in the input. If the request ends the batch, returns what to do
+    /// next.
     fn take_request(
         &mut self,
         (start, text): (usize, &[u8]),
@@ -262,11 +265,12 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes the next key of a request with many, or its end. Returns whether there is such a request.
+    /// Adds the next key of the current multi-key request to the batch, or ends that request. Returns false if there is
+    /// no such request.
     fn take_key(&mut self, input: &[u8], ahead: &mut KeysAhead<'_>) -> bool {
         let Some(Retrieval { command, head, keys }) = &mut self.retrieval else { return false };
         let mut words = Words(input.get(keys.clone()).unwrap_or_default());
-        // After a failure each further batch would wait as long.
+        // After a failure, skip the remaining keys: each further batch would wait just as long.
         match words.next().filter(|_| self.failure.is_none() || !self.owed.is_empty()) {
             Some(key) => {
                 keys.start = keys.end - words.0.len();
@@ -324,7 +328,7 @@ impl Connection {
     }
 }
 
-/// The key that an operation is about. `None` if it is not the base64 that its flag promises.
+/// The operation's key. `None` if the `b` flag is set and the key is not valid base64.
 fn key_of<'a>(operation: &Operation<'a>) -> Option<Cow<'a, [u8]>> {
     match operation.has(b'b') {
         true => BASE64_STANDARD.decode(operation.key).ok().map(Cow::Owned),
@@ -332,7 +336,8 @@ fn key_of<'a>(operation: &Operation<'a>) -> Option<Cow<'a, [u8]>> {
     }
 }
 
-/// Deletes the item whose new value could not be stored, as memcached does: readers are not to go on with the old one.
+/// Deletes an item whose new value could not be stored, as memcached does, so that readers do not keep getting the old
+/// value.
 fn remove(adapter: &mut Adapter, key: &[u8]) {
     adapter.add(&[b"mc.del", key, b"delete -"]);
 }

@@ -1,7 +1,7 @@
-//! What clients have to hear of a new ring besides their replies.
+//! Notifies this member's clients of role changes in a new ring.
 //!
-//! Owns the message that has StackExchange.Redis read all roles again. In: rings. Out: messages to the subscribers of this member; each member
-//! sends its own.
+//! In particular, it publishes the message that makes StackExchange.Redis reload all roles. Each member sends it to its
+//! own subscribers.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -14,15 +14,15 @@ use crate::routing::redirect_loop::is_to_connect_again;
 use crate::state::handovers::note_ring;
 use crate::state::thread::Thread;
 
-/// Failover tools publish here that roles have changed, and `*` stands for all of them. StackExchange.Redis subscribes at each member. Without the message it
-/// looks once a minute, and until then refuses writes to the new primary.
+/// Failover tools announce role changes on this channel, and `*` stands for all servers. StackExchange.Redis subscribes
+/// at each member. Without the message it checks only once a minute, and refuses writes to the new primary until then.
 const CHANNEL: &[u8] = b"__Booksleeve_MasterChanged";
 const ALL_ROLES: &[u8] = b"*";
-/// The pauses before each time that the message is sent. A client that is still reading the roles ignores it, and other members may know the ring a moment
-/// later than this one.
+/// The pause before each repetition of the message. It is repeated because a client that is still reading the roles
+/// ignores it, and because other members may get the ring slightly later than this one.
 const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(5)];
 
-/// Follows the ring for as long as the thread lives.
+/// Watches for new rings until the thread exits.
 pub(crate) async fn follow(thread: Rc<Thread>) {
     let shared = &thread.shared;
     let Some(mut rings) = shared.rings.get().cloned() else { return };
@@ -37,7 +37,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
             let have_changed = known.is_some() && known != roles;
             known = roles;
             if have_changed && !thread.config.cluster_mode {
-                // Clients that listen here go on at the next primary.
+                // Subscribers and tracking clients of this member move to the new primary.
                 shared.registry.poke_role_listeners();
             }
             if have_changed && thread.config.cluster_mode {

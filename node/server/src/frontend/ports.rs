@@ -1,7 +1,7 @@
-//! The ports for clients of memcached, HTTP and Sentinel: which are open, and how a connection begins there.
+//! Opens and closes the ports for memcached, HTTP and Sentinel clients, and accepts their connections.
 //!
-//! Owns their sockets, which all serving threads share, as they do that of the proxy port. A port is open because a flag names it, or for as long
-//! as the ring has a bucket that needs it.
+//! All serving threads share each port's socket, as with the proxy port. A port is open if a flag names it, or for as
+//! long as the ring has a bucket that needs it.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -23,17 +23,17 @@ use crate::state::options::{ProtocolPort, ServeConfig};
 use crate::state::ring_config;
 use crate::state::thread::Thread;
 
-/// After how long a port is tried again that could not be opened.
+/// The interval between attempts to open a port.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long a client that is turned away may go on sending, and how much of that is read at a time.
+/// How long a rejected client's remaining input is read and discarded, and the size of each read.
 const HEARD_FOR: Duration = Duration::from_secs(10);
 const HEARD_BYTES: usize = 4 << 10;
 
-/// What the clients of a port speak.
+/// The protocol that a port serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Dialect {
     Memcached,
-    /// The same as the user of a bucket, without a password. With the bucket's database.
+    /// memcached without a password, as the user of the bucket with this name and database.
     OpenBucket(Rc<str>, Database),
     Http,
     Sentinel,
@@ -42,16 +42,16 @@ enum Dialect {
 #[derive(Debug)]
 pub(crate) struct ProtocolPorts {
     ip: IpAddr,
-    /// The same as in the configuration, with the numbers that the system has chosen.
+    /// The configured ports, with port 0 replaced by the number that the OS has chosen.
     pub(crate) memcached: ProtocolPort,
     pub(crate) http_api: ProtocolPort,
     sentinel: ProtocolPort,
-    /// Each socket is closed when the last thread lets go of it.
+    /// Each socket is closed when the last thread drops it.
     open: Mutex<BTreeMap<u16, Weak<SharedListener>>>,
     _always_open: Vec<Arc<SharedListener>>,
 }
 
-/// One thread's part in an open port.
+/// One thread's accept task for an open port.
 struct Accepting {
     dialect: Dialect,
     task: JoinHandle<()>,
@@ -93,7 +93,7 @@ impl ProtocolPorts {
         Ok(Self { ip, memcached, http_api, sentinel, open: Mutex::new(open), _always_open: always_open })
     }
 
-    /// Accepts clients on this thread, at the ports that each ring calls for.
+    /// Accepts clients on this thread, and opens and closes ports as each new ring requires.
     pub(crate) async fn follow(&self, thread: &Rc<Thread>) {
         let mut rings = thread.shared.rings.get().cloned();
         let mut accepting: BTreeMap<u16, Accepting> = BTreeMap::new();
@@ -102,7 +102,8 @@ impl ProtocolPorts {
             accepting.retain(|port, Accepting { dialect, .. }| {
                 let stays = wanted.get(port) == Some(dialect);
                 if !stays {
-                    // Whoever came without a password must not stay once the bucket asks for one.
+                    // Disconnect the port's clients: those without a password must not stay once the bucket requires
+                    // one.
                     let clients = thread.shared.registry.all();
                     clients
                         .iter()
@@ -116,7 +117,7 @@ impl ProtocolPorts {
                 if accepting.contains_key(&port) {
                     continue;
                 }
-                // A bucket's user has to be there before its first client is.
+                // Apply the ring's users first: a bucket's user must exist before its first client connects.
                 ring_config::take_newest(thread);
                 match self.accept(thread, port, dialect) {
                     Ok(begun) => drop(accepting.insert(port, begun)),
@@ -166,7 +167,7 @@ impl ProtocolPorts {
     }
 }
 
-/// Serves one client, with the limits and the TLS that clients of RESP have.
+/// Serves one client, with the same limits and TLS rules as for RESP clients.
 async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialect: Dialect) {
     let (too_many, needs_tls) = match dialect {
         Dialect::Memcached | Dialect::OpenBucket(..) => (memcached::TOO_MANY, Some(memcached::NEEDS_TLS)),
@@ -174,13 +175,14 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
         Dialect::Sentinel => (sentinel::TOO_MANY, None),
     };
     let Some(registration) = admit(&thread, &socket, peer) else {
-        // One small write into an empty socket buffer does not wait. The socket is not kept for longer: there are too many.
+        // One small write into an empty socket buffer does not block. Close the socket right after it, since there are
+        // too many connections.
         if socket.writable().await.is_ok() {
             let _ = socket.try_write(too_many);
         }
         return;
     };
-    // It is to look for another member once this one is retired.
+    // Wake the connection when this member retires, so that the client can be moved to another member.
     registration.client.listen_to_role();
     let stream = match thread.shared.tls.get() {
         None => ClientStream::Plain(socket),
@@ -196,11 +198,12 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
             Some(stream) => stream,
         },
     };
-    // Boxed, so that no connection has room for all protocols.
+    // Boxed, so that each connection allocates only the future for its own protocol.
     match dialect {
         Dialect::Memcached => Box::pin(memcached::serve(thread, stream, registration, None)).await,
         Dialect::OpenBucket(name, db) => {
-            // The port may have been closed while the client said nothing, or just before it was registered.
+            // The port may have been closed while the handshake waited for the client, or just before the client was
+            // registered.
             let topology = thread.rings.newest();
             let bucket = topology.as_ref().and_then(|topology| topology.ring.buckets.buckets.get(&*name));
             if bucket.is_some_and(|bucket| bucket.is_open && bucket.database() == db) {
@@ -212,8 +215,8 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
     }
 }
 
-/// Says why a connection ends, and reads the rest of what the client has to say. If the connection were closed at once, a client that is still
-/// sending would never read why.
+/// Sends an error, then reads and discards the client's remaining input. If the connection were closed immediately, a
+/// client that is still sending would never see the error.
 pub(crate) async fn turn_away(mut stream: ClientStream, why: &[u8]) {
     let told = async {
         if poll_fn(|cx| stream.poll_write(cx, why)).await.is_ok() {

@@ -1,6 +1,6 @@
 //! A connection to the Sentinel port.
 //!
-//! The port asks for no password, so its requests never reach the dispatcher: `session` has all that they can do.
+//! The port requires no password, so its requests never reach the dispatcher. `session` implements all of its commands.
 
 mod session;
 
@@ -28,7 +28,7 @@ const READ_BYTES: u64 = 2 << 10;
 
 pub(super) const TOO_MANY: &[u8] = b"-ERR max number of clients reached\r\n";
 
-/// Serves a client until either side ends the connection.
+/// Serves a client until either side closes the connection.
 pub(super) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration: Registration) {
     let (Some(config), client) = (&thread.config.sentinel, &registration.client) else { return };
     let socket = Socket::new(stream, Rc::clone(&thread), Arc::clone(client));
@@ -70,7 +70,7 @@ async fn answer_all(mut session: SentinelSession<'_>, mut socket: Socket) -> io:
     socket.shutdown().await
 }
 
-/// Returns when the member is retired, and a silent client should connect to another one.
+/// Returns when the member is retired and the idle client should reconnect to another member.
 async fn until_retired(thread: &Thread, client: &Client) {
     loop {
         let kept = poll_fn(|cx| {

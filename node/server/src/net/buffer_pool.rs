@@ -1,13 +1,14 @@
-//! Long buffers that the connections of a thread pass on to each other.
+//! A per-thread pool of large buffers, which the thread's connections share.
 //!
-//! A connection needs a long buffer only from a read to the execution, or from there to the write. The one that was given back last is still in the
-//! processor's cache, which neither a new one is nor one that each connection keeps.
+//! A connection needs a large buffer only between a read and the execution, or between the execution and the write. The
+//! most recently returned buffer is still in the CPU cache, unlike a new buffer or one per connection.
 
 use std::cell::RefCell;
 
-/// Requests or replies of so many bytes are long. Waiting for other connections would cost them their place in the cache.
+/// Requests or replies of this size count as long. They do not wait for other connections, which would evict them from
+/// the CPU cache.
 pub(crate) const LONG_BYTES: usize = 8 << 10;
-/// A thread keeps so many buffers, of at most this size each.
+/// The maximum number of buffers in a thread's pool, and the maximum size of each.
 const COUNT_MAX: usize = 4;
 const BYTES_MAX: usize = 64 << 10;
 
@@ -15,12 +16,12 @@ thread_local! {
     static SPARE: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An empty buffer: the one that was given back last, if there is any.
+/// Returns an empty buffer: the most recently returned one, if the pool has any.
 pub(crate) fn take() -> Vec<u8> {
     SPARE.with_borrow_mut(Vec::pop).unwrap_or_default()
 }
 
-/// Keeps a buffer for the next connection, or frees it.
+/// Returns a buffer to the pool, or frees it.
 pub(crate) fn give_back(mut buffer: Vec<u8>) {
     buffer.clear();
     SPARE.with_borrow_mut(|spare| {

@@ -1,8 +1,8 @@
-//! One connection's input: the bytes that were read and are still needed.
+//! One connection's input buffer: the bytes that were read and are still needed.
 //!
-//! Owns the bytes, the place in them where the present request begins, and the requests behind it that were parsed ahead. The bytes of an
-//! executed request stay for as long as it may have to be executed again. A request is named by its offset in the stream of all bytes that
-//! the peer ever sent.
+//! It also tracks where the current request begins, and the following requests that were parsed ahead. The bytes of an
+//! executed request are kept for as long as it may have to be executed again. A request is identified by its offset in
+//! the stream of all bytes that the peer has sent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,51 +11,51 @@ use ringmaster_engine::{Located, ParseLimits, Parsed, ProtocolError, RequestPars
 
 use super::buffer_pool::{self, LONG_BYTES};
 
-/// How many bytes one read asks the socket for: at first, and at most, unless a large argument is on its way.
+/// The initial and the maximum size of a read. A read may be larger while a large argument is arriving.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// An input that holds more than this is freed once it is empty.
+/// An input that uses more memory than this is freed once it is empty.
 const KEPT_BYTES: usize = 16 << 10;
 /// Bytes that are no longer needed are dropped from the front of the buffer once there are this many.
 const COMPACT_BYTES: usize = 16 << 10;
 
 /// How many requests are parsed before the first of them is executed.
 const AHEAD_MAX: usize = 32;
-/// Where the arguments of a request lie is known twice if there are no more than this: by the parser, and for the requests ahead.
+/// The argument ranges of a request are copied from the parser to `ranges` only if it has at most this many arguments.
 const ARGS_COPIED_MAX: usize = 1_024;
 
 #[derive(Debug)]
 pub(crate) struct Input {
     buf: Vec<u8>,
-    /// Parses the bytes behind the requests that are ahead.
+    /// Parses the bytes after the requests in `ahead`.
     parser: RequestParser,
-    /// Where the present request begins in `buf`.
+    /// Where the current request begins in `buf`.
     at: usize,
     /// The offset in the stream at which `buf` begins.
     base: u64,
     read_bytes: usize,
     /// How many bytes have arrived since [`Self::take_arrived_bytes`].
     arrived_bytes: usize,
-    /// Complete requests that were parsed, the present one first, and the sum of their lengths in bytes.
+    /// The complete requests that were parsed ahead, starting with the current one, and their total length in bytes.
     ahead: VecDeque<Ahead>,
     ahead_bytes: usize,
-    /// Where the arguments of requests that are or were ahead lie, relative to the beginning of their request. Those of the present request
-    /// begin at `ranges_at`.
+    /// The argument ranges of the requests that are or were in `ahead`, relative to the start of each request. The
+    /// current request's ranges begin at `ranges_at`.
     ranges: Vec<Range<usize>>,
     ranges_at: usize,
-    /// The bytes behind the requests that are ahead are not a valid request.
+    /// The protocol error in the bytes after the requests in `ahead`, if any.
     broken: Option<ProtocolError>,
     /// How many requests were consumed.
     consumed: u64,
     counted: Counted,
 }
 
-/// How far requests were counted that wait to be executed: see [`Input::count_waiting`].
+/// The progress of [`Input::count_waiting`] through the unexecuted requests.
 #[derive(Debug, Default)]
 struct Counted {
-    /// The offset in the stream behind the last request that was counted.
+    /// The stream offset of the end of the last counted request.
     end: u64,
-    /// The number of that request, from the first of the connection on.
+    /// That request's number, counted from the start of the connection.
     number: u64,
     parser: RequestParser,
 }
@@ -64,10 +64,10 @@ struct Counted {
 #[derive(Debug)]
 struct Ahead {
     len: usize,
-    /// The number of its arguments. `None` if the parser still holds them: it is the last one ahead then. So it is for inline requests and for
-    /// those with very many arguments.
+    /// The number of arguments. `None` if only the parser has their ranges, as for inline requests and those with very
+    /// many arguments. Such a request is always the last one in `ahead`.
     args: Option<usize>,
-    /// Where its first argument behind the name is in the data, if that was looked up: it is the key as a rule.
+    /// The location in the keyspace of the first argument after the command name, usually the key, if it was looked up.
     located: Option<Located>,
 }
 
@@ -90,8 +90,8 @@ impl Input {
         }
     }
 
-    /// The length of the present request, if [`look_ahead`](Self::look_ahead) found one. Asking again gives the same, until
-    /// [`consume`](Self::consume).
+    /// The length of the current request, if [`parse_ahead`](Self::parse_ahead) found one. The result stays the same
+    /// until [`consume`](Self::consume) is called.
     pub(crate) fn request(&self) -> Result<Option<usize>, ProtocolError> {
         match (self.ahead.front(), &self.broken) {
             (Some(present), _) => Ok(Some(present.len)),
@@ -105,14 +105,14 @@ impl Input {
         self.ahead.is_empty() && self.broken.is_none()
     }
 
-    /// Parses what has arrived, if no request is ahead. Returns whether it found several requests.
+    /// Parses the available input, unless parsed requests are left. Returns whether it found several requests.
     pub(crate) fn look_ahead(&mut self, limits: &ParseLimits) -> bool {
         if !self.must_look_ahead() {
             return false;
         }
         self.ranges.clear();
         self.ranges_at = 0;
-        // A peer that has not authenticated may change its own limits with each request.
+        // For an unauthenticated peer, parse one request at a time: each may authenticate it and change its limits.
         let count_max = if limits.authenticated { AHEAD_MAX } else { 1 };
         while self.ahead.len() < count_max {
             let rest = self.buf.get(self.at.saturating_add(self.ahead_bytes)..).unwrap_or_default();
@@ -150,7 +150,7 @@ impl Input {
         self.ahead_bytes = self.ahead_bytes.saturating_add(len);
     }
 
-    /// Has `locate` find the first argument behind the name of each request that is ahead: it is the key as a rule.
+    /// Calls `locate` for each parsed request's first argument after the command name, which is usually the key.
     pub(crate) fn locate_ahead(&mut self, locate: impl Fn(&[u8]) -> Located) {
         let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
         for request in &mut self.ahead {
@@ -161,12 +161,13 @@ impl Input {
         }
     }
 
-    /// The places that [`locate_ahead`](Self::locate_ahead) found.
+    /// The key locations that [`locate_ahead`](Self::locate_ahead) found.
     pub(crate) fn located_ahead(&self) -> impl Iterator<Item = Located> {
         self.ahead.iter().filter_map(|request| request.located)
     }
 
-    /// The same places, for the requests that have arguments behind the key, with the first and the last of these.
+    /// For each parsed request with arguments after its key: the key's location, and the first and last of those
+    /// arguments.
     pub(crate) fn elements_ahead(&self) -> impl Iterator<Item = (Located, [&[u8]; 2])> {
         let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
         self.ahead.iter().filter_map(move |request| {
@@ -176,7 +177,7 @@ impl Input {
         })
     }
 
-    /// The place that it found for the present request.
+    /// The location of the current request's key, if it was looked up.
     pub(crate) fn located(&self) -> Option<Located> {
         self.ahead.front()?.located
     }
@@ -193,28 +194,29 @@ impl Input {
         ranges.iter().map(move |range| source.get(range.clone()).unwrap_or_default())
     }
 
-    /// Where the present request begins in the stream.
+    /// The stream offset of the current request.
     pub(crate) fn offset(&self) -> u64 {
         self.base.saturating_add(self.at as u64)
     }
 
-    /// Makes the request at an offset of the stream the present one again. Its bytes must not have been forgotten yet.
+    /// Makes the request at a stream offset the current one again. Its bytes must not have been discarded yet.
     pub(crate) fn rewind(&mut self, offset: u64) {
         self.at = usize::try_from(offset.saturating_sub(self.base)).unwrap_or(self.at).min(self.at);
-        // The parsed requests are those behind the former present one.
+        // Drop the parsed requests, which start at the old position.
         self.parser = RequestParser::new();
         (self.ahead, self.ahead_bytes, self.broken) = (VecDeque::new(), 0, None);
         self.counted = Counted { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
     }
 
-    /// Replaces the present request, of `len` bytes, by another one.
+    /// Replaces the current request, of `len` bytes, with another one.
     pub(crate) fn replace(&mut self, len: usize, request: &[u8]) {
         let end = self.at.saturating_add(len).min(self.buf.len());
         self.buf.splice(self.at.min(end)..end, request.iter().copied());
         self.rewind(self.offset());
     }
 
-    /// How many whole requests were read and are not executed yet. Each byte is looked at once, however often this is asked.
+    /// The number of complete requests that were read but not executed yet. Each byte is parsed only once, however
+    /// often this is called.
     pub(crate) fn count_waiting(&mut self, limits: &ParseLimits) -> u64 {
         if self.counted.end < self.offset() {
             self.counted = Counted { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
@@ -228,7 +230,7 @@ impl Input {
         number.saturating_sub(self.consumed)
     }
 
-    /// Ends the present request, of `len` bytes. The next one begins behind it.
+    /// Advances past the current request, of `len` bytes.
     pub(crate) fn consume(&mut self, len: usize) {
         self.consumed = self.consumed.saturating_add(1);
         self.at = self.at.saturating_add(len).min(self.buf.len());
@@ -238,13 +240,13 @@ impl Input {
         }
     }
 
-    /// The bytes from an offset of the stream on. `None` if they were forgotten.
+    /// The bytes from a stream offset on. `None` if they were discarded.
     pub(crate) fn kept_from(&self, offset: u64) -> Option<&[u8]> {
         let start = usize::try_from(offset.checked_sub(self.base)?).ok()?;
         self.buf.get(start..)
     }
 
-    /// Forgets the bytes before the present request, but keeps those from `kept_from` on.
+    /// Discards the bytes before the current request, but keeps those from `kept_from` on.
     pub(crate) fn forget(&mut self, kept_from: Option<u64>) {
         let kept = kept_from.and_then(|offset| usize::try_from(offset.saturating_sub(self.base)).ok());
         let done = kept.map_or(self.at, |kept| kept.min(self.at));
@@ -254,7 +256,8 @@ impl Input {
         if done == self.buf.len() {
             self.buf.clear();
         } else if done >= COMPACT_BYTES && done.saturating_mul(4) >= self.buf.len() {
-            // What is moved to the front is at most three times what is dropped, so a long pipeline is not moved again and again.
+            // At most three times as many bytes are moved as are dropped, so a long pipeline is not copied over and
+            // over.
             self.buf.drain(..done);
         } else {
             return;
@@ -269,24 +272,24 @@ impl Input {
         }
     }
 
-    /// How many bytes were read and belong to no request that was consumed.
+    /// How many bytes were read and not consumed yet.
     pub(crate) fn unparsed(&self) -> usize {
         self.buf.len().saturating_sub(self.at)
     }
 
-    /// How many bytes are kept.
+    /// How many bytes are buffered.
     pub(crate) fn bytes(&self) -> usize {
         self.buf.len()
     }
 
-    /// How many bytes of memory the input holds, with all room and with what it knows of requests.
+    /// The input's memory use in bytes, including spare capacity and parser state.
     pub(crate) fn held_bytes(&self) -> usize {
         let ranges = self.ranges.capacity().saturating_mul(size_of::<Range<usize>>());
         let parsers = self.parser.held_bytes().saturating_add(self.counted.parser.held_bytes());
         self.buf.capacity().saturating_add(ranges).saturating_add(parsers)
     }
 
-    /// Frees buffers that hold nothing.
+    /// Frees the buffers if they are empty.
     pub(crate) fn shrink(&mut self) {
         if self.buf.is_empty() && self.ahead.is_empty() && self.broken.is_none() {
             *self = Self { base: self.base, read_bytes: self.read_bytes, consumed: self.consumed, ..Self::new() };
@@ -298,26 +301,27 @@ impl Input {
         self.buf.capacity() == 0
     }
 
-    /// The buffer, with room for the next read behind its bytes. The room grows after reads that filled it. While a large argument is on
-    /// its way, the room is at once as large as the part that is still missing, within what the peer has shown that it sends.
+    /// Returns the buffer, with spare capacity for the next read. The read size grows after reads that filled it. While
+    /// a large argument is arriving, its missing part is reserved at once, but bounded by how much the peer has already
+    /// sent.
     pub(crate) fn room(&mut self) -> &mut Vec<u8> {
         if self.has_no_buffer() && self.read_bytes > LONG_BYTES {
             self.buf = buffer_pool::take();
         }
         let behind = self.at.saturating_add(self.ahead_bytes);
         let wanted = self.parser.bytes_wanted().unwrap_or(0).saturating_add(behind).saturating_sub(self.buf.len());
-        // The length of an argument is only the peer's claim: reserve at most as much again as has arrived.
+        // An argument's declared length is untrusted, so reserve no more than has already arrived, or one maximum read.
         let claimed = wanted.min(self.buf.len().max(READ_BYTES_MAX));
-        // Requests that wait in large numbers are moved seldom, as the buffer grows.
+        // Grow geometrically, so that a large backlog of requests is rarely copied.
         let room = self.read_bytes.max(claimed).max(self.buf.len() / 4);
         if self.buf.capacity().saturating_sub(self.buf.len()) < self.read_bytes {
-            // Reserve exactly what is known to come, so that a large argument is held once and not twice.
+            // Reserve exactly, so that a large argument does not take twice its size.
             self.buf.reserve_exact(room);
         }
         &mut self.buf
     }
 
-    /// Notes that `count` bytes were read into the room.
+    /// Records that `count` bytes were read into the buffer, and adapts the read size.
     pub(crate) fn note_read(&mut self, count: usize) {
         self.arrived_bytes = self.arrived_bytes.saturating_add(count);
         if count >= self.read_bytes {

@@ -1,4 +1,4 @@
-//! Requests as a client sends them, and how many replies there are to them.
+//! Encodes requests in RESP, and counts the replies to expect.
 
 /// Enough for the header and the line ends of an argument.
 const FRAME_BYTES: usize = 16;
@@ -15,7 +15,7 @@ impl Requests {
         self.replies = self.replies.saturating_add(1);
     }
 
-    /// One that gets no reply.
+    /// Adds a request that gets no reply.
     pub(crate) fn add_unanswered(&mut self, args: &[&[u8]]) {
         self.wire.reserve(args.iter().map(|arg| arg.len() + FRAME_BYTES).sum::<usize>() + FRAME_BYTES);
         self.add_header(b'*', args.len());
@@ -32,7 +32,8 @@ impl Requests {
         self.wire.extend_from_slice(b"\r\n");
     }
 
-    /// Adds what they do not repeat: some clients authenticate again and again.
+    /// Appends `others`, unless these requests already end with the same bytes: some clients authenticate over and
+    /// over.
     pub(crate) fn append(&mut self, others: Self) {
         if self.wire.ends_with(&others.wire) {
             return;

@@ -1,8 +1,10 @@
-//! A client's connection as bytes, with TLS or without. Without, each call is that of the socket and nothing else.
+//! A client's byte stream, with or without TLS. Without TLS, each method only calls the socket.
 //!
-//! With TLS two things differ from a socket, and are hidden here. Decrypted bytes may wait while the socket has nothing to read: a read hands on all that
-//! there are, and only the handshake may leave some. And bytes may be encrypted before the socket takes them: they count as written once it has taken
-//! all of them, so that whoever has nothing left to write may close the connection. Until then the same bytes have to be offered again.
+//! This module hides two ways in which TLS differs from a socket. First, decrypted bytes may be buffered while the
+//! socket is not readable. Every read therefore returns all of them, and only the handshake may leave some behind.
+//! Second, bytes may be encrypted before the socket accepts them. They count as written only once the socket has
+//! accepted all of them, so a caller with nothing left to write may close the connection. Until then the caller must
+//! retry with the same bytes.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -18,16 +20,17 @@ use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-/// So much is encrypted at a time: what a connection that is full keeps twice.
+/// How many bytes are encrypted at a time. A connection whose socket is full holds these twice, as plaintext and as
+/// ciphertext.
 const ENCRYPTED_AT_A_TIME: usize = 32 << 10;
-/// So much is read at a time, at least and at most.
+/// The minimum and maximum size of a socket read.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// What a connection takes for TLS while it is idle, in bytes.
+/// The memory use of an idle connection's TLS state, in bytes.
 const TLS_BYTES: usize = 6 << 10;
 
 thread_local! {
-    /// What a socket gave, until it is decrypted. The library by itself would make a system call for every 4 KiB.
+    /// Holds bytes from the socket until they are decrypted. rustls alone would make a system call for every 4 KiB.
     static ARRIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
 }
 
@@ -42,16 +45,16 @@ pub(crate) struct TlsStream {
     socket: TcpStream,
     session: Connection,
     unsent: Unsent,
-    /// It has decrypted bytes, or the peer's farewell, and is asked before the socket.
+    /// The session has decrypted bytes or the peer's `close_notify`, and must be read before the socket.
     holds: bool,
 }
 
-/// What is encrypted, and not yet with the socket.
+/// The bytes that are encrypted but not yet written to the socket.
 #[derive(Debug, Default)]
 struct Unsent {
-    /// So many of the bytes that were offered last.
+    /// The length of that prefix of the last write's plaintext.
     len: usize,
-    /// In debug builds, by this they are known again.
+    /// In debug builds, the plaintext's hash, to check that the caller retries with the same bytes.
     hash: u64,
 }
 
@@ -66,7 +69,7 @@ impl Unsent {
 }
 
 impl ClientStream {
-    /// After a handshake.
+    /// Wraps a socket whose TLS handshake is complete.
     pub(crate) fn over_tls(socket: TcpStream, session: impl Into<Connection>) -> Self {
         let mut session = session.into();
         // The peer's first request may have come with the end of the handshake.
@@ -79,7 +82,7 @@ impl ClientStream {
         matches!(self, Self::Tls(_))
     }
 
-    /// What it takes besides its socket, in bytes.
+    /// The stream's memory use besides its socket, in bytes.
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
             Self::Plain(_) => 0,
@@ -102,7 +105,7 @@ impl ClientStream {
         }
     }
 
-    /// Reads what there is until `into` is full. It grows where more than that was decrypted.
+    /// Reads the available bytes until `into` is full. `into` grows if more than that was decrypted.
     #[inline]
     pub(crate) fn poll_read_buf(&mut self, cx: &mut Context<'_>, into: &mut Vec<u8>) -> Poll<io::Result<usize>> {
         match self {
@@ -119,7 +122,7 @@ impl ClientStream {
         }
     }
 
-    /// Whether the peer has closed its side, behind whatever is not read yet.
+    /// Whether the peer has closed its sending side, even if unread bytes are left.
     pub(crate) fn has_peer_ended(&self, cx: &mut Context<'_>) -> bool {
         let ready = pin!(self.socket().ready(Interest::READABLE));
         matches!(ready.poll(cx), Poll::Ready(Ok(ready)) if ready.is_read_closed())
@@ -138,7 +141,8 @@ impl ClientStream {
             Self::Plain(socket) => {
                 let count = socket.try_read_buf(into)?;
                 if count > 0 && into.len() < into.capacity() {
-                    // The socket is drained. Unless tokio is told so, it costs another system call to find that out.
+                    // The socket is drained. Clear tokio's readiness flag, which saves the system call that would find
+                    // that out.
                     drop(socket.try_io::<()>(Interest::READABLE, || Err(io::ErrorKind::WouldBlock.into())));
                 }
                 Ok(count)
@@ -160,7 +164,7 @@ impl ClientStream {
         }
     }
 
-    /// Holds back what is written next, so that it shares a packet with the end of the connection.
+    /// Holds back the next write, so that it shares a packet with the FIN.
     pub(crate) fn cork(&self) {
         let _closes_all_the_same = SockRef::from(self.socket()).set_tcp_cork(true);
     }
@@ -170,16 +174,16 @@ impl ClientStream {
         let _closes_all_the_same = SockRef::from(self.socket()).set_linger(Some(Duration::ZERO));
     }
 
-    /// Tells the peer that nothing follows. It may go on sending.
+    /// Shuts down the sending side. The peer may continue to send.
     pub(crate) fn end_writing(&mut self) {
         if let Self::Tls(tls) = self {
             tls.say_farewell();
         }
-        // If it fails, the peer has gone, which is noticed.
+        // This fails only if the peer has disconnected, which is detected elsewhere.
         let _ = SockRef::from(self.socket()).shutdown(Shutdown::Write);
     }
 
-    /// Takes what the peer sends, and forgets it, until the peer ends.
+    /// Reads and discards the input until the peer closes the connection.
     pub(crate) async fn read_to_end(&self, at_a_time: usize) {
         let mut heard = vec![0; at_a_time];
         let socket = self.socket();
@@ -204,10 +208,10 @@ impl TlsStream {
         as_poll(send(session, unsent, &mut Polled { socket, cx }, bytes))
     }
 
-    /// Without it a client could not tell the end of the connection from a cut.
+    /// Sends `close_notify`, by which a client distinguishes a clean close from a truncation.
     fn say_farewell(&mut self) {
         self.session.send_close_notify();
-        // It is short, and a socket that takes nothing more has a peer that does not listen.
+        // Try only once. The alert is short, and if the socket is full, the peer is not reading anyway.
         let _ = self.session.write_tls(&mut AtOnce(&self.socket));
     }
 }
@@ -225,7 +229,8 @@ fn as_poll(outcome: io::Result<usize>) -> Poll<io::Result<usize>> {
     }
 }
 
-/// Reads and decrypts what there is until `into` is full. 0 is the peer's end, whether it said farewell or not: RESP knows where a request ends.
+/// Reads and decrypts the available bytes until `into` is full. Returns 0 when the peer has closed, with or without
+/// `close_notify`: RESP's framing reveals a truncated request.
 fn receive(session: &mut Connection, holds: &mut bool, socket: &mut dyn Read, into: &mut Vec<u8>) -> io::Result<usize> {
     let room = into.capacity().saturating_sub(into.len()).max(1);
     let mut taken = if *holds { decrypt(session, holds, &[], into)? } else { 0 };
@@ -239,7 +244,7 @@ fn receive(session: &mut Connection, holds: &mut bool, socket: &mut dyn Read, in
                 Err(error) => return Err(error),
             };
             taken = taken.saturating_add(decrypt(session, holds, arrived.get(..count).unwrap_or_default(), into)?);
-            // The socket has given all that it had.
+            // A short read means that the socket is drained.
             if count < wanted && taken > 0 {
                 break;
             }
@@ -248,17 +253,18 @@ fn receive(session: &mut Connection, holds: &mut bool, socket: &mut dyn Read, in
     })
 }
 
-/// Hands on what the session holds and what these bytes complete. Returns how much that is.
+/// Decrypts `bytes`, and appends all available plaintext to `into`. Returns the number of bytes appended.
 fn decrypt(session: &mut Connection, holds: &mut bool, mut bytes: &[u8], into: &mut Vec<u8>) -> io::Result<usize> {
     let mut taken: usize = 0;
     loop {
-        // The library would take a read of nothing for the peer's end.
+        // rustls would treat an empty read as the end of the stream.
         if !bytes.is_empty() {
             session.read_tls(&mut bytes)?;
         }
         let state = session.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         taken = taken.saturating_add(take_decrypted(session, into));
-        // The peer may leave the socket open after its farewell: the next read has to see the end all the same.
+        // The peer may leave the socket open after `close_notify`. The next read must still report the end of the
+        // stream.
         *holds = state.peer_has_closed();
         if bytes.is_empty() || *holds {
             return Ok(taken);
@@ -269,7 +275,7 @@ fn decrypt(session: &mut Connection, holds: &mut bool, mut bytes: &[u8], into: &
 fn take_decrypted(session: &mut Connection, into: &mut Vec<u8>) -> usize {
     let mut reader = session.reader();
     let mut taken: usize = 0;
-    // An error says that there is nothing at present, or nothing more.
+    // An error means that no plaintext is available now, or that the stream has ended.
     while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
         let count = chunk.len();
         into.extend_from_slice(chunk);
@@ -279,7 +285,8 @@ fn take_decrypted(session: &mut Connection, into: &mut Vec<u8>) -> usize {
     taken
 }
 
-/// Encrypts the first of these bytes, unless that was done when they were last offered, and sends them. Returns how many have left.
+/// Encrypts the first chunk of `bytes`, unless the previous call already did, and sends it. Returns how many plaintext
+/// bytes were sent.
 fn send(session: &mut Connection, unsent: &mut Unsent, socket: &mut dyn Write, bytes: &[u8]) -> io::Result<usize> {
     if unsent.len == 0 {
         let first = bytes.get(..ENCRYPTED_AT_A_TIME).unwrap_or(bytes);
@@ -298,7 +305,7 @@ fn send(session: &mut Connection, unsent: &mut Unsent, socket: &mut dyn Write, b
     Ok(std::mem::take(unsent).len)
 }
 
-/// A socket whose task is woken once it can go on.
+/// A socket as `Read` and `Write` that wakes its task when an operation that would have blocked can proceed.
 struct Polled<'a, 'b> {
     socket: &'a mut TcpStream,
     cx: &'a mut Context<'b>,
@@ -329,7 +336,7 @@ impl Write for Polled<'_, '_> {
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match parts {
-            // `writev` takes a longer way through the kernel than `send`.
+            // `writev` takes a slower path through the kernel than `send`.
             [record] => self.write(record),
             _ => Self::now(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts)),
         }
@@ -340,7 +347,7 @@ impl Write for Polled<'_, '_> {
     }
 }
 
-/// A socket that does what it can at once.
+/// A socket as non-blocking `Read` and `Write`, which registers no waker.
 struct AtOnce<'a>(&'a TcpStream);
 
 impl Read for AtOnce<'_> {

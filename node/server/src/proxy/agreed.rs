@@ -1,7 +1,6 @@
-//! What a client has set for its connection, so that any member can go on with it.
+//! Records the state that a client has set on its connection, so that it can be replayed at another member.
 //!
-//! In: requests that were answered without an error, and subscriptions as they were confirmed. Out: requests that set the same at another
-//! member.
+//! The state is built from successful requests and confirmed subscriptions, and is converted back into requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +10,7 @@ use crate::net::requests::Requests;
 use crate::state::acl::{Acl, DEFAULT};
 use crate::state::pubsub::Kind;
 
-/// What has one value at a time, in the order in which it is set at the next member.
+/// The single-valued settings, in the order in which they are replayed at the next member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Setting {
     User,
@@ -33,7 +32,7 @@ pub(crate) enum ReplyMode {
     #[default]
     On,
     Off,
-    /// Not the reply to the next request; this one was CLIENT REPLY SKIP itself.
+    /// The current request is `CLIENT REPLY SKIP`, so the reply to the next request is skipped.
     SkipNext,
     Skip,
 }
@@ -42,23 +41,23 @@ type Request = Vec<Vec<u8>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Agreed {
-    /// The user that it has authenticated as.
+    /// The user that the client has authenticated as.
     user: Option<Vec<u8>>,
-    /// The last request that set each.
+    /// The last request that changed each setting.
     settings: BTreeMap<Setting, Request>,
-    /// The requests that asked to hear of changed keys: each may have added prefixes.
+    /// All `CLIENT TRACKING ON` requests, since each may have added prefixes.
     tracking: Requests,
     subscriptions: BTreeSet<(Kind, Box<[u8]>)>,
     is_bound: bool,
 }
 
 impl Agreed {
-    /// Whether a request may set something: then it has to be noted once it was answered.
+    /// Whether a command may change the connection's state. If so, the request must be recorded once it is answered.
     pub(crate) fn concerns(name: &[u8]) -> bool {
         matches!(name, b"auth" | b"client" | b"hello" | b"select")
     }
 
-    /// Notes a request that was answered without an error.
+    /// Records a request that was answered without an error.
     pub(crate) fn note(&mut self, args: &[&[u8]]) {
         let lower = |index: usize| args.get(index).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
         match (lower(0).as_slice(), args) {
@@ -89,7 +88,7 @@ impl Agreed {
                 (b"no-evict", _) => self.set(Setting::Evict, args),
                 (b"no-touch", _) => self.set(Setting::Touch, args),
                 (b"tracking", _) if value.eq_ignore_ascii_case(b"on") => {
-                    // Its number means another connection at another member.
+                    // The client id after REDIRECT would refer to a different connection at another member.
                     self.is_bound |= args.iter().any(|arg| arg.eq_ignore_ascii_case(b"redirect"));
                     self.tracking.add(args);
                 }
@@ -105,7 +104,7 @@ impl Agreed {
         self.set(Setting::User, auth);
     }
 
-    /// As [`note`](Self::note), for a request that another member has answered.
+    /// Like [`record`](Self::record), for a request that another member has answered.
     pub(crate) fn note_forwarded(&mut self, args: &[&[u8]], acl: &Acl) {
         // Only the full name of a bucket has a zero byte.
         let bucket = |agreed: &Self| agreed.user.clone().filter(|user| user.contains(&0));
@@ -117,7 +116,8 @@ impl Agreed {
         }
     }
 
-    /// Notes which bucket the client's password opens. By its bare name no member lets a client into a bucket.
+    /// Resolves the user to the full name of the bucket that the client's password opens. No member admits a client to
+    /// a bucket by its short name alone.
     pub(crate) fn find_bucket(&mut self, acl: &Acl) {
         if let Some([_, name, password]) = self.settings.get(&Setting::User).map(Vec::as_slice)
             && self.user.as_ref() == Some(name)
@@ -127,17 +127,17 @@ impl Agreed {
         }
     }
 
-    /// Notes who the client is, whether it has given a password or not.
+    /// Sets the client's user, whether or not it has sent a password.
     pub(crate) fn become_user(&mut self, user: &[u8]) {
         self.user = Some(user.to_vec());
     }
 
-    /// Has requests beyond the rate of the client's bucket refused.
+    /// Makes the primary reject requests that exceed the rate limit of the client's bucket, instead of delaying them.
     pub(crate) fn be_impatient(&mut self) {
         self.set(Setting::Impatience, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
     }
 
-    /// Tells the primary that the client takes the cluster for one server. Older members ignore it.
+    /// Tells the primary that the client treats the cluster as one server. Older members ignore this.
     pub(crate) fn be_proxied(&mut self, writer: u64) {
         self.set(Setting::Proxied, &[b"CLIENT", b"FORWARDED", b"PROXIED"]);
         if writer != 0 {
@@ -149,7 +149,7 @@ impl Agreed {
         self.user.as_deref()
     }
 
-    /// The library that the client says it uses; empty if it says nothing.
+    /// The library name that the client has reported, or an empty string.
     pub(crate) fn library(&self) -> &[u8] {
         self.settings.get(&Setting::LibraryName).and_then(|args| args.last()).map_or(&[], Vec::as_slice)
     }
@@ -158,7 +158,7 @@ impl Agreed {
         self.settings.insert(setting, args.iter().map(|arg| arg.to_vec()).collect());
     }
 
-    /// Notes how it is told of changed keys.
+    /// Sets the requests that enable the client's key tracking.
     pub(crate) fn track(&mut self, requests: Requests) {
         self.tracking = requests;
     }
@@ -167,7 +167,7 @@ impl Agreed {
         self.subscriptions.insert((kind, name.into()));
     }
 
-    /// Notes a message that confirms a subscription or its end. Returns whether it was one.
+    /// Records a message that confirms a subscribe or unsubscribe. Returns false for any other message.
     pub(crate) fn confirm(&mut self, message: &[u8]) -> bool {
         let Some((word, name)) = beginning(message) else { return false };
         let is = |confirmation: &str| confirmation.as_bytes() == word;
@@ -183,7 +183,7 @@ impl Agreed {
         true
     }
 
-    /// Whether the client is subscribed to what a message was published to.
+    /// Whether the client is still subscribed to a message's channel or pattern. True for other kinds of push.
     pub(crate) fn wants(&self, message: &[u8]) -> bool {
         let Some((word, Some(name))) = beginning(message) else { return true };
         let kind = match word {
@@ -195,7 +195,7 @@ impl Agreed {
         self.subscriptions.contains(&(kind, name.into()))
     }
 
-    /// It cannot go on at another member.
+    /// Marks the connection as bound to its current primary: its state cannot be replayed at another member.
     pub(crate) fn bind(&mut self) {
         self.is_bound = true;
     }
@@ -204,7 +204,7 @@ impl Agreed {
         self.is_bound
     }
 
-    /// Whether the client hears of something between its requests.
+    /// Whether the client may receive pushes: messages or invalidations.
     pub(crate) fn listens(&self) -> bool {
         self.is_subscribed() || self.tracks()
     }
@@ -222,8 +222,9 @@ impl Agreed {
         if version.is_some_and(|version| version == b"3") { Protocol::Resp3 } else { Protocol::Resp2 }
     }
 
-    /// The requests that set the same at another member. Where `marks` says so, each gets a reply. Otherwise subscriptions get none, and stand before
-    /// a request that does. A client that is introduced needs no password.
+    /// Returns the requests that replay this state at another member. If `marks` is set, that member marks its replies,
+    /// and each request gets one. Otherwise subscriptions get no reply, so they are followed by a request that does. A
+    /// client with an `introduction` needs no password.
     pub(crate) fn as_requests(&self, marks: bool, introduction: Option<[Vec<u8>; 3]>) -> Requests {
         let mut requests = Requests::default();
         let is_introduced = introduction.is_some();
@@ -234,7 +235,7 @@ impl Agreed {
         for (setting, request) in &self.settings {
             match (setting, request.last()) {
                 (Setting::User, _) if is_introduced => {}
-                // Every user may call HELLO, and not every one CLIENT SETNAME.
+                // Every user may call HELLO, but not every user may call CLIENT SETNAME.
                 (Setting::Name, Some(name)) => requests.add(&[b"HELLO", version, b"SETNAME", name]),
                 _ => requests.add(&request.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             }
@@ -257,7 +258,7 @@ impl Agreed {
     }
 }
 
-/// The first word of a push, and the string behind it if there is one.
+/// The first word of a push, and the string after it if there is one.
 pub(crate) fn beginning(message: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let line_end = |bytes: &[u8]| bytes.windows(2).position(|end| end == b"\r\n");
     let string = |bytes: &[u8]| -> Option<(usize, usize)> {

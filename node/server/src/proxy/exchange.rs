@@ -1,7 +1,8 @@
-//! One request that other members execute for a client of this one: as a whole, or in parts.
+//! A proxied request: one that other members execute for a client of this member, as a whole or in parts.
 //!
-//! Owns the request's parts until each has a reply ([`Exchange`]), and joins these to the one that the client gets. In: parts, and what becomes of them on
-//! the connections that clients share ([`Pool`](super::pool::Pool)). Out: a reply. A part that was not executed comes back, and is sent again by the newest ring.
+//! A [`ProxiedRequest`] holds the request's parts until each has a reply, and merges those into the client's reply. The
+//! parts are sent over pooled connections ([`Pool`](super::pool::Pool)). A part that was not executed is requeued, and
+//! sent again according to the newest ring.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -16,18 +17,18 @@ use super::window::ReplyWindow;
 use crate::net::requests::Requests;
 use crate::state::registry::Client;
 
-/// What the exchanges of one connection have in common.
+/// The state that the proxied requests of one client connection share.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) client: Arc<Client>,
-    /// The ring by which the exchanges that are under way were sent, and on whose terms. By other ones they go other connections, where a request could overtake the
-    /// one before it.
+    /// The ring epoch and the settings with which the requests in flight were sent. With a different ring or different
+    /// settings a request would use another connection, and could overtake an earlier one.
     ring: Cell<RingEpoch>,
     terms: RefCell<Option<Rc<Terms>>>,
     under_way: Cell<usize>,
-    /// No other exchange may begin until those in progress have ended.
+    /// No other request may start until those in flight have ended.
     is_exclusive: Cell<bool>,
-    /// How many bytes its exchanges hold.
+    /// The memory use of the caller's proxied requests, in bytes.
     bytes: Cell<usize>,
     window: ReplyWindow,
     has_returned: Cell<bool>,
@@ -47,8 +48,8 @@ impl Caller {
         })
     }
 
-    /// Whether an exchange may be sent by this ring and on these terms. Those that were sent by other ones have to be answered first.
-    /// An exclusive exchange overlaps with no other.
+    /// Returns whether a request may be sent now with this ring and these settings. Requests that were sent with
+    /// different ones must be answered first. An exclusive request overlaps with no other.
     pub(crate) fn goes_by(&self, ring: RingEpoch, terms: &Rc<Terms>, is_exclusive: bool) -> bool {
         let is_same = self.ring.get() == ring && self.terms.borrow().as_ref() == Some(terms);
         if !self.is_idle() {
@@ -75,17 +76,18 @@ impl Caller {
         self.bytes.get()
     }
 
-    /// Whether parts have come back since this was last asked.
+    /// Whether any part was requeued since the last call.
     pub(crate) fn take_returned(&self) -> bool {
         self.has_returned.take()
     }
 }
 
-/// The reply to a request for a shard that has given away its last slots. Their new shards may have been asked before these came.
+/// The reply to a request for a shard whose last slots have migrated away. The shards that own them now may have
+/// executed the request before the slots arrived.
 pub(crate) const SHARD_GONE: &str =
     "TRYAGAIN a shard has been removed meanwhile, and the request was executed in the others only";
 
-/// A slot that leads to a shard by this ring. None if the shard has none.
+/// The shard's first slot in this ring, for routing. `None` if the shard has no slots.
 pub(crate) fn slot_of_shard(ring: &Ring, shard: ShardId) -> Option<Slot> {
     Some(ring.shards.get(&shard)?.slots.first()?.first)
 }
@@ -94,23 +96,25 @@ pub(crate) fn slot_of_shard(ring: &Ring, shard: ShardId) -> Option<Slot> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     Slot(Slot),
-    /// The primary of a shard, whichever slots it has when the part is sent again. The slot is one that it had at first.
+    /// The primary of a shard, whichever slots the shard owns when the part is retried. The slot is one that it owned
+    /// initially.
     Shard(ShardId, Slot),
     Member(Holder),
 }
 
-/// What one member is asked for.
+/// The part of a request that one member executes.
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) target: Target,
     /// One request, or a transaction. Only the last reply counts.
     pub(crate) requests: Requests,
-    /// It changes nothing, so it may be executed twice.
+    /// The part changes nothing, so it may be executed twice.
     pub(crate) is_read: bool,
     reply: RefCell<PartReply>,
-    /// It was lost before. A part whose reply is too long has the primary close the connection, with all that is on it.
+    /// The part was already lost once. If its reply is too long, the primary closes the connection, which loses every
+    /// request on it.
     was_lost: Cell<bool>,
-    /// It has come back at least once.
+    /// The part was requeued at least once.
     pub(crate) has_failed: Cell<bool>,
 }
 
@@ -132,7 +136,8 @@ impl Part {
         }
     }
 
-    /// The slot that leads to its primary by this ring. None if it has to change a shard that is gone.
+    /// The slot by which to route the part in this ring. `None` for a write to a shard that no longer exists, and for a
+    /// part that targets a member.
     pub(crate) fn slot_by(&self, ring: Option<&Ring>) -> Option<Slot> {
         match (self.target, ring) {
             (Target::Shard(shard, slot), Some(ring)) => slot_of_shard(ring, shard).or(self.is_read.then_some(slot)),
@@ -144,7 +149,7 @@ impl Part {
 
 #[derive(Debug)]
 enum PartReply {
-    /// It is to be sent, or was not executed.
+    /// The part has yet to be sent, or was sent and not executed.
     Back,
     UnderWay,
     Given(Vec<u8>),
@@ -162,12 +167,12 @@ pub(crate) struct Exchange {
     reply_bytes: Cell<usize>,
 }
 
-/// How an exchange stands.
+/// The state of a proxied request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     UnderWay,
     Answered,
-    /// It can never be answered.
+    /// The outcome is unknown, so the request can never be answered.
     Lost,
 }
 
@@ -189,7 +194,7 @@ impl Exchange {
         Rc::new(exchange)
     }
 
-    /// An exchange whose only part, of this size, is on its way to the source that the cluster follows.
+    /// Creates a request whose only part, of size `bytes`, is already in flight to the migration source.
     pub(crate) fn with_source(caller: &Rc<Caller>, terms: &Rc<Terms>, bytes: usize) -> Rc<Self> {
         let part = Part::of_requests(Target::Slot(Slot::FIRST), Requests::default(), false);
         part.reply.replace(PartReply::UnderWay);
@@ -215,7 +220,7 @@ impl Exchange {
         }
     }
 
-    /// The parts that are to be sent, by their numbers. Each counts as sent once it is taken.
+    /// Yields the unsent parts with their indices, and marks each as in flight when it is yielded.
     pub(crate) fn take_unsent(&self) -> impl Iterator<Item = (usize, &Part)> {
         let unsent = self.parts.iter().enumerate().filter(|(_, part)| matches!(*part.reply.borrow(), PartReply::Back));
         unsent.inspect(|(_, part)| *part.reply.borrow_mut() = PartReply::UnderWay)
@@ -232,13 +237,14 @@ impl Exchange {
         self.note(number, PartReply::Given(reply));
     }
 
-    /// A part was not executed.
+    /// Requeues a part that was not executed.
     pub(crate) fn take_back(&self, number: usize) {
         self.caller.has_returned.set(true);
         self.note(number, PartReply::Back);
     }
 
-    /// It is unknown what became of a part. A read is sent once more, unless it could see a later write of its client.
+    /// Handles a part whose outcome is unknown. A read is retried once, unless it could then observe a later write of
+    /// its client.
     pub(crate) fn lose(&self, number: usize, precedes_write: bool) {
         if !precedes_write && self.part(number).is_some_and(|part| part.is_read && !part.was_lost.replace(true)) {
             return self.take_back(number);
@@ -258,7 +264,8 @@ impl Exchange {
         }
     }
 
-    /// The reply, once all parts are answered. An empty answer stands for a member that is gone.
+    /// The merged reply, once all parts are answered. An empty reply to a part stands for a member that is gone, and is
+    /// skipped.
     pub(crate) fn reply(&self) -> Vec<u8> {
         let take = |part: &Part| match &mut *part.reply.borrow_mut() {
             PartReply::Given(reply) => std::mem::take(reply),

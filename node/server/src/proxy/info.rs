@@ -1,7 +1,7 @@
 //! INFO at the proxy port: the texts of all primaries, merged into that of one standalone server.
 //!
-//! Counts and sizes are added, and ratios are computed from the sums. What describes a process (its version, uptime and
-//! replicas) is that of the first primary.
+//! Counts and sizes are added, and ratios are computed from the sums. Fields that describe a process (its version,
+//! uptime and replicas) are taken from the first primary.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ const GREATEST: &str = "loading aof_enabled rdb_bgsave_in_progress active_defrag
     client_recent_max_input_buffer client_recent_max_output_buffer paused_timeout_milliseconds storage_unsynced_ms \
     number_of_cached_scripts rdb_last_bgsave_time_sec rdb_current_bgsave_time_sec aof_last_rewrite_time_sec \
     aof_current_rewrite_time_sec";
-/// Words that give way to any other, so that one shard's problem shows.
+/// Status values that any other value overrides, so that a problem in one shard is visible.
 const HEALTHY: [&str; 3] = ["ok", "none", "Writing"];
 
 /// The values that the primaries have for each name, and the names in the order of their first appearance.
@@ -94,7 +94,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// `None` where the first value stands for all.
+    /// Merges a numeric field. Returns `None` if the first primary's value should be used.
     fn merge_numbers(&self, name: &str) -> Option<f64> {
         let is_percentile = name.strip_prefix('p').is_some_and(|percent| percent.parse::<f64>().is_ok());
         Some(match name {

@@ -1,7 +1,8 @@
-//! For whom a member speaks that forwards a client's requests: the client's address and its user.
+//! The signed identity that a member presents when it forwards a client's requests: the client's address and user.
 //!
-//! The primary believes it because the member proves that it knows the ring's secret. So a client whose password was changed goes on, as one does that
-//! is connected to the primary itself, and is listed under its own address. The proof names the process that it is for.
+//! The primary trusts it because the member proves that it knows the ring's secret. A forwarded client is therefore
+//! listed under its own address, and stays connected when its password changes, like a direct client. The proof is
+//! valid for one receiving process only.
 
 use std::net::SocketAddr;
 
@@ -10,16 +11,16 @@ use ringmaster_runtime::peer::Secrets;
 
 const ROLE: &[u8] = b"forwarded client";
 
-/// Whom a connection to the primary belongs to.
+/// The identity of the client for which an upstream connection is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Introduction {
-    /// None where the client has not authenticated.
+    /// `None` if the client has not authenticated.
     pub(crate) user: Option<Vec<u8>>,
     pub(crate) addr: SocketAddr,
 }
 
 impl Introduction {
-    /// The arguments by which another member knows it.
+    /// Returns the user, the address and the proof, as arguments that the process `to` can verify.
     pub(crate) fn sign(&self, to: Holder, secrets: &Secrets) -> [Vec<u8>; 3] {
         let Self { user, addr } = self;
         let proof: String =
@@ -27,7 +28,8 @@ impl Introduction {
         [user.clone().unwrap_or_default(), addr.to_string().into_bytes(), proof.into_bytes()]
     }
 
-    /// Reads these arguments. None if no member of this ring has signed them for this process.
+    /// Parses the arguments from [`Self::sign`]. Returns `None` unless a member of this ring has signed them for this
+    /// process.
     pub(crate) fn read(args: &[&[u8]], me: Holder, secrets: &Secrets) -> Option<Self> {
         let [user, addr, proof] = args else { return None };
         let user = (!user.is_empty()).then(|| user.to_vec());
@@ -40,7 +42,7 @@ impl Introduction {
 
     fn transcript(&self, to: Holder) -> Vec<u8> {
         let addr = self.addr.to_string();
-        // Only the last part has a length of its own choice.
+        // Only the last part is arbitrary bytes, so the encoding is unambiguous.
         let fixed = format!("{} {} {addr} {} ", to.member, to.boot, self.user.is_some());
         [fixed.as_bytes(), self.user.as_deref().unwrap_or_default()].concat()
     }

@@ -8,24 +8,25 @@ use ringmaster_runtime::env::boot_now;
 
 use super::info::merge_info;
 
-/// How many entries of a log a request gets that names no count.
+/// How many log entries a request without a count returns.
 const LOG_ENTRIES: i64 = 10;
 
-/// A [`Merge`], with what it needs to know of the request.
+/// A [`Merge`] strategy, with the details of the request that it needs.
 #[derive(Debug)]
 pub(crate) enum Join {
     Plain(Merge),
     /// For each reply, the positions of its elements.
     ByKey(Vec<Vec<usize>>),
     Newest(usize),
-    /// Each reply is that of an EXEC. For each queued command: the replies and elements that answer it.
+    /// Each reply is an EXEC's. For each queued command: the (reply, element) indices of its results, and how to merge
+    /// them.
     Transaction(Vec<(Vec<(usize, usize)>, Join)>),
 }
 
 impl Join {
     pub(crate) const ONE: Self = Self::Plain(Merge::Same);
 
-    /// For a request that several members get as it is.
+    /// The strategy for a request that is sent unchanged to several members.
     pub(crate) fn of(merge: Merge, args: &[&[u8]]) -> Self {
         if merge != Merge::Newest {
             return Self::Plain(merge);
@@ -92,7 +93,7 @@ pub(crate) fn is_error(reply: &[u8]) -> bool {
     reply.starts_with(b"-")
 }
 
-/// An entry of SLOWLOG has its time after its id, and an entry of ACL LOG at its end.
+/// The timestamp of a log entry: the field after the id for SLOWLOG, and the last field for ACL LOG.
 fn time_of(entry: &[u8]) -> i64 {
     match elements(entry).as_slice() {
         [_, time, _, _, _, _] => number(time),
@@ -119,7 +120,7 @@ fn text_like(model: &[u8], text: &[u8]) -> Vec<u8> {
     [format!("{kind}{}\r\n{format}", format.len() + text.len()).as_bytes(), text, b"\r\n"].concat()
 }
 
-/// The number that a reply is; 0 if it is none.
+/// The value of an integer reply, or 0 for any other reply.
 pub(super) fn number(reply: &[u8]) -> i64 {
     reply.strip_prefix(b":").and_then(|text| text.strip_suffix(b"\r\n")).and_then(parse_int).unwrap_or(0)
 }

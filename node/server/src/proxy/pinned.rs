@@ -1,13 +1,18 @@
-//! A connection whose requests the primary executes. With cluster mode off, a client that does not know of clusters may connect to any
-//! member, and stays connected while the primary changes. Whatever it asks is answered by the primary, and so all
-//! members together are one server. With cluster mode on, it is for a while after a handover, and for requests about data alone ([`Detour`]).
+//! A pinned connection: this member forwards one client's requests to the primary over a dedicated upstream connection.
 //!
-//! Owns the client's socket from the first request that this member may not execute until the end, or that of the detour, and a socket to the primary. In: the
-//! client's requests. Out: the primary's replies, as they come. Requests are kept until their replies were passed on. A member that is no
-//! longer the primary replies MOVED to the first request that it has not executed, and executes none after it. These requests are then sent
-//! to the next primary. What the client has set for its connection is sent ahead of them, and a transaction is sent as a whole. If a
-//! primary vanishes without a word, it is unknown what became of its requests, and the client's connection is closed. A client that listens to
-//! channels hears the former primary until the next one knows its subscriptions.
+//! With cluster mode off, a client that is not cluster-aware may connect to any member, and stays connected while the
+//! primary changes. The primary answers all of its requests, so the members together act as one server. In cluster mode
+//! a connection is pinned only temporarily, such as for data commands just after a handover ([`TempForwarding`]).
+//!
+//! This module owns the client's socket from the first request that this member may not execute, until the connection
+//! or the temporary forwarding ends. Replies are streamed to the client as they arrive, and each request is kept until
+//! its reply has been passed on.
+//!
+//! A member that is no longer the primary replies MOVED to the first request that it has not executed, and executes
+//! none after it. Those requests are then sent to the next primary, preceded by the client's connection state. A
+//! transaction is resent as a whole. If a primary disappears without such a reply, the outcome of its requests is
+//! unknown, and the client's connection is closed. A subscriber keeps receiving messages from the former primary until
+//! the next one has its subscriptions.
 //!
 //! ```text
 //! input:  sent, and in MULTI answered with QUEUED │ sent │ not yet sent │ incomplete
@@ -61,10 +66,11 @@ use crate::state::topology::{Topology, ring_changes};
 const SENT_MAX: usize = 4_096;
 /// While no request waits, the pauses between attempts to reach the primary grow up to this.
 const RETRY_MAX: Duration = Duration::from_millis(100);
-/// How long the next primary may take to accept a detour's connection. Where a NetworkPolicy keeps members from each other, it never does.
+/// The connect timeout for handover forwarding. If a NetworkPolicy blocks traffic between members, the connection never
+/// succeeds.
 const DETOUR_DIAL_LIMIT: Duration = Duration::from_millis(100);
 
-/// The parts of a connection that begins to be forwarded. The present request of the input is the first one to forward.
+/// The parts of a connection that is about to be pinned. The input's current request is the first one to forward.
 pub(crate) struct Parts {
     pub(crate) thread: Rc<Thread>,
     pub(crate) stream: ClientStream,
@@ -72,24 +78,25 @@ pub(crate) struct Parts {
     pub(crate) input: Input,
     pub(crate) limits: ParseLimits,
     pub(crate) carried: Carried,
-    /// If the present request has waited for data here: its offset in the input, and until when it may wait.
+    /// If the current request has already blocked at this member: its offset in the input, and its deadline.
     pub(crate) waits_until: Option<(u64, Option<Mono>)>,
-    /// None with cluster mode off.
+    /// Set if the connection is pinned only temporarily. `None` with cluster mode off.
     pub(crate) detour: Option<Detour>,
 }
 
-/// What goes on at the next member.
+/// The session state that is transferred to the next member.
 pub(crate) struct Carried {
     pub(crate) agreed: Agreed,
     /// Which replies the client wants.
     pub(crate) mode: ReplyMode,
-    /// A transaction that the client began here. Its replies have been given.
+    /// A transaction that the client began here. The client already has the replies to these requests.
     pub(crate) begun: Requests,
-    /// What it is subscribed to here. It ends once the primary knows of it.
+    /// The client's subscriptions at this member. They end once the primary has them.
     pub(crate) subscriptions: Option<Box<Subscriptions>>,
 }
 
-/// Forwards until either side ends the connection, or this member is to go on with it.
+/// Forwards until either side closes the connection, or until this member resumes serving it. In that case, returns the
+/// connection.
 pub(crate) async fn run(parts: Parts) -> Option<Returned> {
     let Parts { thread, stream, registration, input, limits, carried, waits_until, mut detour } = parts;
     let Carried { agreed, mode, begun, subscriptions } = carried;
@@ -166,7 +173,7 @@ pub(crate) async fn run(parts: Parts) -> Option<Returned> {
             }
         };
         if goes_on.is_break() {
-            // The replies that are due are written as far as the client's socket takes them at once.
+            // Before closing, write as many pending replies as the client's socket accepts without blocking.
             let _ = forward.write();
             return None;
         }
@@ -179,7 +186,7 @@ enum Event {
     FromClient(io::Result<()>),
     Ready(io::Result<()>),
     Upstream(Arrived),
-    /// Something happened on the way to the former primary. None: it is heard for long enough.
+    /// An event on the connection to the former primary. `None` means that the overlap has timed out.
     Former(Option<Arrived>),
     /// This member was the primary, and has messages for the client.
     Mail,
@@ -196,44 +203,45 @@ struct Forward {
     mode: ReplyMode,
     /// A transaction that the client began at this member.
     begun: Requests,
-    /// The same as in [`Parts`].
+    /// See [`Parts::waits_until`].
     waits_until: Option<(u64, Option<Mono>)>,
     to_client: Vec<u8>,
-    /// Messages that wait until the client has all of a reply.
+    /// Messages that are held back until the client has received the whole of a partly sent reply.
     messages: VecDeque<Vec<u8>>,
     message_bytes: usize,
     /// Requests whose replies have not been passed on. The requests of a transaction all stay until it is executed.
     sent: VecDeque<Request>,
-    /// How many of these requests, from the first on, were answered with QUEUED and the like.
+    /// How many requests at the start of `sent` were answered within a transaction, with QUEUED or the like.
     answered: usize,
-    /// The first of these requests that is still to be sent to this primary.
+    /// The index in `sent` of the first request that has yet to be sent to this primary.
     unsent: usize,
     in_transaction: bool,
-    /// The same by the requests that were taken, whether they are answered or not.
+    /// Like `in_transaction`, but according to the requests that were read, whether or not they are answered.
     is_queueing: bool,
     watches: bool,
-    /// Replies cannot be counted any more: the client listens at a primary that does not mark them.
+    /// Replies can no longer be counted, because the client has subscribed at a primary that does not mark its replies.
     opaque: bool,
     /// Nothing more is read.
     ending: bool,
-    /// The client sends nothing more, but may wait for replies.
+    /// The client has closed its sending side, but may still wait for replies.
     has_said_all: bool,
-    /// While the client takes no replies, more of its requests may be read.
+    /// More requests may be read although the client is not reading its replies.
     reads_ahead: bool,
     upstream: Option<Upstream>,
     overlap: Option<Overlap>,
-    /// How often the primary was looked for in vain.
+    /// The number of attempts to reach the primary since the last success.
     attempts: u32,
-    /// When to give up on a former primary that still owes replies.
+    /// When to give up on a former primary that still has unanswered requests.
     patience: Option<Pin<Box<Sleep>>>,
-    /// When a client of a retired member may be let go, if it sends nothing until then.
+    /// When a retired member may close the connection, if the client stays idle until then.
     farewell: Option<Pin<Box<Sleep>>>,
-    /// None with cluster mode off.
+    /// Set if the connection is pinned only temporarily. `None` with cluster mode off.
     detour: Option<Detour>,
 }
 
 impl Forward {
-    /// Does all that can be done without waiting. Breaks if the connection is to end, or returns.
+    /// Makes as much progress as is possible without waiting. Breaks if the connection must be closed, or if this
+    /// member resumes serving it.
     fn turn(&mut self) -> ControlFlow<()> {
         let topology = self.thread.rings.newest();
         let marks = topology.as_deref().is_some_and(marks_replies);
@@ -244,7 +252,7 @@ impl Forward {
         let has_taken_all = self.owed() < SENT_MAX;
         let slot = self.detour.as_ref().map(|detour| detour.slot);
         let primary = topology.as_deref().and_then(|topology| primary_of(topology, slot));
-        // Where a connection is kept for what is watched on it, other requests may go elsewhere meanwhile.
+        // If the upstream connection is stored for its watched keys, other requests may go elsewhere meanwhile.
         let watches = self.watches && !self.detour.as_ref().is_some_and(|detour| detour.is_alone);
         let is_quiet = self.sent.is_empty() && !watches && !self.in_transaction;
         let moved_on =
@@ -278,7 +286,8 @@ impl Forward {
         self.show_transaction();
         self.note_holdings();
         let done = is_quiet && self.to_client.is_empty();
-        // If replies are not counted, only the primary knows when it has given the last one. It then ends the connection.
+        // If replies are not counted, only the primary knows when it has sent the last one. It then closes the
+        // connection.
         let has_all = self.has_said_all && !(self.opaque && self.upstream.is_some());
         let is_between = self.input.unparsed() == 0;
         self.farewell = None;
@@ -286,8 +295,8 @@ impl Forward {
             return ControlFlow::Break(());
         }
         if done && is_between && self.is_let_go() {
-            // This is between two requests: the client connects again, to a member that stays. But the next request may have come while this thread was
-            // busy.
+            // The client is between two requests, so close the connection and let it reconnect to another member. But
+            // first check whether the next request has arrived while this thread was busy.
             self.read()?;
             if self.input.unparsed() > 0 {
                 return self.turn();
@@ -325,7 +334,8 @@ impl Forward {
         ControlFlow::Continue(())
     }
 
-    /// Whether the client of a retired member is to connect to another one now. If it is to do that later, the connection looks again then.
+    /// Whether the client of a retired member should reconnect to another member now. If that is due later, sets a
+    /// timer to check again.
     fn is_let_go(&mut self) -> bool {
         if let Some(detour) = &self.detour {
             self.farewell = Some(Box::pin(tokio::time::sleep(detour.left())));
@@ -359,8 +369,9 @@ impl Forward {
         }
     }
 
-    /// Leaves a primary that owes no reply: the next request goes to the next primary. Breaks if this one keeps something that cannot be
-    /// carried on. The client then connects again, and sets everything anew.
+    /// Drops the connection to a primary that has no unanswered requests, so that the next request goes to the next
+    /// primary. Breaks if the primary has state that cannot be transferred. The client must then reconnect and set up
+    /// its state again.
     fn leave_primary(&mut self, is_there: bool) -> ControlFlow<()> {
         if self.watches && self.fail_detour(Failure::NotPrimary) {
             return ControlFlow::Continue(());
@@ -375,7 +386,7 @@ impl Forward {
             self.overlap = Some(Overlap::with(former, None));
         }
         if is_greeted && self.agreed.tracks() && self.agreed.protocol() == Protocol::Resp3 {
-            // Nobody tells what changed between the one primary and the other.
+            // Changes during the switch of primaries are not reported, so invalidate the client's whole cache.
             self.to_client.extend_from_slice(&encode(|push| {
                 push.push(2);
                 push.bulk(b"invalidate");
@@ -385,7 +396,7 @@ impl Forward {
         ControlFlow::Continue(())
     }
 
-    /// Counts the memory that is held for the client, as for any other client.
+    /// Counts the connection's buffers as client memory, as for any other client.
     fn note_holdings(&self) {
         let (query, replies) = (self.input.bytes().saturating_add(self.unwritten_bytes()), self.unread_bytes());
         let connections = self.upstream.as_ref().map_or(0, Upstream::held_bytes);
@@ -397,7 +408,8 @@ impl Forward {
         self.thread.shared.registry.keep_within(self.thread.limits().memory_bytes_max);
     }
 
-    /// Whether more of the client's requests may be taken. A client that takes no replies may have to get rid of its requests first.
+    /// Whether more input may be read. A client that is not reading replies may have to finish sending its pipeline
+    /// first.
     fn may_read(&self) -> bool {
         let is_ahead = self.owed() > 0 && self.input.bytes() >= READ_AHEAD_BYTES_MAX;
         let keeps_up = self.owed() < SENT_MAX && self.unwritten_bytes() < READ_AHEAD_BYTES_MAX && !is_ahead;
@@ -405,17 +417,19 @@ impl Forward {
         !self.ending && !self.has_said_all && if is_stuck { self.reads_ahead } else { keeps_up }
     }
 
-    /// How many bytes there are for the client that its socket has not taken yet.
+    /// The bytes of replies and messages that are not yet written to the client's socket.
     fn unread_bytes(&self) -> usize {
         self.to_client.len().saturating_add(self.message_bytes)
     }
 
-    /// How many bytes the primary has not taken yet. If replies are not counted, nothing else shows that it does not keep up.
+    /// The bytes that are not yet written to the primary's socket. If replies are not counted, this is the only sign
+    /// that the primary is not keeping up.
     fn unwritten_bytes(&self) -> usize {
         self.upstream.as_ref().map_or(0, Upstream::unwritten_bytes)
     }
 
-    /// How many requests have had no reply at all. The requests of a transaction are kept until it is executed, but have had one.
+    /// The number of requests without any reply. A transaction's queued requests stay in `sent` until it is executed,
+    /// but count as answered.
     fn owed(&self) -> usize {
         self.sent.len().saturating_sub(self.answered)
     }
@@ -436,7 +450,7 @@ impl Forward {
         ControlFlow::Continue(())
     }
 
-    /// Writes to the client as much as its socket takes.
+    /// Writes to the client until its socket is full.
     fn write(&mut self) -> ControlFlow<()> {
         while !self.to_client.is_empty() {
             match self.stream.try_write(&self.to_client) {
@@ -471,24 +485,24 @@ impl Forward {
             self.unsent = self.unsent.saturating_add(1);
         }
         if self.opaque {
-            // What was sent cannot be sent again, so none of it is kept.
+            // Without counted replies, requests cannot be resent, so there is no need to keep them.
             self.sent.clear();
             (self.answered, self.unsent) = (0, 0);
         }
         ControlFlow::Continue(())
     }
 
-    /// Acts on an event of the connection to the primary.
+    /// Handles an event on the connection to the primary.
     fn take(&mut self, arrived: Arrived) -> ControlFlow<()> {
         match arrived {
             Arrived::Nothing => {}
             Arrived::NotThere if self.fail_detour(Failure::NotThere) => {}
             Arrived::NotThere => self.upstream = None,
-            // The primary has given every reply that it will, because it was told that no request follows.
+            // The primary closed the connection after its last reply, because this member had closed the sending side.
             Arrived::Gone if self.has_said_all && self.detour.is_none() => self.end_with_replies(),
-            // It is unknown what became of the requests that the primary has not answered.
+            // The outcome of the unanswered requests is unknown.
             Arrived::Gone if self.unsent > self.answered => return ControlFlow::Break(()),
-            // The client reads too slowly, and was sent more than the primary keeps for it.
+            // The client reads too slowly, and has exceeded the primary's output buffer limit.
             Arrived::Gone if self.to_client.len() >= KEPT_BYTES_MAX => return ControlFlow::Break(()),
             Arrived::Gone if !self.sent.is_empty() && self.fail_detour(Failure::NotThere) => {}
             Arrived::Gone => return self.leave_primary(false),
@@ -497,7 +511,7 @@ impl Forward {
         ControlFlow::Continue(())
     }
 
-    /// The connection ends once the client has been given what there is for it.
+    /// Closes the connection once the buffered replies are written to the client.
     fn end_with_replies(&mut self) {
         self.sent.clear();
         (self.answered, self.unsent) = (0, 0);
@@ -528,7 +542,7 @@ impl Forward {
                     } else if is_greeted {
                         pass(&message, false, self.protocol(), &mut self.to_client);
                     }
-                    // What confirms a subscription anew, the client has been told before.
+                    // Drop the confirmation of a replayed subscription: the client has already received one.
                 }
                 Ok(Some(Reply::Moved)) if self.fail_detour(Failure::NotPrimary) => return ControlFlow::Continue(()),
                 Ok(Some(Reply::Moved)) => {
@@ -548,7 +562,8 @@ impl Forward {
         }
     }
 
-    /// The protocol in which the client is to be written to. What a primary sends without marks is written for the client already.
+    /// The protocol to convert replies to. A primary that does not mark replies already sends them in the client's
+    /// protocol, and RESP3 leaves them unchanged.
     fn protocol(&self) -> Protocol {
         let marks = self.upstream.as_ref().is_none_or(|upstream| upstream.marks);
         if marks { self.agreed.protocol() } else { Protocol::Resp3 }
@@ -568,7 +583,7 @@ fn primary_of(topology: &Topology, slot: Option<Slot>) -> Option<(Holder, String
     Some((shard.primary, address.host.clone(), address.client_port))
 }
 
-/// Completes when another thread has something for the client. Returns whether its connection is to end.
+/// Completes when another thread wakes the client. Returns whether its connection must be closed.
 async fn poked(client: &Client) -> bool {
     std::future::poll_fn(|cx| {
         client.register(cx.waker());
@@ -581,7 +596,7 @@ async fn poked(client: &Client) -> bool {
     .await
 }
 
-/// What happens on the way to the former primary; none once it has been heard for long enough.
+/// Waits for an event on the connection to the former primary. Returns `None` once the overlap has timed out.
 async fn former_event(overlap: &mut Option<Overlap>, waiting_bytes: usize) -> Option<Arrived> {
     let Some(Overlap { upstream, ends, .. }) = overlap else { return std::future::pending().await };
     tokio::select! {

@@ -1,7 +1,9 @@
-//! The connections to other members that the clients of one thread share, for requests that leave nothing behind at a connection.
+//! A pool of connections to other members, which the clients of one thread share. It is for requests that leave no
+//! state on a connection.
 //!
-//! Owns a connection for each primary and each kind of client ([`Terms`]), and whose requests are on it, in the order in which their replies come. In: parts of
-//! exchanges. Out: their replies; or that they were not executed, which the former primary says, or nobody can say.
+//! There is one connection for each member and each combination of client settings ([`ClientSettings`]). A connection
+//! queues the parts of proxied requests in the order in which their replies arrive. Each part ends in one of three
+//! ways: it gets a reply, a former primary reports that it was not executed, or its outcome is unknown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -27,26 +29,28 @@ use crate::state::topology::{Topology, ring_changes};
 
 /// A connection is closed after one or two such periods without a request.
 const IDLE: Duration = Duration::from_secs(30);
-/// How often in a row a member may refuse a connection before the clients are told. It may hear of a user a moment later than this one, or be about to start.
+/// How many times in a row a member may refuse a connection before the clients get an error. The member may learn of a
+/// new user slightly later than this one, or may still be starting.
 const REFUSALS_MAX: u32 = 100;
 /// The longest pause before a primary is tried again, in steps of [`RETRY`].
 const PAUSE_STEPS_MAX: u32 = 4;
 
-/// What a client has agreed on that matters to whoever executes its requests.
+/// The settings of a client that affect how another member executes its requests.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Terms {
-    /// None where the client has not authenticated.
+    /// `None` if the client has not authenticated.
     pub(crate) user: Option<Vec<u8>>,
     pub(crate) protocol: Protocol,
-    /// The database, as the client numbers it.
+    /// The database number, as the client sees it.
     pub(crate) db: u8,
-    /// The requests are for members as such. They have their own connections, where no paused write holds them up.
+    /// The requests address a particular member, whatever its role. They use separate connections, so that paused
+    /// writes do not delay them.
     pub(crate) is_admin: bool,
-    /// Marks the changes of a NOLOOP client. Otherwise 0.
+    /// The id that marks the writes of a client with `CLIENT TRACKING NOLOOP`. 0 for other clients.
     pub(crate) writer: u64,
     pub(crate) touches: bool,
     pub(crate) over_tls: bool,
-    /// A request beyond the rate of the client's bucket is refused instead of waiting.
+    /// A request that exceeds the rate limit of the client's bucket is rejected instead of delayed.
     pub(crate) is_impatient: bool,
 }
 
@@ -75,12 +79,13 @@ impl Terms {
 
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
-    /// Those to nobody end after a pause: there may be a primary by then.
+    /// The key `None` is for slots without a known primary. Such a connection fails after a pause, by when there may be
+    /// a primary.
     open: RefCell<BTreeMap<Option<Holder>, Vec<Rc<PooledConnection>>>>,
     failures: RefCell<BTreeMap<Option<Holder>, Failures>>,
 }
 
-/// How often in a row a connection came to nothing, and how many of the last of these failures were refusals.
+/// The number of consecutive connection failures, and of consecutive refusals at their end.
 #[derive(Debug, Default)]
 struct Failures {
     all: u32,
@@ -92,7 +97,7 @@ struct PooledConnection {
     to: Option<Holder>,
     terms: Rc<Terms>,
     asked: RefCell<VecDeque<(Rc<Exchange>, usize)>>,
-    /// How many of these requests may have reached the primary.
+    /// How many parts at the front of `queue` may have reached the primary.
     sent: Cell<usize>,
     has_more: Notify,
 }
@@ -100,13 +105,13 @@ struct PooledConnection {
 /// How a connection ends.
 #[derive(Debug)]
 enum End {
-    /// What has no reply was not executed.
+    /// The unanswered requests were not executed.
     Unheard,
-    /// The same, and the primary does not want to hear this client.
+    /// The primary has refused the client, so no request was executed.
     Refused(String),
-    /// Nobody knows what became of what was sent.
+    /// The outcome of the requests that were sent is unknown.
     Lost,
-    /// Nobody needs it any more. What has no reply was not executed.
+    /// The connection is no longer needed. The unanswered requests were not executed.
     Over,
 }
 
@@ -120,12 +125,12 @@ impl Pool {
         POOL.with(Rc::clone)
     }
 
-    /// Sends the parts of an exchange that are to be sent, each to the primary of its slot.
+    /// Sends each unsent part of a proxied request to its target member.
     pub(crate) fn send(self: &Rc<Self>, thread: &Thread, topology: Option<&Topology>, exchange: &Rc<Exchange>) {
         let ring = topology.map(|topology| &topology.ring);
         for (number, part) in exchange.take_unsent() {
             let to = match (part.target, part.slot_by(ring.map(Arc::as_ref))) {
-                // A member that neither answers nor holds data counts as gone, with its clients.
+                // A member that neither answers nor holds data is treated as gone, together with its clients.
                 (Target::Member(member), _)
                     if part.has_failed.get() && !ring.is_some_and(|ring| is_in_sync(ring, member)) =>
                 {
@@ -145,7 +150,7 @@ impl Pool {
         }
     }
 
-    /// Forgets the requests of a caller that have not left yet. Nobody waits for them any more, and a primary that is stuck would have them pile up.
+    /// Drops the unsent requests of a caller that no longer waits for them. They would pile up if a primary is stuck.
     pub(crate) fn withdraw(&self, caller: &Rc<Caller>) {
         for connection in self.open.borrow().values().flatten() {
             let mut asked = connection.asked.borrow_mut();
@@ -155,7 +160,7 @@ impl Pool {
         }
     }
 
-    /// The connection to a primary for such a client.
+    /// Returns the connection to the member `to` with the request's settings, and opens it if necessary.
     fn to(
         self: &Rc<Self>,
         to: Option<Holder>,
@@ -182,7 +187,8 @@ impl Pool {
         connection
     }
 
-    /// Carries requests and replies until the connection ends. Everything on it is settled in the same moment, so that no request overtakes another.
+    /// Runs a connection until it ends. Then resolves all of its outstanding requests without yielding, so that no
+    /// request overtakes another.
     async fn keep(self: Rc<Self>, connection: Rc<PooledConnection>, upstream: Upstream, shared: Arc<Shared>) {
         let end = carry(&self, &connection, upstream, &shared).await;
         if let Some(connections) = self.open.borrow_mut().get_mut(&connection.to) {
@@ -221,7 +227,8 @@ impl Pool {
         }
     }
 
-    /// Returns how often in a row the primary has refused. Failures of former members are forgotten.
+    /// Records a connection failure, and returns the number of consecutive refusals. Also drops the counts of former
+    /// members.
     fn note_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
         let mut failures = self.failures.borrow_mut();
         if let Some(ring) = shared.rings.get().and_then(|rings| rings.borrow().clone()) {
@@ -286,9 +293,9 @@ async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, s
         let is_empty = connection.asked.borrow().is_empty();
         match (is_former, connection.sent.get()) {
             (true, 0) => return End::Over,
-            // If it lives, it says at once which requests it has not executed.
+            // A former primary that is alive reports immediately which requests it has not executed.
             (true, _) => drop(patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)))),
-            // No change of the ring ends the wait for a member that holds no data.
+            // Admin requests need a timeout too: no ring change ends the wait for a member that holds no data.
             (false, _) if connection.terms.is_admin && !is_empty => {
                 patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)));
             }
@@ -338,7 +345,7 @@ async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, s
                         exchange.give(number, std::mem::take(&mut reply));
                     }
                 }
-                // Nobody on this connection listens to anything.
+                // Pooled connections have no subscriptions and no tracking.
                 Ok(Some(Reply::Message(_))) => {}
                 Ok(Some(Reply::Moved | Reply::Ended)) => return End::Unheard,
                 Err(Broken::Greeting(why)) => return End::Refused(why),
@@ -352,14 +359,14 @@ async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, s
 }
 
 impl PooledConnection {
-    /// How many replies the oldest part gets.
+    /// How many replies the oldest part expects.
     fn replies_due(&self) -> Option<usize> {
         let asked = self.asked.borrow();
         let (exchange, number) = asked.front()?;
         Some(exchange.part(*number)?.requests.replies())
     }
 
-    /// Hands on what was asked for since, as far as there is room.
+    /// Writes the queued parts to the upstream connection, up to its buffer limit.
     fn send(&self, upstream: &mut Option<Upstream>) {
         let Some(requests) = upstream.as_mut().and_then(Upstream::requests) else { return };
         let asked = self.asked.borrow();

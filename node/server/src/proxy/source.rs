@@ -1,4 +1,4 @@
-//! Connections to the Redis or Valkey servers that the cluster follows.
+//! Connections to the source: the Redis or Valkey servers that the cluster migrates from.
 //!
 //! Each client has a [`relay`] for its requests, and each member has a [`listener`] for messages and invalidations.
 //! This file runs the member's side from the first ring to the cut-over.
@@ -25,15 +25,17 @@ use crate::state::following::{Servers, follows};
 use crate::state::thread::Thread;
 use crate::state::topology::ring_changes;
 
-/// How often Sentinels and clusters are asked for their primaries: normally, and at most.
+/// How often Sentinels and clusters are asked for their primaries: the normal and the minimum interval.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// How long messages wait for the source's last ones after the cut-over.
+/// After the cut-over, how long local messages are held back to wait for the source's last ones.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
-/// How long the source is still heard after that. A member that learns of the cut-over late still publishes there.
+/// How long the member still listens to the source after that. A member that learns of the cut-over late still
+/// publishes there.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Returns soon after the cut-over, or with the first ring if that follows no source.
+/// Runs this member's tasks for the source. Returns soon after the cut-over, or at once if the first ring has no
+/// source.
 pub(crate) async fn follow(thread: Rc<Thread>) {
     let shared = &thread.shared;
     let mut rings = shared.rings.get().cloned();

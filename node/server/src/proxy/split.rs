@@ -11,13 +11,14 @@ use super::merge::Join;
 /// The arguments for each slot.
 type Pieces<'a> = Vec<(Slot, Vec<&'a [u8]>)>;
 
-/// A part for each slot of a request.
+/// Splits a request into one part per slot.
 pub(crate) fn request(request: Queued<'_>, is_read: bool) -> (Vec<Part>, Join) {
     let (pieces, join) = by_slot(request);
     (pieces.iter().map(|(slot, args)| Part::new(Target::Slot(*slot), args, is_read)).collect(), join)
 }
 
-/// A transaction for each slot. So the commands on one key keep their order, and are executed together or not at all.
+/// Splits a transaction into one transaction per slot. The commands on one key therefore keep their order, and are
+/// executed together or not at all.
 pub(crate) fn transaction(commands: &[Queued<'_>]) -> (Vec<Part>, Join) {
     let (mut parts, mut part_of_slot, mut joins) = (Vec::new(), BTreeMap::new(), Vec::new());
     for command in commands {

@@ -1,11 +1,12 @@
-//! The connection to the primary: dialled, greeted, and then a stream of requests and replies.
+//! An upstream connection to the primary. It is dialled, greeted with the client's connection state, and then carries
+//! requests and replies.
 //!
-//! Owns the socket. In: requests. Out: replies, of which those are left out that the client has been given before or does not want, and
-//! messages, each as a whole.
+//! It yields replies and whole messages. Replies that the client has already received, or has suppressed, are dropped.
 //!
-//! Both ends are members, so the primary marks what a client's connection leaves open (`CLIENT FORWARDED MARKED`): each request gets one reply,
-//! messages can be told from replies in RESP2 too, and the end of a connection that is meant for the client is announced. A primary of a ring
-//! without [`Feature::ForwardedListeners`](ringmaster_ring::Feature::ForwardedListeners) does not.
+//! Both ends are members, so the primary can add marks where plain RESP is ambiguous (`CLIENT FORWARDED MARKED`): each
+//! request gets exactly one reply, messages are distinguishable from replies even in RESP2, and the primary announces
+//! when the client's connection must be closed. A primary whose ring lacks
+//! [`Feature::ForwardedListeners`](ringmaster_ring::Feature::ForwardedListeners) sends no marks.
 
 use std::future::Future;
 use std::io;
@@ -25,33 +26,38 @@ use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::state::Shared;
 
-/// Tells a member that forwards requests that another member is the primary. No command and no script replies with this kind of error.
+/// Tells a member that forwards requests that another member is the primary. No command and no script replies with this
+/// kind of error.
 pub(crate) const MOVED_ON: &[u8] = b"!5\r\nMOVED\r\n";
-/// The request was executed, and has no reply. As [`MOVED_ON`], this is a kind of error with which no command and no script replies.
+/// The request was executed, and has no reply. As with [`NOT_PRIMARY`], no command and no script replies with this kind
+/// of error.
 pub(crate) const DONE: &[u8] = b"!4\r\nDONE\r\n";
-/// The client's connection is to end.
+/// The client's connection must be closed.
 pub(crate) const ENDED: &[u8] = b"!5\r\nENDED\r\n";
-/// Starts a mark whose other bytes go to the client as they are. An RDB file travels in these, because it is not RESP.
+/// Starts a mark whose remaining bytes go to the client unchanged. An RDB file is sent in such marks, because it is not
+/// RESP.
 const RAW: &[u8] = b"RAW ";
 
-/// How many bytes of the client's requests are read while earlier requests have no reply yet, and how many the primary is sent at a time.
+/// How many bytes of a client's requests are read while earlier requests are unanswered. Also how many are buffered for
+/// the primary at a time.
 pub(crate) const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
-/// How long a former primary may owe replies. If it lives, it says at once which requests it has not executed.
+/// How long to wait for a former primary's outstanding replies. If it is alive, it reports immediately which requests
+/// it has not executed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause before a primary is tried again: it may not be up yet, or not know its role.
 pub(crate) const RETRY: Duration = Duration::from_millis(5);
-/// How long a member may take to accept.
+/// How long a member may take to accept a connection, including the TLS handshake.
 pub(crate) const DIAL_LIMIT: Duration = Duration::from_secs(1);
-/// How much is read at a time: little at first, and more while reads are long.
+/// The minimum and maximum size of a read. The size starts small, and grows while reads are long.
 const READ_BYTES_MIN: usize = 2 << 10;
 const READ_BYTES: usize = 64 << 10;
-/// How much is kept for a client that takes none of it.
+/// Reading from the primary stops while this many bytes wait for the client.
 pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
-/// A buffer that grew beyond this is freed once it is empty: most connections are silent most of the time.
+/// A buffer that grew beyond this is freed once it is empty: most connections are idle most of the time.
 const EMPTY_BYTES_MAX: usize = 16 << 10;
 
 pub(crate) struct Upstream {
-    /// Whom it leads to; nobody, if there is no primary.
+    /// The process at the other end. `None` if there is no primary.
     pub(crate) holder: Option<Holder>,
     /// The primary marks replies and messages.
     pub(crate) marks: bool,
@@ -60,16 +66,16 @@ pub(crate) struct Upstream {
     unwritten: Vec<u8>,
     is_finished: bool,
     unread: Vec<u8>,
-    /// How much of `unread` was taken already.
+    /// How much of `unread` was already processed.
     taken: usize,
     read_bytes: usize,
     frames: Frames,
     frame: Frame,
-    /// What has come of the present message.
+    /// The bytes of the current message that have arrived so far.
     message: Vec<u8>,
-    /// Replies to the greeting that have not come.
+    /// The number of outstanding replies to the greeting.
     greetings: usize,
-    /// Replies that the client has been given already.
+    /// The number of upcoming replies to drop, because the client has already received them.
     known: usize,
     begun: Requests,
 }
@@ -79,24 +85,24 @@ enum State {
     There(ClientStream),
 }
 
-/// What the present reply is.
+/// The kind of frame that is being read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Frame {
     Greeting,
     Known,
     Message,
-    /// One of the members' own words.
+    /// A control frame between members, such as [`DONE`].
     Mark,
     Reply {
         is_error: bool,
     },
 }
 
-/// What happened on the way to the primary.
+/// An event on an upstream connection.
 pub(crate) enum Arrived {
     Nothing,
     Bytes,
-    /// It could not be reached, and was sent nothing.
+    /// The primary could not be reached, and nothing was sent to it.
     NotThere,
     Gone,
 }
@@ -109,43 +115,44 @@ pub(crate) enum Reply {
     Message(Vec<u8>),
     /// Another member is the primary; this request and those after it were not executed.
     Moved,
-    /// The client's connection is to end.
+    /// The client's connection must be closed.
     Ended,
 }
 
-/// How the client takes replies.
+/// How to pass replies on to the client.
 #[derive(Clone, Copy)]
 pub(crate) struct Wants {
     pub(crate) protocol: Protocol,
-    /// It wants no reply to the oldest request.
+    /// The client has suppressed the reply to the oldest request.
     pub(crate) silence: bool,
 }
 
-/// Where a connection leads to, and what is to be said there first.
+/// The target of an upstream connection, and the contents of its greeting.
 pub(crate) struct Destination<'a> {
     pub(crate) primary: Option<(Holder, String, u16)>,
-    /// How long the connection itself may take, at most [`DIAL_LIMIT`].
+    /// The timeout for the TCP connect, at most [`DIAL_TIMEOUT`].
     pub(crate) connect_limit: Duration,
-    /// None where the connection goes without.
+    /// `None` for a plaintext connection.
     pub(crate) tls: Option<ToMembers>,
     pub(crate) marks: bool,
-    /// For whom this member speaks; none if the primary takes the client's password alone.
+    /// The client's signed identity. `None` if the client is authenticated by its password alone.
     pub(crate) introduction: Option<[Vec<u8>; 3]>,
     pub(crate) agreed: &'a Agreed,
-    /// A transaction that the client began here. Its replies have been given.
+    /// A transaction that the client began here. The client already has the replies to these requests.
     pub(crate) begun: &'a Requests,
-    /// So many replies to what is sent first have been given already.
+    /// How many of the first requests are resent ones, whose replies the client already has.
     pub(crate) answered: usize,
 }
 
 impl Upstream {
-    /// Begins to connect to the primary after a pause, if there is one.
+    /// Starts connecting to the primary after `pause`.
     pub(crate) fn dial(destination: Destination<'_>, pause: Duration) -> Self {
         let Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered } = destination;
         let holder = primary.as_ref().map(|(holder, ..)| *holder);
         let is_over_tls = tls.is_some();
         let dialling = async move {
-            // Even a sleep of no time lasts until the timer's next millisecond, and after a handover clients wait for this.
+            // Even a zero sleep lasts until the timer's next millisecond, and after a handover clients are waiting for
+            // this connection.
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
@@ -180,8 +187,8 @@ impl Upstream {
         }
     }
 
-    /// Takes up again a connection on which everything was answered, and sends the transaction that the client has begun since. None if the primary has
-    /// closed it.
+    /// Reuses an idle connection, and queues the transaction that the client has begun since its last use. Returns
+    /// `None` if the primary has closed the connection.
     pub(crate) fn again(mut self, begun: &Requests) -> Option<Self> {
         let State::There(stream) = &mut self.state else { return None };
         let read = stream.try_read_buf(&mut self.unread);
@@ -191,24 +198,24 @@ impl Upstream {
         is_open.then_some(self)
     }
 
-    /// Whether the same way can serve another time. It holds no buffers until then.
+    /// Frees the buffers, and returns whether the connection is idle and can be reused later.
     pub(crate) fn rests(&mut self) -> bool {
         let is_idle = self.is_greeted() && !self.is_finished && self.unwritten.is_empty() && self.unread.is_empty();
         (self.unwritten, self.unread, self.message) = Default::default();
         is_idle
     }
 
-    /// Whether it knows what the client has agreed on.
+    /// Whether the primary has answered the greeting, and so has the client's connection state.
     pub(crate) fn is_greeted(&self) -> bool {
         self.greetings == 0
     }
 
-    /// Where requests go, once it has been greeted.
+    /// The buffer for outgoing requests. `None` until the greeting is answered.
     pub(crate) fn requests(&mut self) -> Option<&mut Vec<u8>> {
         self.is_greeted().then_some(&mut self.unwritten)
     }
 
-    /// Writes what the socket takes at once. [`event`] writes the rest, and reports a failure.
+    /// Writes as much as the socket accepts without blocking. [`event`] writes the rest, and reports a failure.
     pub(crate) fn flush(&mut self) {
         if let State::There(stream) = &mut self.state
             && !self.unwritten.is_empty()
@@ -223,7 +230,7 @@ impl Upstream {
         self.unwritten.len()
     }
 
-    /// How much memory its buffers take.
+    /// The memory use of the connection's buffers.
     pub(crate) fn held_bytes(&self) -> usize {
         let Self { unwritten, unread, message, state, .. } = self;
         let of_stream = if let State::There(stream) = state { stream.held_bytes() } else { 0 };
@@ -233,12 +240,12 @@ impl Upstream {
             .saturating_add(message.capacity())
     }
 
-    /// Whether a part of a reply was handed on, and the rest has yet to come.
+    /// Whether part of a reply was passed to the client, and the rest has yet to arrive.
     pub(crate) fn is_amid_reply(&self) -> bool {
         self.frames.is_amid_reply() && matches!(self.frame, Frame::Reply { .. })
     }
 
-    /// Nothing follows what it was given: says so to the primary, once that has taken all of it.
+    /// Shuts down the sending side, once all requests are written.
     pub(crate) fn finish(&mut self) {
         if !self.is_finished
             && self.is_greeted()
@@ -250,7 +257,8 @@ impl Upstream {
         }
     }
 
-    /// Takes the next reply or message from what was read, and hands what the client is to see of a reply on.
+    /// Parses the next reply or message from the input. A reply's bytes are appended to `to_client` as they arrive,
+    /// unless the reply is dropped.
     pub(crate) fn reply(&mut self, to_client: &mut Vec<u8>, wants: Wants) -> Result<Option<Reply>, Broken> {
         let mut at = self.taken;
         let outcome = loop {
@@ -324,14 +332,15 @@ fn raw_content(mark: &[u8]) -> Option<&[u8]> {
     mark.splitn(2, |byte| *byte == b'\n').nth(1)?.strip_prefix(RAW)?.strip_suffix(b"\r\n")
 }
 
-/// Frees a buffer that holds nothing, if it is large.
+/// Frees a buffer that is empty and large.
 pub(crate) fn free_if_empty(buffer: &mut Vec<u8>) {
     if buffer.is_empty() && buffer.capacity() > EMPTY_BYTES_MAX {
         *buffer = Vec::new();
     }
 }
 
-/// Hands a piece of a reply on. The primary marks messages within replies, too, for which RESP2 has no sign.
+/// Appends a piece of a reply to `to_client`. The primary marks messages as pushes, even within replies. RESP2 has no
+/// push type, so there they become arrays.
 pub(crate) fn pass(piece: &[u8], is_text: bool, protocol: Protocol, to_client: &mut Vec<u8>) {
     match piece {
         [b'>', rest @ ..] if !is_text && protocol == Protocol::Resp2 => {
@@ -342,7 +351,7 @@ pub(crate) fn pass(piece: &[u8], is_text: bool, protocol: Protocol, to_client: &
     }
 }
 
-/// The primary does not speak as members do.
+/// The primary has refused the greeting, or has sent invalid RESP.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Broken {
     #[error("it refuses the greeting: {0}")]
@@ -351,7 +360,8 @@ pub(crate) enum Broken {
     NoReply(#[from] NoReply),
 }
 
-/// Waits for whatever happens next on the way to the primary, and does it. So many bytes wait for the client.
+/// Waits for the next event on an upstream connection, and performs its I/O. `waiting_bytes` is the size of the
+/// client's reply backlog.
 pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize) -> Arrived {
     let Some(upstream) = upstream else { return std::future::pending().await };
     let stream = match &mut upstream.state {
@@ -368,7 +378,7 @@ pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
     };
     let may_read = waiting_bytes < KEPT_BYTES_MAX;
     tokio::select! {
-        // A primary that has closed the connection may have said which requests it did not execute.
+        // Read first: a primary that has closed the connection may have reported which requests it did not execute.
         biased;
         ready = stream.readable(), if may_read => {
             if ready.is_err() {
@@ -406,9 +416,10 @@ pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
     }
 }
 
-/// By this a member reaches another one for a client; none where the connection goes without.
+/// The TLS connector for forwarding a client to another member. `None` if the connection is to be plaintext.
 pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: bool) -> Option<ToMembers> {
-    // The primary has the client's connection counted as it is. While members without TLS are left, all go without.
+    // With optional TLS, match the client's connection, so that the primary counts it correctly. While members without
+    // TLS are left, all connections are plaintext.
     let over_tls = match ring.settings.tls {
         TlsUse::Off => false,
         TlsUse::Optional => is_client_over_tls,
@@ -424,7 +435,7 @@ pub(crate) async fn ends_at(sleep: &mut Option<Pin<Box<Sleep>>>) {
     }
 }
 
-/// Whether a connection goes without TLS although no new one would.
+/// Whether a connection is plaintext although every new one would use TLS.
 pub(crate) fn lacks_tls(upstream: Option<&Upstream>, shared: &Shared, ring: &Ring) -> bool {
     upstream.is_some_and(|upstream| !upstream.is_over_tls) && tls_to_members(shared, ring, false).is_some()
 }
@@ -436,7 +447,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection that was greeted, and leads nowhere yet.
+    /// A connection whose greeting counts as answered, and that has no socket yet.
     fn greeted() -> Upstream {
         let (agreed, begun) = (Agreed::default(), Requests::default());
         let destination = Destination {

@@ -1,12 +1,12 @@
-//! What a reply in RESP2 says, for the commands that an adapter asks for: one value, or an array of three at most.
+//! Parses the RESP2 replies to an adapter's commands: one value, or an array of at most three.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-/// The values of a reply. `None` stands for null, and for what the reply does not have.
+/// The values of a reply. `None` stands for a null or missing value.
 pub(crate) type Values<'a> = [Option<&'a [u8]>; 3];
 
-/// An error as Redis words it: a code, and a text.
+/// A Redis error reply: a code, followed by a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal<'a>(pub(super) &'a [u8]);
 
@@ -15,7 +15,7 @@ impl<'a> Refusal<'a> {
         self.0.split(|byte| *byte == b' ').next().unwrap_or_default()
     }
 
-    /// If the request was beyond the rate of its bucket: how long it is until another one may come.
+    /// For a `THROTTLED` error: how long the client must wait before its next request.
     pub(crate) fn throttled_for(self) -> Option<Duration> {
         let wait_ms = self.text().split(' ').next()?.parse().ok();
         wait_ms.filter(|_| self.code() == b"THROTTLED").map(Duration::from_millis)
@@ -43,7 +43,7 @@ pub(super) fn read(reply: &[u8]) -> Result<Values<'_>, Refusal<'_>> {
     Ok(values)
 }
 
-/// The value with which these bytes begin, and what is behind it.
+/// Parses the value at the start of `bytes`, and returns it with the remaining bytes.
 fn value(bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     match line(bytes)? {
         (b'$', b"-1", behind) => Some((None, behind)),
@@ -61,7 +61,7 @@ fn length(digits: &[u8]) -> Option<usize> {
     digits.iter().try_fold(0, add).filter(|_| !digits.is_empty())
 }
 
-/// The first byte of the first line, the rest of that line, and what is behind it.
+/// Splits `bytes` into the type byte, the rest of the first line, and the remaining bytes.
 fn line(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (line, behind) = bytes.split_at_checked(bytes.iter().position(|byte| *byte == b'\n')? + 1)?;
     let (kind, text) = line.strip_suffix(b"\r\n")?.split_first()?;

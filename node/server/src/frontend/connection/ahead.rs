@@ -1,10 +1,10 @@
-//! What a connection does with requests before it executes them: it parses them, and has their keys prefetched.
+//! Parses a connection's requests ahead of their execution, and prefetches their keys.
 
 use super::{Connection, Front, limits};
 use crate::net::buffer_pool::LONG_BYTES;
 
 impl Connection {
-    /// Parses what has arrived. If that is several requests, their keys are prefetched. Returns whether it is.
+    /// Parses the available input. If it holds several requests, prefetches their keys and returns true.
     pub(super) fn look_ahead(&mut self) -> bool {
         self.session.forget_fetched();
         let are_several = self.input.look_ahead(&limits(&self.thread, &self.session));
@@ -15,8 +15,8 @@ impl Connection {
         are_several
     }
 
-    /// If a single short request has arrived, notes its key at the thread, which prefetches those of all connections together. Returns whether it
-    /// did.
+    /// If a single short request has arrived, queues its key on the thread, which prefetches the keys of all its
+    /// connections together. Returns whether a key was queued.
     pub(super) fn notes_its_key(&mut self) -> bool {
         let is_new = matches!(self.front, Front::Free)
             && !self.ending

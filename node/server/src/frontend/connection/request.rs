@@ -1,4 +1,4 @@
-//! Executes one request, and holds its reply or makes the connection wait, as its outcome demands.
+//! Executes one request and, depending on the outcome, queues its reply or makes the connection wait.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ impl Connection {
             self.announce_move(moment.now);
         }
         let Self { thread, session, input, replies, waits_until, .. } = self;
-        // A request that has waited before may wait only until its first deadline. Any other has its whole time, wherever the last one ended.
+        // A request that has blocked before keeps its first deadline. Any other request gets its full timeout, whatever
+        // the previous request's deadline was.
         session.may_wait = waits_until
             .is_none_or(|(offset, until)| offset != input.offset() || until.is_none_or(|until| moment.now < until));
         session.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
@@ -35,7 +36,7 @@ impl Connection {
             args => Some(dispatch::request(thread, session, (args, located), moment, replies.buf())),
         });
         let Some(outcome) = outcome else {
-            // An empty line: people press return at a terminal.
+            // An empty line, as when a user presses return in a terminal. It gets no reply.
             input.consume(len);
             return true;
         };
@@ -45,7 +46,7 @@ impl Connection {
         let silent = is_over && is_silent(mode, session);
         let since = self.write_parked_since.unwrap_or(moment.now);
         if self.write_parked_since.is_some() && !matches!(outcome, RequestOutcome::Parked) {
-            // It may end here without a reply that the gate decides about: the client is sent to another member.
+            // Record the wait here, because a redirected write gets no gated reply that would record it.
             thread.counters.longest_writes.note(since, moment.now);
             self.write_parked_since = None;
         }
@@ -58,7 +59,7 @@ impl Connection {
         {
             let reply = replies.buf().as_bytes().get(mark..).filter(|_| !silent).unwrap_or_default().to_vec();
             replies.buf().truncate(mark);
-            // A read before it must not be executed again after it.
+            // Record the flush as a write, so that an earlier read is not executed again after it.
             replies.hold_for_gate(mark, (ticket, after), None, since);
             self.front = Front::Flushing { flushing, flush, reply };
             self.sent_more = self.sent_more.saturating_add(len);
@@ -126,7 +127,8 @@ impl Connection {
             RequestOutcome::Replied | RequestOutcome::Last if silent => replies.buf().truncate(mark),
             RequestOutcome::Gated { ticket, after, .. } if silent => {
                 replies.buf().truncate(mark);
-                // The write has no reply, but it is noted all the same: a read before it must not be executed again after it.
+                // The write has no reply, but is still recorded, so that an earlier read is not executed again after
+                // it.
                 if ticket.kind == TicketKind::Write {
                     replies.hold_for_gate(mark, (ticket, after), None, since);
                 }
@@ -146,7 +148,7 @@ impl Connection {
     }
 }
 
-/// Whether the client does not want the reply to a request (CLIENT REPLY). `before` is the mode before the request.
+/// Whether `CLIENT REPLY` suppresses the reply to a request. `before` is the reply mode before the request.
 pub(super) fn is_silent(before: ReplyMode, session: &mut Session) -> bool {
     match (before, session.reply_mode) {
         (_, ReplyMode::SkipNext) => {
@@ -162,7 +164,7 @@ pub(super) fn is_silent(before: ReplyMode, session: &mut Session) -> bool {
     }
 }
 
-/// Passes the arguments as a slice, from the stack if they are few.
+/// Calls `f` with the arguments as a slice, which is on the stack if there are few.
 pub(super) fn with_args<'a, T>(
     args: impl ExactSizeIterator<Item = &'a [u8]>,
     use_them: impl FnOnce(&[&[u8]]) -> T,

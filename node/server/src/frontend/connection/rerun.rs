@@ -1,4 +1,4 @@
-//! Letting go of replies, and executing again the requests whose replies have lost what they stood on.
+//! Releases held replies, and executes a request again if the gate has invalidated its reply.
 
 use std::ops::ControlFlow;
 
@@ -11,7 +11,7 @@ use crate::commands::pending::{Settled, Source};
 use crate::commands::session::{Call, RequestOutcome, Session, execute_transaction};
 use crate::state::thread::Thread;
 
-/// What became of a request that was to be executed again.
+/// The outcome of executing a request again.
 enum Rerun {
     Done,
     Parked,
@@ -19,7 +19,8 @@ enum Rerun {
 }
 
 impl Connection {
-    /// Lets go of replies, and executes again what must be. Breaks if a reply can never be given.
+    /// Releases the replies that the gate allows, and executes requests with invalidated replies again. Breaks if a
+    /// request can never be answered.
     pub(super) fn settle(&mut self, moment: Moment) -> ControlFlow<(), Settled> {
         loop {
             let Thread { shared, counters, .. } = &*self.thread;
@@ -37,7 +38,8 @@ impl Connection {
                     Rerun::Done => continue,
                     Rerun::Parked => return ControlFlow::Continue(settled),
                     Rerun::Elsewhere => {
-                        // It and what follows it can be executed there, if none of it has changed anything here.
+                        // The other member can execute this request and the following ones, if none of them has changed
+                        // anything here.
                         if let Some(offset) = self.replies.take_back(self.session.db) {
                             self.input.rewind(offset);
                             self.front = Front::Free;
@@ -54,7 +56,7 @@ impl Connection {
         }
     }
 
-    /// Executes the source of the front reply again, and puts the new reply in its place, if it can.
+    /// Executes the request of the oldest held reply again and, if possible, replaces that reply.
     fn execute_again(&mut self, source: &Source, moment: Moment) -> Rerun {
         let Self { thread, session, input, replies, ending, .. } = self;
         let mut reply = ReplyBuf::new(replies.buf().protocol());
@@ -81,12 +83,12 @@ impl Connection {
             Some(RequestOutcome::Replied | RequestOutcome::Confirmed(_)) => {
                 replies.replace_front(reply.as_bytes(), None)
             }
-            // Another member serves, and this is how one that forwards is told.
+            // Another member is the primary now, and this reply reports that to the forwarding member.
             Some(RequestOutcome::Last) => {
                 replies.replace_front(reply.as_bytes(), None);
                 *ending = true;
             }
-            // It was executed before, so it parses, and it is about data.
+            // Cannot happen: the request was executed before, so it parses and is a data command.
             Some(
                 RequestOutcome::Awaiting { .. }
                 | RequestOutcome::Blocked(_)
@@ -103,7 +105,7 @@ impl Connection {
     }
 }
 
-/// Executes the command on data with which these bytes begin. None if they begin with something else.
+/// Executes the data command or script at the start of `bytes`. Returns `None` if they start with anything else.
 fn request_again(
     thread: &Thread,
     session: &mut Session,
@@ -113,7 +115,7 @@ fn request_again(
 ) -> Option<RequestOutcome> {
     let mut parser = RequestParser::new();
     let Ok(Parsed::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
-    // Requests behind it have been executed: it can only say what there is now.
+    // Later requests have already been executed, so this one must not block, and replies with the current data.
     let may_wait = std::mem::replace(&mut session.may_wait, false);
     let outcome = with_args(parser.args(bytes), |args| {
         let spec = args.first().and_then(|name| lookup(name))?;

@@ -1,4 +1,4 @@
-//! What wakes a connection: its socket, its alarm, and what others have for it.
+//! Polls a connection's event sources: its socket, its timer, and wakeups from other tasks.
 
 use std::task::{Context, Poll};
 
@@ -8,7 +8,7 @@ use crate::state::registry::READ_AHEAD_BYTES_MAX;
 pub(super) enum Event {
     /// There is something to do.
     Go,
-    /// The peer has gone, or is to go.
+    /// The peer has disconnected, or must be disconnected.
     Gone,
 }
 
@@ -27,11 +27,11 @@ impl Connection {
         if is_cut_short || self.client().is_poked() || self.waits && !self.waiter.is_waiting() {
             return Poll::Ready(Event::Go);
         }
-        // Behind what is not read ahead the peer's end shows in the socket's state alone.
+        // Once the read-ahead limit stops reads, only the socket's state shows that the peer has disconnected.
         if self.front.is_waiting() && !self.waits_briefly() && !self.may_read() && self.stream.has_peer_ended(cx) {
             return Poll::Ready(Event::Gone);
         }
-        // Without a buffer it first waits for something to read: thousands of idle connections hold none.
+        // Allocate a buffer only once the socket is readable, so that thousands of idle connections need none.
         let may_read = self.may_read() && (!self.input.has_no_buffer() || self.stream.poll_read_ready(cx).is_ready());
         if may_read {
             match self.stream.poll_read_buf(cx, self.input.room()) {
@@ -43,7 +43,8 @@ impl Connection {
                 Poll::Ready(Ok(count)) => {
                     self.input.note_read(count);
                     self.thread.counters.bytes_read().add(count as u64);
-                    // A client that sends a long pipeline takes no reply until it has sent all of it.
+                    // Reading counts as progress: a client that sends a long pipeline reads no reply until it has sent
+                    // all of it.
                     self.client().note_progress();
                     return Poll::Ready(Event::Go);
                 }
@@ -60,35 +61,37 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Whether there is something to do once replies have left.
+    /// Whether the connection has more to do once replies have been written.
     fn waits_for_room(&self) -> bool {
         let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
-        // A retired member lets go of such a client only while it owes no reply.
+        // A retired member closes a proxy-port connection only while no reply is pending.
         let may_let_go = self.session.at_proxy_port && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
         self.ending || self.moves_on || self.has_said_all || is_halted || may_let_go
     }
 
-    /// Whether a peer that sends nothing more is still to get replies to what was executed: it may have closed its own side alone. Whose next
-    /// request has to wait is taken for gone: such connections could become many.
+    /// Whether replies to executed requests must still be sent after the end of the input: the peer may have closed
+    /// only its sending side. A peer whose next request has to wait counts as disconnected, because such connections
+    /// could pile up.
     fn owes(&self) -> bool {
         let continues = match self.front {
             Front::Free | Front::Full | Front::Elsewhere(_) => true,
-            // The request may only be waiting for the client's earlier ones.
+            // At the proxy port, a parked request may only be waiting for the client's earlier requests.
             Front::Parked => self.session.at_proxy_port,
             _ => false,
         };
         continues && !self.replies.are_done() || self.waits_briefly()
     }
 
-    /// Whether more input may be taken. While requests are not executed only a little is, enough to notice that the peer has gone. It is more if
-    /// the peer takes no replies, since it may have to get rid of its requests first.
+    /// Whether more input may be read. While execution is stalled, only a little is read, enough to notice a
+    /// disconnect. More is read if the peer is not reading replies, since it may have to finish sending its pipeline
+    /// first.
     fn may_read(&self) -> bool {
         let is_stuck = matches!(self.front, Front::Full) && !self.replies.writable().is_empty();
         let executes = matches!(self.front, Front::Free) || is_stuck && self.reads_ahead;
         !self.ending && !self.has_said_all && (executes || self.input.unparsed() < READ_AHEAD_BYTES_MAX)
     }
 
-    /// Writes what may leave, as far as the socket takes it. Says whether it took anything.
+    /// Writes released replies until the socket is full. Returns whether anything was written.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<bool> {
         let mut wrote = false;
         while !self.replies.writable().is_empty() {
@@ -112,8 +115,9 @@ impl Connection {
     }
 }
 
-/// Lets the other connections that have something to do have their turns. Replies of all of them then leave one right after another: a peer
-/// on the same machine that reads several is woken for the first of them, and that costs as much as the request did.
+/// Yields to the other connections that are ready, so that the replies of all of them are written back to back. A peer
+/// on the same machine that reads several connections is then woken only for the first reply. A wakeup costs as much as
+/// the request did.
 pub(crate) async fn let_others_execute() {
     let mut is_first = true;
     std::future::poll_fn(|cx| {

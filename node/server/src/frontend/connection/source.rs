@@ -1,4 +1,4 @@
-//! A request that stays at the front of its connection while the source works on it.
+//! A request that stays at the front of its connection while the migration source executes it.
 
 use std::rc::Rc;
 
@@ -17,7 +17,7 @@ impl Connection {
     #[cold]
     pub(super) fn wait_for_source(&mut self, len: usize, wait: Box<SourceWait>) {
         if let Then::Repeat { deadline, .. } = wait.then {
-            // The request keeps the deadline of its first slice.
+            // A blocking request is sent to the source in time slices, and keeps the deadline of the first one.
             let offset = self.input.offset();
             self.waits_until = self.waits_until.filter(|(began, _)| *began == offset).or(Some((offset, deadline)));
             self.client().block.begin();

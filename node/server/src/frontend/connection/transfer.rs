@@ -1,7 +1,7 @@
-//! Sends the RDB file that SYNC has asked for, and ends the connection. Another thread writes the file.
+//! Sends the RDB file that `SYNC` has requested, and closes the connection. Another thread writes the file.
 //!
-//! Its length is unknown at first, so it stands between two random marks, as in Redis's diskless replication. A
-//! transfer that fails lacks the second mark.
+//! The file's length is not known in advance, so it is enclosed in two random markers, as in Redis's diskless
+//! replication. A failed transfer lacks the second marker.
 
 use std::future::poll_fn;
 use std::io;

@@ -1,4 +1,4 @@
-//! How a waiting request ends: one that waits for data, for replicas, or for the gate.
+//! Completes requests that wait for data, for replicas, or for the gate.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -18,16 +18,18 @@ use crate::commands::session::{RequestOutcome, copies_holding};
 use crate::routing;
 use crate::state::wake::Until;
 
-/// The reply to a WAIT at a former primary that cannot say any more what became of the client's writes. The text is that of Redis.
+/// The reply to a WAIT at a former primary that can no longer determine the outcome of the client's writes. The text is
+/// the same as in Redis.
 const ROLE_LOST: &str = "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
-/// When a WAIT looks at the replicas again: after `WAIT_LOOK` at first, later after one part in `WAIT_LOOK_PARTS` of the time that it has
-/// waited, and after `WAIT_LOOK_MAX` at the latest. Each look takes the control plane's lock.
+/// A WAIT polls the replicas with backoff: the interval is the time waited so far, divided by `WAIT_POLL_DIVISOR` and
+/// clamped to these bounds. Each poll takes the control plane's lock.
 const WAIT_LOOK: Duration = Duration::from_millis(2);
 const WAIT_LOOK_MAX: Duration = Duration::from_millis(100);
 const WAIT_LOOK_PARTS: u32 = 8;
 
 impl Connection {
-    /// Acts on the state of a wait for data. Returns whether the next request may be executed, which may be this request again.
+    /// Acts on the state of a blocked request. Returns whether the next request may be executed, which may be this
+    /// request again.
     pub(super) fn end_block(&mut self, standing: Standing, moment: Moment) -> bool {
         let Front::Blocked { len, wait } = std::mem::replace(&mut self.front, Front::Free) else { return true };
         let is_over = matches!(standing, Standing::Unblocked | Standing::Elsewhere | Standing::Served(_));
@@ -49,8 +51,8 @@ impl Connection {
                 return true;
             }
             Standing::TimeOver => {
-                // The request is executed once more, now without a wait. It may find data after all, and its reply waits for the writes
-                // that it saw.
+                // Execute the request once more, without blocking. It may find data after all, and its reply then waits
+                // for the writes that it observed to commit.
                 self.waits_until = Some((self.input.offset(), Some(moment.now)));
                 return true;
             }
@@ -65,9 +67,10 @@ impl Connection {
             },
             Standing::Served(Served { reply, after, wrote }) => {
                 count_end_of_wait(&self.thread, &self.session, &reply);
-                // `wrote` is about the whole execution that served this request. A read has written none of it.
+                // `wrote` describes the whole execution that served this request. If this request is a read, the write
+                // was not its own.
                 let wrote = wrote && wait.ticket.kind == TicketKind::Write;
-                // If this reply becomes void, the request is executed again in its resolved form.
+                // If the gate invalidates this reply, the request is executed again in its resolved form.
                 let len = if wrote { len } else { self.ask_as_resolved(len, &wait) };
                 self.replies.buf().raw(if silent { &[] } else { &reply });
                 let ticket = wait.ticket.wrote(wrote);
@@ -91,8 +94,8 @@ impl Connection {
         true
     }
 
-    /// Gives the reply to a request that has flushed this shard, once slots that have left are flushed, too. Returns whether the next request may be
-    /// executed.
+    /// Replies to a flush once the slots that have migrated to other shards are flushed too. Returns whether the next
+    /// request may be executed.
     pub(super) fn finish_flush(&mut self) -> bool {
         let Front::Flushing { flushing, flush, reply } = &self.front else { return true };
         let Some(is_done) = flushing.outcome() else { return false };
@@ -107,16 +110,16 @@ impl Connection {
         true
     }
 
-    /// Puts the resolved form of the request in its place. Executed again, here or elsewhere, it misses nothing that came since the wait
-    /// began. Returns the new length of the request.
+    /// Replaces the request with its resolved form, such as an XREAD with an id instead of `$`. When it is executed
+    /// again, on any member, it then misses nothing that arrived since it blocked. Returns the request's new length.
     fn ask_as_resolved(&mut self, len: usize, wait: &Blocked) -> usize {
         let Some(request) = wait.resolved() else { return len };
         self.input.replace(len, request.wire());
         request.wire().len()
     }
 
-    /// Replies to a WAIT if enough replicas hold what this connection wrote, or if its time is over. Otherwise sets the alarm for the next
-    /// look. Returns whether the next request may be executed, which may be this request again.
+    /// Replies to a WAIT if enough replicas have this connection's writes, or if it has timed out. Otherwise sets the
+    /// timer for the next poll. Returns whether the next request may be executed, which may be this request again.
     pub(super) fn finish_wait(&mut self, awaited: Awaited, now: Mono) -> bool {
         let Awaited { len, copies, since, until, known } = awaited;
         let is_time_over = until.is_some_and(|until| now >= until);
@@ -153,8 +156,9 @@ impl Connection {
         true
     }
 
-    /// What a former primary replies to a WAIT: how many replicas of its successor are sure to hold what this connection wrote. `known` is how many
-    /// replicas held it when this member last was the primary. None if it is not known yet what became of the writes.
+    /// A former primary's reply to a WAIT: how many replicas of its successor certainly have this connection's writes.
+    /// `known` is how many replicas had them when this member last was the primary. Returns `None` while the outcome of
+    /// the writes is unknown.
     fn replicas_of_successor(
         &self,
         known: usize,
@@ -163,9 +167,10 @@ impl Connection {
     ) -> Option<Result<usize, &'static str>> {
         let Some((ticket, after)) = self.session.wrote else { return Some(Err(ROLE_LOST)) };
         match self.thread.shared.gate.answer(&ticket, after, now) {
-            // The successor and this member hold them. If the successor was among the known replicas, this member has taken its place.
+            // The successor and this member have the writes. If the successor was one of the `known` replicas, this
+            // member replaces it in the count.
             Answer::Send => Some(Ok(match self.thread.rings.newest() {
-                // This member was let go when as many others as the ring wants held all that was committed.
+                // This member was retired only once the configured number of other copies had all committed writes.
                 Some(topology) if topology.is_retired() => usize::from(topology.ring.settings.copies).saturating_sub(1),
                 _ => known.max(1),
             })),
@@ -174,8 +179,8 @@ impl Connection {
         }
     }
 
-    /// Notes at the thread's waiters what this connection waits for. If nothing was noted before, the gate may have changed unnoticed just
-    /// now. Returns whether everything must be looked at once more for that reason.
+    /// Registers what this connection waits for with the thread's waiters. Returns true if the connection was not
+    /// registered before: it may then have missed a change of the gate, and must check everything once more.
     pub(super) fn prepare_to_wait(&mut self, settled: Settled) -> bool {
         let parked = matches!(self.front, Front::Parked | Front::Elsewhere(_));
         let until = match settled {

@@ -1,4 +1,4 @@
-//! Why a request over HTTP is refused: a status, and a line of text for people.
+//! Error responses of the HTTP API: a status, and a line of human-readable text.
 
 use hyper::StatusCode;
 use hyper::header::{self, HeaderName, HeaderValue};

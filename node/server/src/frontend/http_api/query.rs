@@ -1,4 +1,4 @@
-//! The parameters of a request over HTTP.
+//! The query parameters of an HTTP request.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// A parameter that is not `allowed` is refused: a misspelt `ttl` would store an item for ever.
+    /// Rejects parameters that are not in `allowed`: a misspelt `ttl` would otherwise store an item forever.
     pub(super) fn parse(query: Option<&str>, allowed: &[&str]) -> Result<Self, Failure> {
         let mut parsed = Self::default();
         for (name, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {

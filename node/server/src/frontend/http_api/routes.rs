@@ -1,4 +1,4 @@
-//! What each request of the HTTP API does, as Redis commands. `docs/use/http.md` has the table.
+//! Translates each request of the HTTP API into Redis commands. `docs/use/http.md` lists the routes.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use crate::frontend::adapter::{Refusal, Values};
 
 const ITEMS_MAX: usize = 1_000;
 const TOO_MANY_ITEMS: &str = "a list may have 1000 items at most";
-/// A request that waits for a refill asks again after the first of these pauses, and after longer ones up to the second. It shares its way to the
-/// primary with others, so it cannot wait there.
+/// The first and the longest pause between the polls of a request that waits for a refill. The request cannot block at
+/// the primary, because it shares the upstream connection with other clients.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The longest `wait`: nobody notices that a waiting client has gone.
+/// The maximum `wait`. It is limited because the disconnect of a waiting client is not detected.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A command whose second word is its key.
@@ -61,10 +61,10 @@ impl Api {
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
         let (first, name) = path.split_once('/').map_or((path, None), |(first, name)| (first, Some(name)));
         let name: Option<Cow<'_, [u8]>> = name.map(|name| percent_decode_str(name).into());
-        // Beyond its bucket's rate a request is refused, until a part of it was executed.
+        // A request that exceeds its bucket's rate limit is rejected, unless a part of it has already been executed.
         self.adapter.is_impatient = self.adapter.session.bucket().is_some();
         match (first, name.as_deref(), &head.method) {
-            // As a rule the client has an empty variable, and must not delete all keys for that.
+            // An empty name usually comes from an unset variable in the client, and must not delete all keys.
             ("keys" | "tags", Some([]), _) => Err(Failure::bad("the name behind the slash is empty")),
             ("keys", Some(key), &Method::GET) => self.get(key, &query(&["fill", "below", "wait"])?).await,
             ("keys", Some(key), &Method::HEAD) => self.get(key, &query(&[])?).await,
@@ -88,7 +88,8 @@ impl Api {
             }
             ("keys", Some(_), _) => Err(Failure::not_allowed("GET, HEAD, PUT, DELETE")),
             ("keys", None, &Method::DELETE) => {
-                // The client may expect a batch, as with /get and /put, and must not delete all keys for that.
+                // A client that sends a body may expect a batch delete, like /get and /put. That mistake must not
+                // delete all keys.
                 if !self.read(body).await?.trim_ascii().is_empty() {
                     let why = "DELETE /keys deletes all keys, and takes no body: delete one by DELETE /keys/KEY";
                     return Err(Failure::bad(why));
@@ -196,7 +197,8 @@ impl Api {
         Ok(done())
     }
 
-    /// Executes commands in batches, up to the first failure. `take` gets each reply with its number, and returns how many bytes the caller holds.
+    /// Executes commands in batches, up to the first failure. `take` gets each reply with its index, and returns the
+    /// caller's memory use in bytes.
     async fn execute_all(
         &mut self,
         commands: &[Command<'_>],
@@ -208,7 +210,8 @@ impl Api {
             let mut count = 0;
             for command in commands.iter().skip(done) {
                 count = self.adapter.add(&words(command)).end;
-                // Only the first one may be refused for its bucket's rate: else a long batch would never get through.
+                // Only the first command may be rejected by the bucket's rate limit. Otherwise a long batch would never
+                // succeed.
                 if self.adapter.is_impatient || self.adapter.is_full() {
                     break;
                 }
@@ -280,7 +283,8 @@ fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     })
 }
 
-/// Reads a list, and stops at the first item too many: a body of empty strings would take eight times its size.
+/// Reads a list, and fails as soon as it has more than `ITEMS_MAX` items: a body of empty strings would take eight
+/// times its size in memory.
 fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     struct Bounded<T>(Vec<T>);
 

@@ -1,4 +1,5 @@
-//! A client's stream as `AsyncRead` and `AsyncWrite`. Its bytes are counted, and a client that takes none is noticed.
+//! Wraps a client's stream in `AsyncRead` and `AsyncWrite`. It counts the bytes, and records when the client stops
+//! reading.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,10 +18,10 @@ pub(crate) struct Socket {
     stream: ClientStream,
     thread: Rc<Thread>,
     client: Arc<Client>,
-    /// What TLS has decrypted and hyper had no room for, from `taken` on.
+    /// Decrypted bytes that did not fit into hyper's buffer. Those before `taken` were already delivered.
     decrypted: Vec<u8>,
     taken: usize,
-    /// Since the last flush.
+    /// Whether anything was written since the last flush.
     has_written: bool,
 }
 
@@ -53,7 +54,7 @@ impl AsyncRead for Socket {
     }
 }
 
-/// It takes vectors, so hyper does not copy a large body into a buffer that it would keep.
+/// Supports vectored writes, so that hyper does not copy a large body into a buffer that it would retain.
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
@@ -67,7 +68,7 @@ impl AsyncWrite for Socket {
         let Self { stream, thread, client, has_written, .. } = self.get_mut();
         let written = match stream {
             ClientStream::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, parts),
-            // hyper offers the same bytes again that were not taken, as TLS needs it.
+            // hyper retries with the same unwritten bytes, which the TLS stream requires.
             tls => tls.poll_write(cx, parts.iter().find(|part| !part.is_empty()).map_or(&[], |part| part)),
         };
         match written {
@@ -86,7 +87,7 @@ impl AsyncWrite for Socket {
         true
     }
 
-    /// hyper calls this once it has nothing left to write: the response is held no more.
+    /// hyper calls this once it has nothing left to write, so the response no longer counts as client memory.
     fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         if std::mem::take(&mut self.has_written) {
             self.client.note_holdings(Holdings { total: BUFFER_BYTES, ..Holdings::default() });

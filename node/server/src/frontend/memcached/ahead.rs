@@ -1,4 +1,4 @@
-//! Locates the keys of a batch some requests ahead and has their entries loaded, so that the waits for memory overlap.
+//! Locates and prefetches the keys of upcoming requests in a batch, so that their CPU cache misses overlap.
 
 use ringmaster_engine::memcached::LikelyKeys;
 use ringmaster_engine::{Engine, Located};
@@ -11,7 +11,7 @@ pub(super) struct KeysAhead<'a> {
     engine: &'a Engine,
     db: Database,
     coming: LikelyKeys<'a>,
-    /// In the order of the input. Those before `next` have had their turns.
+    /// The located keys, in input order. Those before `next` were used or skipped.
     located: [Option<(&'a [u8], Located)>; AHEAD_MAX],
     next: usize,
 }
@@ -21,12 +21,12 @@ impl<'a> KeysAhead<'a> {
         Self { engine, db, coming, located: [None; AHEAD_MAX], next: AHEAD_MAX }
     }
 
-    /// Where the key of the present request is. It need not have been among the likely ones.
+    /// Returns the location of the current request's key, even if the key was not predicted.
     pub(super) fn locate(&mut self, key: &[u8]) -> Located {
         if self.next == AHEAD_MAX {
             self.look_ahead();
         }
-        // A guess that was wrong or whose request was refused is passed over.
+        // Skip predictions that were wrong, or whose request was rejected.
         let rest = self.located.iter().skip(self.next).map_while(|place| *place);
         match rest.enumerate().find(|(_, (likely, _))| std::ptr::eq(*likely, key)) {
             Some((passed, (_, located))) => {

@@ -1,4 +1,4 @@
-//! The requests of a client that speaks the binary protocol. Their syntax is in `ringmaster_engine::memcached::binary`.
+//! Handles the requests of memcached's binary protocol. Their syntax is in `ringmaster_engine::memcached::binary`.
 
 use ringmaster_engine::memcached::binary::{Header, Packet, Request, Status};
 
@@ -7,7 +7,7 @@ use super::replies::{Dialect, Owed};
 use super::{AfterBatch, Connection, Refusal, VERSION, remove};
 
 impl Connection {
-    /// Takes the packet that begins at `start` in the input. Returns what follows the batch, if the packet ends it.
+    /// Adds the packet that begins at `start` in the input. If the packet ends the batch, returns what to do next.
     pub(super) fn take_packet(
         &mut self,
         (start, packet): (usize, Packet<'_>),
@@ -66,7 +66,7 @@ pub(super) fn write_refusal(header: &Header, refusal: Refusal<'_>, output: &mut 
     header.respond(response, output);
 }
 
-/// The last bytes for a client that sent an invalid header.
+/// The final response to a client that sent an invalid header.
 pub(super) fn malformed(header: &Header) -> Vec<u8> {
     let mut bytes = Vec::new();
     header.respond(Status::InvalidArguments.into(), &mut bytes);

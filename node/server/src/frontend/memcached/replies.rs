@@ -1,4 +1,4 @@
-//! The replies to a batch, in memcached's words and in the order of the requests.
+//! Writes the replies to a batch in memcached's format, in the order of the requests.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,22 +10,22 @@ use ringmaster_engine::memcached::{Line, Operation, Request, Verb};
 use super::{Connection, VERSION, binary, key_of, remove};
 use crate::frontend::adapter::{Closed, Refusal};
 
-/// How many refills one connection remembers.
+/// How many refill tokens one connection remembers.
 const WINS_MAX: usize = 256;
-/// About what each of them takes.
+/// The approximate memory use of one remembered token.
 const WIN_BYTES: usize = 384;
 
-/// What the client is to get for a request of the batch. `step` is the request's number at the adapter.
+/// The pending reply to one request of the batch. `step` is the request's number in the adapter.
 pub(super) enum Owed {
     Nothing,
     Line(&'static str),
     Version,
-    /// One key of a request with many, and the end of that request.
+    /// One key of a multi-key request. `End` ends that request.
     Value {
         step: usize,
     },
     End,
-    /// `line` is where the request is in the input. `token` is that of the refill which it stores.
+    /// `line` is the request's position in the input. `token` is the refill token, if the request stores a refill.
     Keyed {
         step: usize,
         line: Range<usize>,
@@ -42,7 +42,7 @@ pub(super) enum Owed {
     Bytes(Vec<u8>),
 }
 
-/// How to answer a request that all protocols have.
+/// The reply format for a request that exists in all of memcached's protocols.
 #[derive(Clone, Copy)]
 pub(super) enum Dialect {
     Text,
@@ -68,10 +68,11 @@ impl Dialect {
     }
 }
 
-/// The tokens of the refills that this connection has won (`W`) and not stored yet, by key. Some clients store without a CAS value.
+/// The refill tokens that this connection has won (flag `W`) and not used yet, by key. They are remembered because some
+/// clients store the refill without a CAS value.
 #[derive(Default)]
 pub(super) struct Wins {
-    /// Each token with the count of wins before it.
+    /// Each token with a serial number, by which the oldest is evicted.
     tokens: BTreeMap<Vec<u8>, (u64, Vec<u8>)>,
     count: u64,
 }
@@ -96,7 +97,7 @@ impl Wins {
 }
 
 impl Connection {
-    /// Writes what is owed for a settled batch to the output.
+    /// Writes the pending replies of a completed batch to the output.
     pub(super) async fn give_replies(&mut self) -> Result<(), Closed> {
         let Self { adapter, input, owed, failure, wins, output, .. } = self;
         let operation_at = |line: Range<usize>| match Line::parse(input.get(line)?).request {
@@ -123,7 +124,7 @@ impl Connection {
                 && reply.is_ok()
                 && let Some(key) = key_of_set(&owed)
             {
-                // The old value is gone, and this one is to stay.
+                // This later `set` has replaced the old value, so the key must not be deleted.
                 unstored.retain(|other| *other != key);
             }
             match owed {
@@ -161,7 +162,7 @@ impl Connection {
                         if !noreply {
                             write_refusal(refusal, output);
                         }
-                        // The client may send its refill again.
+                        // Keep the token, because the client may retry its refill.
                         if let Some(token) = token
                             && let Some(key) = operation_at(line.clone()).as_ref().and_then(key_of)
                         {

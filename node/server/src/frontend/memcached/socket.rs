@@ -1,4 +1,4 @@
-//! The connection's bytes, in and out, and what ends it meanwhile.
+//! Reads from and writes to a memcached client's socket, and detects when the connection must be closed.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use crate::frontend::adapter::Closed;
 use crate::frontend::connection::let_others_execute;
 use crate::state::retirement::kept_now;
 
-/// How many bytes one read asks for: at least, and at most unless a data block is on its way.
+/// The minimum and maximum size of a read. A read may be larger while a data block is arriving.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// A buffer that grew beyond this is freed once it is empty.
 const KEPT_BYTES: usize = 2 * READ_BYTES_MAX;
 
 impl Connection {
-    /// Waits for more bytes, of which the present request lacks `wanted` at least. May return without any.
+    /// Waits for more input. The current request needs at least `wanted_bytes` more. May return without reading any.
     pub(super) async fn read(&mut self, wanted: usize) -> Result<(), Closed> {
         let (thread, client) = (std::rc::Rc::clone(&self.adapter.thread), Arc::clone(&self.adapter.session.client));
         let last_read = self.input.len();
@@ -28,7 +28,7 @@ impl Connection {
         } else if is_idle && self.input.capacity() > KEPT_BYTES {
             self.input = Vec::new();
         }
-        // The length of a data block is only the peer's claim: reserve at most as much again as has arrived.
+        // A data block's declared length is untrusted, so at most double the buffer.
         let usual = (2 * last_read).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         let room = usual.max(wanted.min(self.input.len())).max(self.input.len() / 4);
         self.note_holdings();
@@ -40,7 +40,7 @@ impl Connection {
             if client.is_to_close() {
                 return Poll::Ready(Err(Closed));
             }
-            // Without a buffer it first waits for something to read: thousands of idle connections hold none.
+            // Allocate a buffer only once the socket is readable, so that thousands of idle connections need none.
             if input.capacity() > 0 || stream.poll_read_ready(cx).is_ready() {
                 if input.capacity() - input.len() < usual.min(wanted.max(READ_BYTES_MIN)) || is_idle {
                     input.reserve_exact(room);
@@ -55,7 +55,7 @@ impl Connection {
                 }
             }
             match &mut farewell {
-                // The member is retired: the client connects again, to one that stays.
+                // This member is retired. Close the connection, so that the client reconnects to another member.
                 Some(_) if kept.is_some_and(|kept| kept.is_zero()) => Poll::Ready(Err(Closed)),
                 _ if client.is_poked() => Poll::Ready(Ok(())),
                 Some(farewell) => farewell.as_mut().poll(cx).map(Ok),

@@ -1,4 +1,5 @@
-//! `stats`: what all primaries tell this user in `INFO` and `DBSIZE`, summed up and under memcached's names.
+//! The `stats` command: sums the `INFO` and `DBSIZE` replies that all primaries give this user, and reports them under
+//! memcached's names.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use super::VERSION;
 use super::replies::Dialect;
 use crate::frontend::adapter::{Adapter, Closed, Refusal};
 
-/// Each figure, and the fields of `INFO` that it is the sum of. The first source that all primaries have counts.
+/// Each statistic, and the `INFO` fields that it sums. If a name is listed twice, the first entry whose fields all
+/// primaries report is used.
 const FIGURES: &[(&str, &[&str])] = &[
     ("curr_connections", &["connected_clients"]),
     ("total_connections", &["total_connections_received"]),
@@ -79,7 +81,8 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, 
     adapter.settle().await?;
     let adapter = &*adapter;
     let mut refusals = sizes.clone().chain(infos.clone()).filter_map(|step| adapter.reply(step).err());
-    // What the user may not see is left out. A sum that lacks a shard would be wrong.
+    // Omit statistics that the user may not see. Fail on any other error, because a sum that lacks a shard would be
+    // wrong.
     if let Some(refusal) = refusals.find(|refusal| refusal.code() != b"NOPERM") {
         return Ok(Err(refusal));
     }
@@ -99,13 +102,14 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, 
     Ok(Ok(figures))
 }
 
-/// The figures that follow from each primary's `INFO`.
+/// Computes the statistics from each primary's `INFO`.
 fn merge<'a>(infos: impl Iterator<Item = &'a str>, is_on_one_shard: bool) -> BTreeMap<&'static str, String> {
     let infos: Vec<BTreeMap<_, _>> =
         infos.map(|info| info.lines().filter_map(|line| line.split_once(':')).collect()).collect();
     let mut figures = BTreeMap::new();
     let mut add = |name: &'static str, fields: &[&str]| {
-        // Each flush reaches all shards, and each shard reports the whole limit of a bucket that is on one.
+        // Some values must not be summed: every shard counts each flush, and every shard reports the whole limit of a
+        // single-shard bucket.
         let is_repeated = name == "cmd_flush" || name == "limit_maxbytes" && is_on_one_shard;
         let combine = if is_repeated { u64::max } else { u64::saturating_add };
         let mut values = infos.iter().flat_map(|info| fields.iter().map(|field| info.get(*field)));

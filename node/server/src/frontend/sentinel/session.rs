@@ -1,7 +1,8 @@
 //! The commands of the Sentinel port. None reads data, users or messages.
 //!
-//! Any credentials are accepted unchecked: clients send the data's password, the old Sentinels' or none, and the reply
-//! must not tell which is right. Subscriptions are confirmed and stay silent, because the address never changes.
+//! Any credentials are accepted unchecked: clients send the data port's password, the old Sentinels' or none, and the
+//! reply must not reveal which is right. Subscriptions are confirmed but never get messages, because the address never
+//! changes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use crate::state::options::SentinelConfig;
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
 
-/// The limit for the subscriptions of one connection, and what each one counts besides its name.
+/// The memory limit for one connection's subscriptions, and the overhead that each counts besides its name.
 const SUBSCRIBED_BYTES_MAX: usize = 16 << 10;
 const SUBSCRIPTION_BYTES: usize = 64;
 
@@ -202,7 +203,7 @@ impl<'a> SentinelSession<'a> {
     }
 }
 
-/// `CLIENT LIST` shows these names, separated by spaces.
+/// Validates a client's name. `CLIENT LIST` separates its fields by spaces, so names must not contain any.
 fn printable(name: &[u8]) -> Result<String, &'static str> {
     let is_printable = name.iter().all(u8::is_ascii_graphic);
     is_printable.then(|| text_of(name)).ok_or("ERR Client names cannot contain spaces, newlines or special characters.")

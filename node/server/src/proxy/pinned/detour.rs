@@ -1,6 +1,8 @@
-//! A detour: in cluster mode, a client's connection is pinned to a primary for some requests, and then comes back.
+//! Temporary forwarding: in cluster mode, a client's connection is pinned to a primary for some requests, and is then
+//! served by this member again.
 //!
-//! It serves cluster clients just after a handover, and requests at the proxy port that cannot share a connection.
+//! It is used for cluster clients just after a handover, and for requests at the proxy port that cannot use a pooled
+//! connection.
 
 use std::cell::Cell;
 use std::fmt;
@@ -26,25 +28,28 @@ use crate::state::registry::{Client, Registration};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-/// How often in a row a request may come back because the members' rings differ. Then its client is redirected.
+/// How many times in a row a request may be returned unexecuted because the members' rings differ. After that its
+/// client is redirected.
 const TRIES_MAX: u32 = 100;
-/// For how long a client of the proxy port keeps a connection of its own, from its last use on: once to twice this time.
+/// How long a proxy-port client keeps its dedicated upstream connection after the last use: between one and two times
+/// this period.
 const ALONE: Duration = Duration::from_secs(10);
-/// The same for one on which keys are watched.
+/// The same for a connection on which keys are watched.
 const WATCHED: Duration = Duration::from_secs(600);
 
-/// What a session remembers of its detours.
+/// The state that a session keeps from one [`TempForwarding`] to the next.
 #[derive(Debug, Default)]
 pub(crate) struct Detoured {
-    /// When the next primary could not be reached. What was handed over before that is redirected.
+    /// When the next primary was last unreachable. Requests for slots that were handed over before then are redirected.
     pub(crate) failed: Option<Mono>,
-    /// How often in a row a request came back.
+    /// How many times in a row a request was returned unexecuted.
     tries: u32,
-    /// Where another member has executed requests of this session last.
+    /// The slot for which another member last executed requests of this session.
     pub(crate) last: Option<Slot>,
     kept: Kept,
     watching: Watching,
-    /// How often in a row the primary has refused this client. A restarted one does so until this member knows of it.
+    /// How many times in a row the primary has refused this client. A restarted primary does so until this member
+    /// learns of the restart.
     refusals: u32,
 }
 
@@ -61,7 +66,7 @@ impl Detoured {
         self.watching.slot
     }
 
-    /// Whether keys were watched, and nobody knows whether they have changed since.
+    /// Whether keys were watched on a connection that is now closed, so that it is unknown whether they have changed.
     pub(crate) fn has_lost_watch(&self) -> bool {
         self.watching.slot.is_some() && !self.watching.connection.is_there()
     }
@@ -79,13 +84,13 @@ impl Detoured {
     }
 }
 
-/// The connection of the last detour, for the next one. It is closed when there can be no next one.
+/// Caches the upstream connection of the last forwarding for the next one, and closes it at a deadline.
 #[derive(Default)]
 struct Kept(Option<(Mono, Rc<Cell<Option<IdleConnection>>>)>);
 
 struct IdleConnection {
     upstream: Upstream,
-    /// What the primary was told there.
+    /// The client's state as it was replayed on this connection.
     agreed: Agreed,
     counted: Counted,
 }
@@ -124,53 +129,53 @@ impl fmt::Debug for Kept {
     }
 }
 
-/// What a connection is forwarded for: the requests for one primary that come one after another, or a single one of the proxy port that needs a connection of its
-/// own.
+/// One temporary forwarding. It covers either consecutive requests for one primary, or a single proxy-port request that
+/// needs a dedicated connection.
 pub(crate) struct Detour {
-    /// It leads to that primary.
+    /// A slot of the primary to forward to.
     pub(super) slot: Slot,
     db: Database,
     until: Mono,
     /// The client accepts reads from a replica, which this member may be.
     readonly: bool,
-    /// It is for one request of the proxy port. Nobody is redirected there.
+    /// It covers one request at the proxy port, where clients are never redirected.
     pub(super) is_alone: bool,
-    /// Keys are watched on the way, so no other one will do.
+    /// Keys are watched on the upstream connection, so no other connection can be used.
     pub(super) watches: bool,
     pub(super) tries: u32,
     has_begun: bool,
-    /// The next request is not for that primary.
+    /// The next request is not for the same primary.
     pub(super) is_over: bool,
     pub(super) failure: Option<Failure>,
     /// Another member has answered a request.
     pub(crate) was_answered: bool,
-    /// Its last answer was an error.
+    /// That member's last reply was an error.
     pub(crate) was_refused: bool,
     /// The command of the first request.
     pub(super) command: Option<&'static CommandSpec>,
-    /// An invalidation went ahead of the reply to a read, which it may concern.
+    /// An invalidation was sent ahead of the reply to a read, and may concern the key that was read.
     pub(crate) was_overtaken: bool,
-    /// This member goes on with the connection.
+    /// This member resumes serving the connection.
     pub(super) returns: bool,
-    /// It is the connection's first one.
+    /// This is the connection's first forwarding.
     pub(super) is_first: bool,
-    /// What the connection's last detour has left.
+    /// The upstream connection that the previous forwarding has left, with its replayed state.
     connection: Option<(Upstream, Agreed)>,
     counted: Counted,
 }
 
-/// Why the oldest request without a reply was not executed, nor any behind it.
+/// Why the oldest unanswered request, and all after it, were not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// The primary could not be reached.
     NotThere,
-    /// The primary does not want to hear this client.
+    /// The primary has refused this client.
     Refused,
-    /// It is the primary no longer, or not yet.
+    /// The member is no longer the primary, or not yet.
     NotPrimary,
 }
 
-/// Counts a detour that is under way.
+/// Counts a forwarding as in progress until the guard is dropped.
 struct Counted(Rc<Thread>);
 
 impl Counted {
@@ -186,22 +191,22 @@ impl Drop for Counted {
     }
 }
 
-/// A connection with which this member goes on.
+/// A connection that this member resumes serving.
 pub(crate) struct Returned {
     pub(crate) stream: ClientStream,
     pub(crate) registration: Registration,
-    /// The present request is the first one that no other member has executed.
+    /// The input's current request is the first one that no other member has executed.
     pub(crate) input: Input,
-    /// Replies that the client has not taken yet.
+    /// Replies that are not yet written to the client.
     pub(crate) to_client: Vec<u8>,
     pub(crate) has_said_all: bool,
-    /// The same as in [`Parts`](super::Parts).
+    /// See [`Parts::waits_until`](super::Parts::waits_until).
     pub(crate) waits_until: Option<(u64, Option<Mono>)>,
     pub(crate) detour: Detour,
 }
 
 impl Detour {
-    /// `needs_watch`: the present request is WATCH or EXEC.
+    /// `needs_watch` is true if the current request is WATCH or EXEC.
     pub(crate) fn new(
         thread: &Rc<Thread>,
         client: &Client,
@@ -242,7 +247,8 @@ impl Detour {
         }
     }
 
-    /// The connection of the last detour, if it still serves a client that has agreed on this.
+    /// Returns the previous forwarding's upstream connection, if it is still open and its replayed state equals
+    /// `state`.
     pub(super) fn known_connection(&mut self, agreed: &Agreed, begun: &Requests) -> Option<Upstream> {
         let (upstream, known) = self.connection.take()?;
         if known == *agreed { upstream.again(begun) } else { None }
@@ -253,12 +259,12 @@ impl Detour {
         self.connection = None;
     }
 
-    /// For how long it may still last.
+    /// The time until the forwarding expires.
     pub(super) fn left(&self) -> Duration {
         self.until.since(boot_now())
     }
 
-    /// Whether a request is for the same primary. The first one was found to be.
+    /// Whether a request is for the same primary. The caller has already checked the first request.
     fn takes(&mut self, topology: Option<&Topology>, args: &[&[u8]]) -> bool {
         if !std::mem::replace(&mut self.has_begun, true) {
             self.command = args.first().and_then(|name| lookup(name));
@@ -277,7 +283,7 @@ impl Detour {
     }
 }
 
-/// The end of the period after the present one: many connections are then closed by one timer.
+/// The end of the period after the current one. Rounding up lets many uses share one deadline, and so one timer.
 fn end_of(period: Duration) -> Mono {
     let Mono(now) = boot_now();
     let passed = now.checked_rem(Mono::ZERO.plus(period).0).unwrap_or(0);
@@ -285,7 +291,7 @@ fn end_of(period: Duration) -> Mono {
 }
 
 impl Detoured {
-    /// Takes over what became of requests that were to make a detour.
+    /// Records the outcome of a forwarding, and caches its upstream connection.
     pub(crate) fn come_back(&mut self, detour: Detour) {
         let Detour { slot, until, failure, was_answered, connection, counted, is_alone, watches, .. } = detour;
         if was_answered {
@@ -320,7 +326,8 @@ impl Detoured {
 }
 
 impl Forward {
-    /// Whether the present request goes where those before it went. If not, this member goes on with it once they are answered.
+    /// Whether the current request goes to the same primary as the previous ones. If not, this member resumes serving
+    /// the connection once those are answered.
     pub(super) fn goes_along(&mut self) -> bool {
         let Some(detour) = &mut self.detour else { return true };
         if detour.is_over {
@@ -333,14 +340,16 @@ impl Forward {
         goes_along
     }
 
-    /// Ends a detour once the requests before this one are answered. Says whether there is one.
+    /// Ends a temporary forwarding once the earlier requests are answered. Returns false if the forwarding is not
+    /// temporary.
     pub(super) fn end_detour(&mut self) -> bool {
         let Some(detour) = &mut self.detour else { return false };
         detour.is_over = true;
         true
     }
 
-    /// Whether this member goes on with the connection now. `primary` is who executes its requests, by the newest ring.
+    /// Whether this member resumes serving the connection now. `primary` is the target of its requests in the newest
+    /// ring.
     pub(super) fn returns(&mut self, primary: Option<Holder>, is_quiet: bool) -> bool {
         let me = self.thread.shared.holder;
         let (is_idle, has_connection) = (self.sent.is_empty(), self.upstream.is_some());
@@ -358,7 +367,8 @@ impl Forward {
         detour.returns
     }
 
-    /// Notes that the primary has not executed the requests that it owes replies to. Says whether the connection makes a detour, and so returns.
+    /// Records that the primary has not executed the unanswered requests. Returns whether the forwarding is temporary,
+    /// in which case this member resumes serving the connection.
     pub(super) fn fail_detour(&mut self, failure: Failure) -> bool {
         let Some(detour) = &mut self.detour else { return false };
         detour.failure = Some(failure);
@@ -369,7 +379,7 @@ impl Forward {
         true
     }
 
-    /// What this member goes on with, if it does.
+    /// Returns the connection if this member resumes serving it.
     pub(super) fn into_returned(self) -> Option<Returned> {
         let Self {
             detour,

@@ -1,4 +1,5 @@
-//! A connection that was opened without TLS is opened anew once the ring requires TLS: between two requests, as after a handover.
+//! Reopens a plaintext upstream connection once the ring requires TLS. That happens between two requests, as after a
+//! handover.
 
 use std::ops::ControlFlow;
 
@@ -7,10 +8,11 @@ use crate::proxy::upstream::lacks_tls;
 use crate::state::topology::Topology;
 
 impl Forward {
-    /// Leaves a connection that lacks TLS as soon as it owes no reply. Says whether further requests have to wait for that.
+    /// Drops a plaintext upstream connection as soon as it has no unanswered requests. Returns whether further requests
+    /// must wait for that.
     pub(super) fn move_to_tls(&mut self, topology: Option<&Topology>) -> ControlFlow<(), bool> {
         let is_due = topology.is_some_and(|now| lacks_tls(self.upstream.as_ref(), &self.thread.shared, &now.ring));
-        // The client would lose what the primary keeps for this very connection.
+        // The client would lose the state that the primary keeps for this connection.
         let is_tied = || self.watches || self.in_transaction || self.opaque || self.agreed.is_bound();
         if !is_due || is_tied() || self.has_said_all {
             return ControlFlow::Continue(false);

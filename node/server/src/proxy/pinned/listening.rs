@@ -1,7 +1,7 @@
-//! What a forwarded client hears between its replies, while it moves from one primary to the next.
+//! Delivers pushes to a forwarded client while it moves from one primary to the next.
 //!
-//! In: messages of the present primary and of the former one, which may be this member. Out: each message once, between two replies, and only
-//! while the client is subscribed to its channel.
+//! Messages come from the current primary and from the former one, which may be this member. The client gets each
+//! message once, between two replies, and only while it is subscribed to the channel.
 
 use ringmaster_engine::Flags;
 
@@ -11,14 +11,14 @@ use crate::proxy::agreed::beginning;
 use crate::proxy::upstream::{Arrived, Reply, Upstream, Wants, pass};
 
 impl Forward {
-    /// Gives a message to the client, unless it has it from the other primary, or is to get it from there.
+    /// Delivers a message to the client, unless the other primary has already delivered it or will do so.
     pub(super) fn pass_message(&mut self, sender: Sender, message: &[u8]) {
         let is_late = sender == Sender::Former && !self.agreed.wants(message);
         if is_late || self.overlap.as_mut().is_some_and(|overlap| !overlap.is_next(sender, message)) {
             return;
         }
         match sender {
-            // The present primary sends its messages between replies, and knows which subscriptions have ended.
+            // The current primary sends its messages between replies, and knows which subscriptions have ended.
             Sender::Present => pass(message, false, self.protocol(), &mut self.to_client),
             Sender::Former => self.pass_between_replies(message.to_vec()),
         }
@@ -30,7 +30,7 @@ impl Forward {
         self.pass_waiting_messages();
     }
 
-    /// Passes on the messages that came while the client had a part of a reply, once it has all of it.
+    /// Delivers the messages that arrived in the middle of a reply, once that reply is complete.
     pub(super) fn pass_waiting_messages(&mut self) {
         if self.messages.is_empty() || self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
             return;
@@ -38,14 +38,14 @@ impl Forward {
         let protocol = self.protocol();
         self.message_bytes = 0;
         for message in std::mem::take(&mut self.messages) {
-            // That reply may have been to a request that ended the subscription.
+            // The request that was just answered may have ended the subscription.
             if self.agreed.wants(&message) {
                 pass(&message, false, protocol, &mut self.to_client);
             }
         }
     }
 
-    /// Acts on an event of the connection to the former primary. None: it has been heard for long enough.
+    /// Handles an event on the connection to the former primary. `None` means that the overlap has timed out.
     pub(super) fn take_former(&mut self, arrived: Option<Arrived>) {
         let Some(overlap) = &mut self.overlap else { return };
         match arrived {
@@ -69,7 +69,7 @@ impl Forward {
         }
     }
 
-    /// The former primary is heard no more. Gives the client what it would have sent.
+    /// Stops receiving from the former primary, and delivers the held messages that only the current primary has sent.
     pub(super) fn end_overlap(&mut self) {
         match self.overlap.as_mut().and_then(Overlap::end) {
             Some(rest) => rest.into_iter().for_each(|message| self.pass_between_replies(message)),
@@ -77,12 +77,12 @@ impl Forward {
         }
     }
 
-    /// Takes what this member has for the client, which is still subscribed here.
+    /// Delivers the pushes that this member has queued for the client, which is still subscribed here.
     pub(super) fn take_mail(&mut self) {
         let protocol = self.protocol();
         if let Some(detour) = self.detour.as_mut().filter(|detour| detour.is_alone) {
-            // An invalidation must not overtake the reply that it concerns, so the mail waits for the connection's
-            // return. But a request that blocks may never return.
+            // An invalidation must not overtake the reply that it concerns, so pushes wait until this member resumes
+            // serving the connection. The exception is a blocking request, which may never end.
             let may_block = |flags: Flags| flags.has(Flags::BLOCKING) || flags.has(Flags::WAIT_OPTION);
             let Some(command) = detour.command.filter(|it| may_block(it.flags) || it.name == "wait") else { return };
             if self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {

@@ -1,7 +1,7 @@
-//! What a client's requests mean for those after them: what the connection has to know of a request to send it again, or to send the next one
-//! elsewhere.
+//! Tracks how a forwarded client's requests affect its later ones. The connection needs this to resend a request, or to
+//! send the next one to another member.
 //!
-//! In: requests as they arrive, and replies to them. Out: the list of requests under way, and what the client has agreed on.
+//! The requests and their replies update the list of requests in flight, and the client's connection state.
 
 use std::sync::atomic::Ordering;
 
@@ -17,34 +17,35 @@ use crate::routing::scope::is_confirmed_by_messages;
 use crate::state::retirement::ends_at_ping;
 use crate::state::retirement::moving::{Notifications, push_before};
 
-/// A request under way.
+/// A request in flight.
 pub(super) struct Request {
     pub(super) offset: u64,
     pub(super) len: usize,
     pub(super) meaning: Meaning,
-    /// The client wants no reply to it.
+    /// `CLIENT REPLY` suppresses the reply to this request.
     pub(super) is_silent: bool,
 }
 
-/// What a request means for the requests after it, once it was answered.
+/// A request's effect on later requests, once it is answered.
 pub(super) enum Meaning {
     Nothing,
     Begins,
     Ends,
     Watches,
     Unwatches,
-    /// The request may set something for the connection.
+    /// The request may change the connection's state.
     Agrees(Vec<Vec<u8>>),
     Resets,
     Quits,
-    /// The request may wait for data until then.
+    /// The request may block until this deadline.
     Waits(Mono),
-    /// CLIENT REPLY OFF or SKIP. It is not sent: this member leaves replies out, and can count them therefore.
+    /// CLIENT REPLY OFF or SKIP. It is not forwarded: this member drops the replies itself, so that it can still count
+    /// them.
     Silences(ReplyMode),
 }
 
 impl Forward {
-    /// Takes the requests that have arrived. `marks`: the primary marks replies.
+    /// Parses the available input, and appends its requests to `sent`. `marks` is true if the primary marks replies.
     pub(super) fn take_requests(&mut self, marks: bool) {
         let now = std::cell::LazyCell::new(boot_now);
         while !self.ending && self.owed() < SENT_MAX {
@@ -82,7 +83,7 @@ impl Forward {
         self.input.forget(self.sent.front().map(|request| request.offset));
     }
 
-    /// What the present request means. `None` for an empty line, which gets no reply.
+    /// Determines the current request's effect. Returns `None` if the request gets no reply, as for an empty line.
     fn meaning(&mut self, marks: bool, now: Mono) -> Option<Meaning> {
         let (spec, shared) = (lookup(self.input.args().next()?), &self.thread.shared);
         shared.note_use(now);
@@ -102,7 +103,7 @@ impl Forward {
             b"reset" => Meaning::Resets,
             b"quit" => Meaning::Quits,
             b"monitor" => {
-                // It sees what this primary executes.
+                // MONITOR shows the commands of this particular primary.
                 self.agreed.bind();
                 Meaning::Nothing
             }
@@ -122,7 +123,7 @@ impl Forward {
         })
     }
 
-    /// Writes the `MOVING` push ahead of the reply to the present request, if it is due.
+    /// Writes the `MOVING` push ahead of the reply to the current request, if it is due.
     fn announce_move(&mut self, command: &CommandSpec, now: Mono) {
         if self.detour.is_some() || self.thread.shared.retirement.elapsed(now).is_none() {
             return;
@@ -135,7 +136,8 @@ impl Forward {
         }
     }
 
-    /// Notes what the primary has accepted. This member needs some of it when it retires.
+    /// Records a change of the connection's state that the primary has accepted. This member needs some of the state
+    /// when it retires.
     fn note_agreement(&mut self, args: &[&[u8]]) {
         self.agreed.note_forwarded(args, &self.thread.shared.acl);
         let [name, subcommand, rest @ ..] = args else { return };
@@ -147,7 +149,7 @@ impl Forward {
         }
     }
 
-    /// Lets other threads see an open transaction, for which a retired member stays.
+    /// Makes an open transaction visible to other threads, because a retired member lingers until it ends.
     pub(super) fn show_transaction(&self) {
         if self.detour.is_none() {
             self.client.shown.multi.store(if self.in_transaction { 0 } else { -1 }, Ordering::Relaxed);
@@ -155,7 +157,7 @@ impl Forward {
         }
     }
 
-    /// Until when the present request may wait for data.
+    /// The deadline until which the current request may block.
     fn end_of_wait(&self) -> Option<Mono> {
         match self.waits_until {
             Some((offset, until)) if offset == self.input.offset() => until,
@@ -163,10 +165,10 @@ impl Forward {
         }
     }
 
-    /// `CLIENT REPLY`.
+    /// Handles `CLIENT REPLY`.
     fn reply_mode(&mut self, mode: &[u8]) -> Meaning {
         match mode.to_ascii_lowercase().as_slice() {
-            // The primary refuses it in a transaction.
+            // The primary refuses `CLIENT REPLY` in a transaction.
             _ if self.is_queueing => Meaning::Nothing,
             b"off" => Meaning::Silences(ReplyMode::Off),
             b"skip" if self.mode == ReplyMode::Off => Meaning::Silences(ReplyMode::Off),
@@ -184,7 +186,7 @@ impl Forward {
             && self.thread.rings.newest().is_some_and(|topology| ends_at_ping(&topology, self.agreed.library()))
     }
 
-    /// Notes a reply to the oldest request that had none.
+    /// Records a reply to the oldest unanswered request.
     pub(super) fn note_reply(&mut self, is_error: bool) {
         if let Some(detour) = &mut self.detour {
             (detour.was_answered, detour.was_refused) = (true, is_error);
@@ -196,7 +198,7 @@ impl Forward {
             Meaning::Begins if is_error => self.is_queueing &= self.in_transaction,
             _ if is_error && !matches!(meaning, Meaning::Ends) => {}
             Meaning::Begins => {
-                // If the request is sent again, it means the same.
+                // If the request is resent, it has the same effect.
                 self.in_transaction = true;
             }
             Meaning::Ends => {
@@ -205,7 +207,7 @@ impl Forward {
             }
             Meaning::Watches => self.watches = true,
             Meaning::Unwatches => self.watches &= self.in_transaction,
-            // EXEC may set it, or not.
+            // Whether EXEC will apply the change is unknown, so the state can no longer be replayed.
             Meaning::Agrees(_) if self.in_transaction => self.agreed.bind(),
             Meaning::Agrees(args) => self.note_agreement(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             Meaning::Resets => {
@@ -229,7 +231,7 @@ impl Forward {
     }
 }
 
-/// Whether messages confirm a command, and it has no reply besides.
+/// Whether a command is confirmed only by pushes, as SUBSCRIBE is, and has no reply of its own.
 fn has_no_reply(spec: &'static CommandSpec) -> bool {
     matches!(spec.handler, Handler::Session(command) if is_confirmed_by_messages(command))
 }

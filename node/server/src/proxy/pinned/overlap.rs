@@ -1,8 +1,9 @@
-//! A listener that moves to the next primary hears both members for a while, so that it misses nothing.
+//! Deduplicates messages while a subscriber moves to the next primary. To miss nothing, it receives from both members
+//! for a while.
 //!
-//! Owns the connection to the former primary, and which messages came from one of the two alone. Members pass published messages on to each other, so both
-//! send the same ones, at slightly different times. The client is given those of the former primary as they come, and then what only the present one
-//! has sent.
+//! Members relay published messages to each other, so both send the same ones, at slightly different times. [`Overlap`]
+//! owns the connection to the former primary, and tracks the messages that only one of the two has sent. The client
+//! gets the former primary's messages as they arrive, and afterwards those that only the current primary has sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,11 +18,11 @@ use crate::proxy::agreed::beginning;
 use crate::proxy::upstream::Upstream;
 use crate::state::pubsub::{Subscriptions, is_about_keys};
 
-/// For how long the former primary is heard after the next one knows the subscriptions, and how much later than one member the other may send a message.
-/// Between members it takes a few milliseconds.
+/// How long the former primary is still read after the next one has the subscriptions. It is also the longest delay
+/// between the two members' copies of a message, which is normally a few milliseconds.
 const OVERLAP: Duration = Duration::from_secs(1);
 
-/// Who sent a message.
+/// The primary that sent a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
     Former,
@@ -33,20 +34,21 @@ pub(super) struct Overlap {
     pub(super) upstream: Option<Upstream>,
     /// This member itself was the primary, and the client is still subscribed here.
     pub(super) here: Option<Box<Subscriptions>>,
-    /// What the former primary sent first, by the message's hash.
+    /// The messages that the former primary sent first, by hash.
     ahead: BTreeMap<u64, Vec<Ahead>>,
-    /// What the present primary sent and the former one has yet to send.
+    /// The messages that the current primary has sent and the former one has not yet.
     held: VecDeque<Vec<u8>>,
     held_bytes: usize,
     pub(super) ends: Option<Pin<Box<Sleep>>>,
-    /// The former primary is heard no more.
+    /// The former primary is no longer read.
     is_over: bool,
 }
 
-/// A message that the former primary sent and the present one had not.
+/// A message that the former primary sent before the current one did.
 struct Ahead {
     sent: Mono,
-    /// When the present primary sent the same. It never does if the message was published before it knew the subscription.
+    /// When the current primary sent the same message. It never does if the message was published before it had the
+    /// subscription.
     repeated: Option<Mono>,
 }
 
@@ -55,18 +57,19 @@ impl Overlap {
         Self { upstream, here, ..Self::default() }
     }
 
-    /// The next primary is about to be asked: what came before, it does not send.
+    /// Called before dialling the next primary, which will not repeat any earlier message.
     pub(super) fn begin(&mut self) {
         self.ahead.clear();
         self.ends = None;
     }
 
-    /// The next primary knows the subscriptions.
+    /// Starts the overlap's timer, once the next primary has the subscriptions.
     pub(super) fn end_soon(&mut self) {
         self.ends.get_or_insert_with(|| Box::pin(tokio::time::sleep(OVERLAP)));
     }
 
-    /// Stops to hear the former primary, and returns what it has not sent. None if that was done before, and nothing is to be compared any more.
+    /// Stops reading from the former primary, and returns the held messages that it has not sent. A second call returns
+    /// `None`, which means that deduplication is over.
     pub(super) fn end(&mut self) -> Option<VecDeque<Vec<u8>>> {
         if self.is_over {
             return None;
@@ -77,12 +80,12 @@ impl Overlap {
         Some(std::mem::take(&mut self.held))
     }
 
-    /// How much memory the connection to the former primary and what is held back take.
+    /// The memory use of the connection to the former primary and of the held messages.
     pub(super) fn held_bytes(&self) -> usize {
         self.upstream.as_ref().map_or(0, Upstream::held_bytes).saturating_add(self.held_bytes)
     }
 
-    /// Whether the client is to be given a message now.
+    /// Records a message, and returns whether to deliver it to the client now.
     pub(super) fn is_next(&mut self, sender: Sender, message: &[u8]) -> bool {
         self.is_next_at(boot_now(), sender, message)
     }
@@ -105,7 +108,7 @@ impl Overlap {
             return true;
         }
         let mut ahead = self.ahead.get_mut(&hash).into_iter().flatten().rev();
-        // The latest one is the likeliest: an earlier one may never be repeated.
+        // Match the latest copy first: an earlier one may never be repeated.
         if let Some(first) = ahead.find(|first| first.repeated.is_none() && now.since(first.sent) <= OVERLAP) {
             first.repeated = Some(now);
             return false;
@@ -119,9 +122,10 @@ impl Overlap {
     }
 }
 
-/// Notes that the former primary sent a message, after others with the same content.
+/// Records a message from the former primary. `ahead` has the earlier messages with the same content.
 fn note_sent(ahead: &mut Vec<Ahead>, now: Mono) {
-    // If the present primary has just sent the same, that was this message, and not one of long before.
+    // If the current primary has just sent the same content, it was a copy of this message, and not of a much older
+    // one.
     let nearer = |first: &&mut Ahead| first.repeated.is_some_and(|at| now.since(at) < at.since(first.sent));
     match ahead.iter_mut().rev().find(nearer) {
         Some(first) => first.repeated = None,
@@ -129,7 +133,7 @@ fn note_sent(ahead: &mut Vec<Ahead>, now: Mono) {
     }
 }
 
-/// Whether every member sends a message. What happens to keys the primary alone tells.
+/// Whether every member sends this message. Keyspace notifications come from the primary alone.
 fn is_published(message: &[u8]) -> bool {
     match beginning(message) {
         Some((b"message" | b"pmessage" | b"smessage", Some(name))) => !is_about_keys(name),
@@ -158,7 +162,7 @@ mod tests {
             (Former, "b", true),
             (Former, "d", true),
             (Present, "d", false),
-            // The same was published again.
+            // The same message was published again.
             (Present, "a", false),
             (Former, "a", true),
             (Former, "late", true),

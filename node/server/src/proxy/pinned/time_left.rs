@@ -1,6 +1,7 @@
-//! For how long a request may still wait for data at the next member: a handover is not to begin its timeout anew.
+//! Shortens the timeout of a blocking request that is sent to the next primary, so that a handover does not restart it.
 //!
-//! In: requests as clients send them, and when their waits end. Out: requests that ask for the time that is left.
+//! The request's deadline is computed when it first arrives. When the request is sent, its timeout argument is replaced
+//! with the remaining time.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ impl Unit {
     }
 }
 
-/// Until when a request may wait that begins to wait now. None if it does not wait, or waits for ever.
+/// The deadline of a request that blocks now. `None` if it does not block, or blocks forever.
 pub(super) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
     let (place, unit) = timeout_of(args)?;
     let timeout: f64 = std::str::from_utf8(args.get(place)?).ok()?.parse().ok()?;
@@ -33,7 +34,7 @@ pub(super) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
     Some(now.plus(span))
 }
 
-/// The request with which these bytes begin, to wait for no longer than that. None if it does not wait.
+/// Rewrites the encoded `request` so that it times out at `until`. Returns `None` if it does not block.
 pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLimits) -> Option<Requests> {
     let mut parser = RequestParser::new();
     let Ok(Parsed::Complete { .. }) = parser.advance(request, limits) else { return None };
@@ -48,7 +49,7 @@ pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLi
     Some(request)
 }
 
-/// Which argument says for how long a request waits.
+/// The index and the unit of a blocking request's timeout argument.
 pub(crate) fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
     let spec = lookup(args.first()?)?;
     match spec.name {
@@ -77,7 +78,7 @@ pub(crate) fn timeout_of(args: &[&[u8]]) -> Option<(usize, Unit)> {
 mod tests {
     use super::*;
 
-    /// The request as it is sent on when it has waited for 1.5 s.
+    /// The request as it is forwarded after it has waited for 1.5 s.
     fn later(request: &str) -> Option<String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let until = end_of_wait(&args, Mono::ZERO)?;

@@ -1,4 +1,4 @@
-//! The cursors of SCAN, HSCAN, SSCAN and ZSCAN that clients get while the source answers.
+//! The cursors of SCAN, HSCAN, SSCAN and ZSCAN that clients get while the source serves their requests.
 //!
 //! Bit 53 marks them, so that the engine restarts such a scan after the cut-over. They are even and below 2^54, so a
 //! JavaScript number holds them exactly.
@@ -32,7 +32,7 @@ impl Cursor {
         (self.position >> POSITION_BITS == 0 && bits < MARK).then_some(if bits == 0 { 0 } else { MARK | bits })
     }
 
-    /// The reply that has this cursor, and an encoded array.
+    /// Builds a scan reply from this cursor and the encoded array `found`.
     pub(super) fn reply(self, found: &[u8]) -> Vec<u8> {
         match self.encode() {
             Some(cursor) => array(&[&bulk(cursor.to_string().as_bytes()), found]),
@@ -41,7 +41,7 @@ impl Cursor {
     }
 }
 
-/// The cursor and the encoded array in a reply of the source. None for an error.
+/// Splits a scan reply of the source into its cursor and its encoded array. Returns `None` for an error.
 pub(super) fn page(reply: &[u8]) -> Option<(u64, &[u8])> {
     let [cursor, found] = elements(reply)[..] else { return None };
     Some((parse_int(text(cursor)).map_or(u64::MAX, i64::cast_unsigned), found))

@@ -13,7 +13,7 @@ use super::router::{Answer, Context, Failure, Router};
 use crate::proxy::merge::{Join, array, elements, text};
 
 const OK: &[u8] = b"+OK\r\n";
-/// How many random keys are drawn to find one in our slots.
+/// The maximum number of RANDOMKEY calls to find a key in our slots.
 const DRAWS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,9 +38,9 @@ pub(crate) struct KeyspaceCommand {
 /// A shard of the source that has some of our slots.
 #[derive(Clone, Copy)]
 pub(super) struct Share {
-    /// Its first slot.
+    /// The source shard's first slot.
     pub(super) slot: Slot,
-    /// It has no other slots than ours.
+    /// All of its slots are ours.
     is_whole: bool,
 }
 
@@ -88,7 +88,8 @@ impl KeyspaceCommand {
         let Share { slot, is_whole } = share;
         let read = Request::read(slot, args);
         match self.action {
-            // Counting by slot would take a scan. One of our shards reports all keys of the server, so the sum is right.
+            // Counting by slot would take a scan. One of our shards reports all keys of the server, so the sum is
+            // right.
             Action::Count if !self.has(slot) => Ok(integer(0)),
             Action::Count => router.ask(context, &read).await,
             Action::List => Ok(self.filter(&router.ask(context, &read).await?)),
@@ -118,13 +119,15 @@ impl KeyspaceCommand {
         Ok(Cursor { shard, position }.reply(&self.filter(found)))
     }
 
-    /// Deletes our keys one by one. A flush would also delete what other shards have written after their own flush.
+    /// Deletes our keys one by one. A flush at the source would also delete keys that our other shards have written
+    /// after their own flush.
     async fn flush(&self, router: &mut Router, context: Context<'_>, slot: Slot, args: &[&[u8]]) -> Answer {
         let is_mode = |arg: &&[u8]| arg.eq_ignore_ascii_case(b"sync") || arg.eq_ignore_ascii_case(b"async");
         if args.len() > 2 || !args.get(1).is_none_or(is_mode) {
             return Err(syntax_error());
         }
-        // A source that has disabled the command must keep its keys. Any other only rejects these arguments.
+        // Probe with invalid arguments. A source that has disabled the command must keep its keys, and any other source
+        // only rejects the arguments.
         let probe = Request::read(slot, &[args.first().copied().unwrap_or_default(), b"dry", b"run"]);
         match router.ask(context, &probe).await {
             Err(Failure::Error(why)) if why.starts_with(b"-ERR syntax") || why.starts_with(b"-ERR wrong number") => {}
@@ -163,7 +166,7 @@ impl KeyspaceCommand {
         self.slots.iter().any(|range| range.contains(slot))
     }
 
-    /// Leaves the keys of our slots in an encoded array.
+    /// Filters an encoded array of keys down to those in our slots.
     fn filter(&self, keys: &[u8]) -> Vec<u8> {
         let mut keys = elements(keys);
         keys.retain(|key| self.has(Slot::of_key(text(key))));
@@ -171,7 +174,8 @@ impl KeyspaceCommand {
     }
 }
 
-/// Several of our shards send the same change to this server, so it succeeds if it is already made.
+/// Applies a change to the source's functions. Several of our shards send the same change to this server, so it also
+/// succeeds if it is already applied.
 async fn change_shared_functions(router: &mut Router, context: Context<'_>, slot: Slot, args: &[&[u8]]) -> Answer {
     let answer = router.ask(context, &Request::write(slot, args)).await;
     let (Err(Failure::Error(refusal)), Some(code)) = (&answer, args.last()) else { return answer };

@@ -1,4 +1,5 @@
-//! One connection to a server of the source. In: encoded requests. Out: whole replies, still encoded.
+//! One connection to a server of the source. It sends encoded requests, and returns whole replies without decoding
+//! them.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use crate::net::requests::Requests;
 
 const READ_BYTES: usize = 4 << 10;
-/// The buffer is freed after a longer reply.
+/// The input buffer is freed after a reply that is longer than this.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 pub(super) const REPLY_TOO_LARGE: io::ErrorKind = io::ErrorKind::QuotaExceeded;
 
@@ -44,10 +45,10 @@ impl Link {
         self.output.extend_from_slice(requests.wire());
     }
 
-    /// Sends what is queued while it waits for the next reply. It can be cancelled without loss.
+    /// Sends the queued requests while it waits for the next reply. Cancel-safe.
     pub(super) async fn reply(&mut self) -> io::Result<Vec<u8>> {
         poll_fn(|cx| {
-            // After a failed write, the replies that have arrived still count. The read fails behind them.
+            // Ignore a failed write: the replies that have arrived are still valid, and the read fails after them.
             let _ = self.poll_send(cx);
             self.poll_reply(cx)
         })

@@ -1,7 +1,8 @@
-//! Hears the source for this member's clients: messages, keyspace notifications and invalidations.
+//! Listens to the source on behalf of this member's clients, for messages, keyspace notifications and invalidations.
 //!
 //! Subscriptions and tracked keys stay in this member's own tables, so the cut-over changes nothing for them. One
-//! connection to each primary of the source mirrors the subscriptions, and tracks all keys while any client tracks some.
+//! connection to each primary of the source mirrors the subscriptions, and tracks all keys while any client tracks
+//! some.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -28,13 +29,14 @@ use crate::state::tracking::{Audience, Batch};
 
 /// The pause before a reconnection, and how often client caches are emptied while invalidations may be missed.
 const TICK: Duration = Duration::from_millis(100);
-/// After so many ticks of silence the server gets a PING, is no longer relied on for invalidations, and is given up.
+/// After this many ticks of silence, respectively: the server gets a PING, its invalidations are no longer relied on,
+/// and the connection is dropped.
 const PING_TICKS: u32 = 5;
 const SUSPECT_TICKS: u32 = 15;
 const DEAD_TICKS: u32 = 100;
 const OWN: View = View { namespace: None, is_global: false };
 
-/// Keeps a task for each primary of the source, and hands every update to all of them.
+/// Runs a task for each primary of the source, and sends every update to all of them.
 pub(super) async fn run(thread: &Rc<Thread>, mut updates: UnboundedReceiver<Update>) {
     let following = &thread.shared.following;
     let mut changes = following.servers.subscribe();
@@ -63,7 +65,7 @@ pub(super) async fn run(thread: &Rc<Thread>, mut updates: UnboundedReceiver<Upda
     }
 }
 
-/// Connects once a client listens, and again after each failure.
+/// Connects to one primary as soon as a client subscribes or tracks keys, and reconnects after each failure.
 async fn keep_listening(thread: Rc<Thread>, address: String, mut updates: UnboundedReceiver<Update>) {
     let shared = &thread.shared;
     while !updates.is_closed() && shared.pubsub.mirror.is_on() {
@@ -78,7 +80,8 @@ async fn keep_listening(thread: Rc<Thread>, address: String, mut updates: Unboun
             },
             Err(error) => {
                 tracing::debug!(%address, %error, "cannot listen to the source");
-                // No client waits for a server that is down. The next connection reads all subscriptions anew.
+                // Drop the updates, so that no client waits for a server that is down. The next connection reads all
+                // subscriptions again.
                 while updates.try_recv().is_ok() {}
             }
         }
@@ -103,9 +106,9 @@ struct Listener<'a> {
     subscribed: BTreeSet<(Kind, Box<[u8]>)>,
     wants_tracking: bool,
     is_tracking: bool,
-    /// The commands without a reply. Each gets exactly one.
+    /// The commands that await a reply. Each gets exactly one.
     awaited: VecDeque<Awaited>,
-    /// The server has refused or ended something that is still wanted.
+    /// The server has refused or ended a subscription that is still needed.
     needs_review: bool,
     has_warned: bool,
 }
@@ -200,7 +203,8 @@ impl<'a> Listener<'a> {
         let owns = |slot| self.servers.topology.shard_of(slot).is_some_and(|shard| shard.primary == self.address);
         let is_heard_here = match kind {
             Kind::ShardChannel => owns(Slot::of_key(&name)),
-            // A cluster sends messages to all of its servers, but each notifies only of its own keys.
+            // A cluster sends published messages to all of its servers, but each sends keyspace notifications only for
+            // its own keys.
             Kind::Channel | Kind::Pattern => owns(Slot::FIRST) || is_about_keys(&name),
         };
         let is_wanted = is_heard_here && self.thread.shared.pubsub.subscribers(OWN, kind, &name) > 0;
@@ -269,7 +273,7 @@ impl<'a> Listener<'a> {
     fn deliver(&self, kind: Kind, name: &[u8], channel: &[u8], payload: &[u8]) {
         let Thread { shared, rings, .. } = self.thread;
         let key = notified_key(channel, payload);
-        // After the cut-over, keys expire on both sides.
+        // After the cut-over, keys expire both here and at the source, so drop the source's notifications.
         if key.is_some() && !shared.pubsub.mirror.is_on() {
             return;
         }

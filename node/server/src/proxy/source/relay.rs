@@ -1,4 +1,4 @@
-//! The task that has the source execute one client's requests, in their order.
+//! The task that relays one client's requests to the source, in order.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ const IDLE_CHECK: Duration = Duration::from_secs(5);
 pub(crate) enum Operation {
     Request(Request),
     Keyspace(KeyspaceCommand),
-    /// Replies with this XREAD, with each `$` replaced by an id.
+    /// Resolves an XREAD. The result is the same command with each `$` replaced by an id.
     ResolveStreamEnds {
         args: Vec<Vec<u8>>,
         streams: usize,
@@ -37,13 +37,13 @@ pub(crate) enum Operation {
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) operation: Operation,
-    /// None if it touches no data, so that no hold has to wait for it.
+    /// `None` if the job touches no data, so that the pause for the cut-over need not wait for it.
     pub(crate) permit: Option<Permit>,
-    /// Its only part gets the reply.
+    /// The proxied request whose only part receives the reply.
     pub(crate) exchange: Rc<Exchange>,
 }
 
-/// Once it is dropped, the task finishes the jobs that do not block, and ends.
+/// The handle of a relay task. Once it is dropped, the task finishes its non-blocking jobs and exits.
 #[derive(Debug)]
 pub(crate) struct Relay {
     jobs: mpsc::UnboundedSender<Job>,
@@ -79,7 +79,7 @@ impl Job {
         }
     }
 
-    /// What the jobs of one pipeline have in common.
+    /// The settings and epoch that the jobs of one pipeline must share. `None` if the job cannot be pipelined.
     fn pipeline(&self) -> Option<(&Terms, Option<ShardEpoch>)> {
         self.pipelined().and(self.permit.as_ref()).map(|permit| (&*self.exchange.terms, permit.epoch))
     }
@@ -105,7 +105,7 @@ async fn run(
         }
         let is_one_pipeline = |a: &Job, b: &Job| a.pipeline().is_some() && a.pipeline() == b.pipeline();
         while let Some(count) = jobs.chunk_by(is_one_pipeline).next().map(<[Job]>::len) {
-            // The permits of a batch end with it, because a WAIT behind it may never end.
+            // Drop each batch's permits when it ends, because a WAIT after it may block forever.
             let batch: Vec<_> = jobs.drain(..count).collect();
             let Some(last) = batch.last() else { continue };
             let Terms { db, protocol, .. } = *last.exchange.terms;

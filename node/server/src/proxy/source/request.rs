@@ -15,24 +15,24 @@ pub(crate) const NEEDS_ONE_SHARD: &str = "ERR with several shards here or at the
 
 #[derive(Debug, Default)]
 pub(crate) struct Request {
-    /// Only the last reply counts.
+    /// The commands to send. Only the last one's reply goes to the client.
     pub(crate) commands: Requests,
-    /// Chooses the server. None stands for the first slot.
+    /// The slot that selects the server. `None` stands for the first slot.
     pub(crate) slot: Option<Slot>,
     pub(crate) keys: BTreeSet<Box<[u8]>>,
-    /// It must not be executed twice.
+    /// The request may write, so it must not be executed twice.
     pub(crate) writes: bool,
-    /// Its reply can be any error, including one that looks like a redirection.
+    /// A script can reply with any error, including one that looks like a redirection.
     pub(crate) is_script: bool,
     pub(crate) needs_one_shard: bool,
-    /// It may change the connection's database.
+    /// The request may change the connection's database.
     pub(crate) selects: bool,
     pub(crate) blocks_for: Option<Duration>,
     pub(crate) watch: Watch,
     pub(crate) edit: Edit,
 }
 
-/// What a request has to do with watched keys.
+/// A request's role in a WATCH transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Watch {
     #[default]
@@ -51,7 +51,7 @@ pub(crate) enum Edit {
     Add(usize),
     /// One edit for each element of the client's array.
     Elements(Vec<Edit>),
-    /// An element that this member has answered.
+    /// An element that this member has computed itself.
     Insert(Vec<u8>),
 }
 
@@ -66,7 +66,7 @@ impl Request {
         Self { writes: true, ..Self::read(slot, args) }
     }
 
-    /// Whether it neither changes nor depends on the state of its connection.
+    /// Whether the request neither changes nor depends on the state of its connection.
     pub(super) fn may_be_pipelined(&self) -> bool {
         !self.selects && self.blocks_for.is_none() && matches!(self.watch, Watch::Unrelated | Watch::UnwatchedExec)
     }

@@ -1,4 +1,4 @@
-//! Sends one client's requests to the right servers of the source, and repeats those that were not executed.
+//! Routes one client's requests to the servers of the source, and retries those that were not executed.
 //!
 //! A write whose outcome is unknown is never sent again, and no request is repeated after a later write has
 //! overtaken it.
@@ -21,9 +21,9 @@ use crate::routing::CROSS_SLOT;
 use crate::state::Shared;
 use crate::state::following::{Permit, Servers};
 
-/// How long requests are repeated while none of them gets a reply.
+/// How long requests are retried while none of them gets a reply.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The pause before a repetition grows by this much each time.
+/// The pause before a retry grows by this much each time.
 const PAUSE_STEP: Duration = Duration::from_millis(5);
 
 /// A reply for the client, or why an operation ended early.
@@ -162,11 +162,11 @@ impl Router {
                 false => again.push(Pending { index, request, redirect, why }),
             }
         }
-        // The client's connection ends at an unknown outcome.
+        // An unknown outcome closes the client's connection, so retry nothing.
         if is_lost { Vec::new() } else { again.into_iter().chain(unsent).collect() }
     }
 
-    /// Asks all servers at once. The outcomes are in the order of the requests.
+    /// Sends the requests to all their servers concurrently. The outcomes are in the order of the requests.
     async fn send<'a>(
         &mut self,
         context: Context<'_>,

@@ -1,4 +1,5 @@
-//! What commands that wait need from the source: the ends of streams for XREAD, and its replicas' offsets for WAIT.
+//! Supports blocking commands at the source: resolves the ends of streams for XREAD, and polls replica offsets for
+//! WAIT.
 
 use std::num::NonZeroU16;
 use std::str::FromStr;
@@ -13,7 +14,7 @@ use super::request::{Request, bulk, integer};
 use super::router::{Answer, Context, Failure, Router};
 use crate::proxy::merge::{array, elements, text};
 
-/// The longest time for which the source is asked to block.
+/// The longest time for which the source is asked to block. A longer wait is split into such slices.
 pub(crate) const SLICE: Duration = Duration::from_millis(100);
 
 /// Replaces each `$` by the stream's last id, so that no entry is missed between two slices.
@@ -38,13 +39,14 @@ pub(super) async fn resolve_stream_ends(
     Ok(array(&resolved))
 }
 
-/// WAIT. It compares offsets, because the client's writes may have reached the source on other connections.
+/// A WAIT at the source. It compares offsets, because the client's writes may have reached the source on other
+/// connections.
 #[derive(Debug)]
 pub(crate) struct ReplicaWait {
     pub(crate) slots: Vec<SlotRange>,
     pub(crate) wanted: usize,
-    /// Clients wait for as many replicas as this cluster shows them. If the source has fewer, all of its replicas count
-    /// as that many.
+    /// The number of replicas that this cluster shows to clients, which is what they wait for. If the source has fewer,
+    /// this number is reported once all of its replicas have caught up.
     pub(crate) own_replicas: usize,
     pub(crate) deadline: Option<Mono>,
 }

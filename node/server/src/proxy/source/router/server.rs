@@ -1,4 +1,5 @@
-//! One client's connection to one server of the source: a round trip, and what each reply says about its request.
+//! One client's connection to one server of the source. It makes round trips, and decides from each reply whether to
+//! retry the request.
 
 use std::io;
 use std::time::Duration;
@@ -13,15 +14,15 @@ use crate::proxy::source::link::{Link, REPLY_TOO_LARGE};
 use crate::proxy::source::request::{Request, Watch, encode};
 use crate::state::following::Servers;
 
-/// A reply is given up after this many seconds, or after the smaller number if its server is no primary any more.
+/// The reply timeout in seconds, and the shorter timeout for a server that is no longer a primary.
 const SILENCE_S_MAX: u32 = 60;
 const DEPOSED_SILENCE_S_MAX: u32 = 3;
-/// How long after its timeout a blocked command is followed by a PING.
+/// How long after a blocked command's timeout a PING is sent to wake the server.
 const WAKE_AFTER: Duration = Duration::from_millis(2);
 const ABORTED: &[u8] = b"-EXECABORT Transaction discarded because of: ";
 const TOO_LARGE: &[u8] = b"-ERR The source's reply exceeds client-output-buffer-limit: raise memory.clients\r\n";
-/// The errors of a server that has not executed a request, and whose successor may. The code alone would also match
-/// the errors of applications' scripts.
+/// Errors that mean that the server has not executed the request, and that a retry may succeed. Matching only the error
+/// code would also match the errors of applications' scripts.
 const TRANSIENT: [&str; 8] = [
     "CLUSTERDOWN Hash slot not served",
     "CLUSTERDOWN The cluster is down",
@@ -110,7 +111,7 @@ impl Server {
         outcomes
     }
 
-    /// Takes or opens the connection, and gives it the client's protocol and database.
+    /// Reuses or opens the connection, and switches it to the client's protocol and database.
     async fn connect(&mut self, context: Context<'_>, servers: &Servers) -> Result<Connection, Outcome> {
         self.connection.take_if(|connection| connection.link.is_closed());
         let mut connection = match self.connection.take() {
@@ -159,7 +160,8 @@ impl Connection {
             }
             outcomes.push(outcome_of(reply, &self.address, !request.is_script));
         }
-        // A script could invent a redirection, and have the source's password sent to any address.
+        // Verify a script's redirection with a probe. A script could forge one, to have the source's password sent to
+        // any address.
         for (Pending { request, .. }, outcome) in batch.iter().zip(outcomes) {
             if let (Outcome::Replied(reply), Some(key)) = (&*outcome, request.keys.first())
                 && (reply.starts_with(b"-MOVED ") || reply.starts_with(b"-ASK "))
@@ -173,7 +175,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns how many commands it has put before the request.
+    /// Queues a request, and returns the number of commands that were inserted before it (UNWATCH, ASKING).
     fn queue(&mut self, Pending { request, redirect, .. }: &Pending<'_>) -> usize {
         let unwatches = matches!(request.watch, Watch::First | Watch::UnwatchedExec) && self.watches.take().is_some();
         let asks = redirect.as_ref().is_some_and(|redirect| redirect.is_ask);
@@ -198,11 +200,12 @@ impl Connection {
             refusal = refusal.or(self.reply(context).await?.strip_prefix(b"-").map(<[u8]>::to_vec));
         }
         let reply = self.reply(context).await?;
-        // This member has answered QUEUED, so the client learns the cause from EXEC.
+        // This member has already answered QUEUED to each command, so report the cause in EXEC's error.
         Ok(refusal.filter(|_| reply.starts_with(b"-EXECABORT")).map_or(reply, |cause| [ABORTED, &cause].concat()))
     }
 
-    /// An idle server notices a timeout up to 100 ms late, which would prolong a hold. Any input wakes it.
+    /// Waits for the reply to a blocking command. An idle server notices a timeout up to 100 ms late, which would
+    /// prolong the pause for the cut-over. Any input wakes the server, so this sends a PING.
     async fn reply_to_blocking(&mut self, context: Context<'_>, span: Duration) -> io::Result<Vec<u8>> {
         if let Ok(reply) = timeout(span + WAKE_AFTER, self.link.reply()).await {
             return reply;
