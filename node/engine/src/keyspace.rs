@@ -1,7 +1,8 @@
 //! The keyspace: 16,384 slots in 256 lanes, and the only code that changes them.
 //!
-//! Owns: entries, their tables, their expiry and their reckoning of memory. In: a [`Change`] of a key, from a command on the primary or from
-//! a record on a replica. Out: entries to read. A lane knows neither locks nor the log: `engine` wraps it in the one and writes the other.
+//! Owns entries, their tables, their expiry and their memory accounting. In: a [`Change`] to a key, from a command on
+//! the primary or from a record on a replica. Out: entries to read. A lane contains no lock and no log: `engine` wraps
+//! it in a lock and writes the log.
 
 mod block;
 mod buckets;
@@ -79,10 +80,10 @@ pub(crate) use value::{Kind, Value, ValueRef};
 
 use ringmaster_ring::{Database, Slot};
 
-/// No string is longer, whatever a command or a payload says.
+/// The maximum length of a string, for commands and payloads alike.
 pub(crate) const STRING_BYTES_MAX: usize = 512 << 20;
 
-/// A key with what is worked out from it once.
+/// A key with its database and its precomputed slot and hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Key<'a> {
     pub(crate) db: Database,
@@ -96,7 +97,7 @@ impl<'a> Key<'a> {
         Self::in_slot(seed, db, db.slot_of(bytes), bytes)
     }
 
-    /// The same for a key whose slot is known.
+    /// Like [`Key::new`], for a key whose slot is already known.
     pub(crate) fn in_slot(seed: Seed, db: Database, slot: Slot, bytes: &'a [u8]) -> Self {
         debug_assert_eq!(slot, db.slot_of(bytes), "a key in another slot");
         Self { db, slot, hash: seed.hash_key(db, bytes), bytes }

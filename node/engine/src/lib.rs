@@ -1,11 +1,12 @@
-//! The data engine: RESP, commands, keyspace in lanes, the shard log and the slot stream.
+//! The data engine: RESP, commands, the keyspace in lanes, the shard log and keyspace scans.
 //!
-//! Owns: what clients read and write. In: requests as bytes ([`RequestParser`]), executed by [`Engine::execute`] with the time and a
-//! permit; on replicas, records ([`Engine::apply`]). Out: encoded replies ([`ReplyBuf`]), records in one sequence a shard ([`ShardLog`]),
-//! and the slot stream that makes a replica ([`Engine::walk`]) or brings slots to another shard ([`Engine::walk_slots`]).
+//! Owns the data that clients read and write. In: requests as bytes ([`RequestParser`]), executed by
+//! [`Engine::execute`] with the time and a permit; on replicas, records ([`Engine::apply`]). Out: encoded replies
+//! ([`ReplyBuf`]), records in one sequence per shard ([`ShardLog`]), and keyspace scans for a full sync
+//! ([`Engine::walk`]) or a slot migration ([`Engine::walk_slots`]).
 //!
-//! Pure: no thread, socket, file or clock; the time, the hash seed and the right to execute come in as arguments. The locks in here are
-//! those of the data: one a lane, one for the log, always taken in that order.
+//! The crate is pure: it has no threads, sockets, files or clock. The time, the hash seed and the permission to execute
+//! are arguments. Its locks guard the data: one per lane and one for the log, always taken in that order.
 //!
 //! ```text
 //! bytes ─ RequestParser ─ lookup ─ Engine::execute ─┬─ ReplyBuf

@@ -1,10 +1,10 @@
-//! Who is told of something, named while the engine is used.
+//! A list of callbacks that can be registered while the engine is in use.
 
 use std::fmt;
 use std::sync::OnceLock;
 
-/// Listeners in the order in which they were named. None ever leaves: a process has one, and one more each time that it begins anew with the
-/// data that it has. To call them takes no lock.
+/// Listeners in order of registration. None is ever removed: a process registers one, plus one each time it restarts
+/// with its existing data. Calling them takes no lock.
 pub(crate) struct Listeners<F: ?Sized>(OnceLock<Box<Named<F>>>);
 
 struct Named<F: ?Sized> {

@@ -1,10 +1,12 @@
-//! The shard's log: every change of its data, numbered in one sequence, kept as long as a budget of bytes allows.
+//! The shard's log (its replication backlog): every change to its data, numbered in one sequence, and retained up to a
+//! budget of bytes.
 //!
-//! Owns the numbers and the bytes of recent records. In: records by effect, appended by [`Engine::execute`](crate::Engine::execute)
-//! while it holds the lanes that the record changes, or adopted as a replica received them. Out: [`Batch`]es for replicas.
+//! Owns the sequence numbers and bytes of recent records. In: records, appended by
+//! [`Engine::execute`](crate::Engine::execute) while it holds the lanes that they change, or adopted by a replica as it
+//! receives them. Out: [`Batch`]es for replicas.
 //!
-//! A record gets its sequence number and its place under the log's own lock. A thread takes that lock last, holds it only to copy a few
-//! bytes, and locks no lane meanwhile.
+//! A record gets its sequence number and is stored under the log's own lock. A thread takes that lock last, holds it
+//! only to copy a few bytes, and locks no lane meanwhile.
 
 mod runs;
 
@@ -23,15 +25,17 @@ use crate::record::BadRecord;
 /// A longer record takes a while to send and to apply. A replica reports its progress meanwhile.
 pub(crate) const LONG_RECORD_BYTES: usize = 1 << 20;
 
-/// A run of consecutive records of one entry epoch, as they travel to a replica.
+/// A run of consecutive records from one epoch, in the form in which they are sent to a replica.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
-    /// The epoch in which these records were first appended. A replica that has applied them is at the position (this epoch, `last`).
+    /// The epoch in which these records were first appended. A replica that has applied them is at the position (this
+    /// epoch, `last`).
     pub entry_epoch: ShardEpoch,
     pub first: Seq,
     pub last: Seq,
-    /// Whether changes ahead of a walk's cursor were left out ([`Engine::filter`](crate::Engine::filter)). Such a batch is good only for
-    /// the replica that follows that walk, and [`Engine::apply`](crate::Engine::apply) does not keep it for others.
+    /// Whether changes ahead of a scan's cursor were left out ([`Engine::filter`](crate::Engine::filter)). Such a batch
+    /// is valid only for the replica that receives that scan, and [`Engine::apply`](crate::Engine::apply) does not
+    /// retain it for others.
     pub filtered: bool,
     /// The records, one after another. `record` owns their format.
     pub bytes: Bytes,
@@ -70,7 +74,7 @@ pub struct Trimmed {
 /// How far a reader is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lag {
-    /// How many bytes were ever appended before the records that the reader lacks.
+    /// The total bytes appended before the first record that the reader lacks.
     pub taken_bytes: u64,
     /// How many bytes of records the reader lacks.
     pub lacks_bytes: usize,
@@ -78,12 +82,13 @@ pub struct Lag {
     pub room_bytes: usize,
 }
 
-/// Up to where replicas hold the log.
+/// The last sequence numbers that replicas have received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeldThrough {
-    /// Every replica in sync.
+    /// The minimum over all in-sync replicas.
     pub in_sync: Seq,
-    /// Every replica, also one that is being made. It can begin anew if the log drops what it lacks.
+    /// The minimum over all replicas, including those in a full sync, which can restart if the log drops records that
+    /// they lack.
     pub all: Seq,
 }
 
@@ -93,12 +98,12 @@ type Listener = dyn Fn(bool) + Send + Sync;
 pub struct ShardLog {
     inner: Mutex<Runs>,
     listeners: Listeners<Listener>,
-    /// The same as `Runs::keeps`, for threads that may notice a change late.
+    /// A copy of `Runs::is_retaining`, for threads that can tolerate a stale value.
     keeps: AtomicBool,
-    /// The last record that every replica in sync holds, and the last that those hold, too, which are being made.
+    /// The two fields of [`HeldThrough`].
     held_in_sync: AtomicU64,
     held_by_all: AtomicU64,
-    /// A command waits until replicas hold more, so that there is room for its long record.
+    /// Set when a command is waiting for replicas to catch up, so that there is room for its long record.
     is_awaited: AtomicBool,
     log_bytes_max: usize,
 }
@@ -122,7 +127,8 @@ impl ShardLog {
         self.lock().end
     }
 
-    /// Sets the epoch of records that are appended from now on. The end of the log does not change before the next append.
+    /// Sets the epoch of records that are appended from now on. The end of the log does not change before the next
+    /// append.
     pub fn begin_epoch(&self, epoch: ShardEpoch) {
         self.lock().epoch = epoch;
     }
@@ -132,17 +138,18 @@ impl ShardLog {
         self.lock().kept_after
     }
 
-    /// How many bytes of records were ever kept, without long records whose commands waited for room: nobody else need wait for that room.
+    /// The total bytes of records ever retained. Excludes long records whose commands waited for room, so that other
+    /// writers are not delayed for the same bytes.
     pub fn appended_bytes(&self) -> u64 {
         let inner = self.lock();
         inner.appended_bytes - inner.long_bytes
     }
 
-    /// How far a reader is behind that holds everything up to `seq`. The numbers are exact except for a part of a run.
+    /// The lag of a reader that has all records up to `seq`. The numbers are exact to within part of a run.
     pub fn lag_after(&self, seq: Seq) -> Lag {
         let inner = self.lock();
         let (lacks_bytes, longest_bytes) = inner.bytes_after(seq);
-        // A record that takes much of the budget is kept beside it.
+        // A record that would take much of the budget does not count against it.
         let beside = if longest_bytes > self.log_bytes_max / LONG_DIVISOR { longest_bytes } else { 0 };
         Lag {
             taken_bytes: inner.appended_bytes.saturating_sub(lacks_bytes as u64),
@@ -151,20 +158,21 @@ impl ShardLog {
         }
     }
 
-    /// Notes what replicas hold. The longest of the later records is kept beside the budget. Otherwise one record that does not fit would
-    /// put every replica out of sync. For replicas in sync all long records are kept so: there was memory for them.
+    /// Records how far replicas have received the log. The longest later record does not count against the budget.
+    /// Otherwise one oversized record would put every replica out of sync. For in-sync replicas, no long record counts
+    /// against it, since there was memory for each when it was written.
     pub fn note_held(&self, HeldThrough { in_sync, all }: HeldThrough) {
         self.held_in_sync.store(in_sync.0, Ordering::Relaxed);
         self.held_by_all.store(all.0, Ordering::Relaxed);
     }
 
-    /// Sets whether records are kept for readers, as they are at first. If they are not, they only get their numbers, and a reader needs a
-    /// full sync.
+    /// Sets whether records are retained for readers, which is the initial state. Otherwise records are only numbered,
+    /// and a reader needs a full sync.
     pub fn keep(&self, keeps: bool) {
         let mut inner = self.lock();
         inner.keeps = keeps;
         self.keeps.store(keeps, Ordering::Relaxed);
-        // They may be a gigabyte: writes go on while their memory is freed.
+        // The records may total a gigabyte, so free them outside the lock to let writes continue.
         let released = if keeps { None } else { Some(inner.release()) };
         drop(inner);
         drop(released);
@@ -177,7 +185,8 @@ impl ShardLog {
         self.read_through(after, Seq(u64::MAX), bytes_max)
     }
 
-    /// As [`read_after`](Self::read_after), but no record beyond `through`. A walk sends these before a chunk that was taken at `through`.
+    /// Like [`read_after`](Self::read_after), but returns no record beyond `through`. A scan sends these before a chunk
+    /// that was read at `through`.
     pub fn read_through(&self, after: Seq, through: Seq, bytes_max: usize) -> Result<Option<Batch>, Trimmed> {
         let mut inner = self.lock();
         if after < inner.kept_after || after > inner.end.seq {
@@ -211,24 +220,27 @@ impl ShardLog {
         } else {
             inner.push(batch.clone(), self.log_bytes_max);
         }
-        // The primary made sure that there is memory for its long records. Here there may be none for more than one.
+        // The primary checked that it has memory for its long records. This member may not have memory for more than
+        // one.
         let HeldThrough { all, .. } = self.held();
         inner.trim(self.log_bytes_max, HeldThrough { in_sync: batch.last, all });
         Ok(())
     }
 
-    /// Forgets every record and goes on after `end`. For the end of a full sync, and for data that was discarded.
+    /// Drops every record and continues after `end`. Used at the end of a full sync, and when the data is discarded.
     pub fn reset(&self, end: Position) {
         self.lock().restart(end);
     }
 
-    /// Adds a listener. It is called after an append, on the thread that executed the command and outside of every lock, so it must only
-    /// wake others. Its argument says whether records are kept for readers. Listeners that were added before stay.
+    /// Adds a listener, in addition to earlier ones. It is called after an append, on the thread that executed the
+    /// command and outside of every lock, so it must only wake other threads. Its argument is whether records are
+    /// retained for readers.
     pub fn on_append(&self, wake: Box<Listener>) {
         self.listeners.add(wake);
     }
 
-    /// Appends a record with its frame, under the next sequence number. The caller holds the lanes that the record changes.
+    /// Appends a record with its frame, under the next sequence number. The caller holds the lanes that the record
+    /// changes.
     pub(crate) fn append(&self, _: WritePermit, framed: &[u8]) -> Seq {
         let mut inner = self.lock();
         let epoch = inner.epoch;
@@ -247,8 +259,8 @@ impl ShardLog {
         inner.end.seq
     }
 
-    /// As [`append`](Self::append), for a long record, which is not copied. `has_waited` says whether its command would have waited, had
-    /// there been no room.
+    /// Like [`append`](Self::append), for a long record, which is not copied. `has_waited` is whether its command would
+    /// have waited if there had been no room.
     pub(crate) fn append_long(&self, _: WritePermit, framed: Bytes, has_waited: bool) -> Seq {
         let mut inner = self.lock();
         let (epoch, seq) = (inner.epoch, inner.end.seq.next());
@@ -263,7 +275,8 @@ impl ShardLog {
         seq
     }
 
-    /// Gives the next record its number if records are not kept, so that the caller need not write it. The caller holds its lanes.
+    /// If records are not retained, assigns the next sequence number so that the caller can skip writing the record.
+    /// The caller holds its lanes.
     pub(crate) fn number_unless_kept(&self, _: WritePermit) -> Option<Seq> {
         let mut inner = self.lock();
         let next = Position { epoch: inner.epoch, seq: inner.end.seq.next() };
@@ -273,12 +286,12 @@ impl ShardLog {
         })
     }
 
-    /// Whether a long record can be appended without dropping records that replicas still lack. If not, [`Self::is_awaited`] returns true
-    /// afterwards.
+    /// Whether a long record can be appended without dropping records that replicas still lack. If not,
+    /// [`Self::is_awaited`] returns true afterwards.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         let (lacks_bytes, longest_bytes) = self.lock().bytes_after(self.held().all);
-        // The longest record is kept beside the budget. Half of the budget is left for records that are written until replicas hold this
-        // one.
+        // The longest record does not count against the budget. Half of the budget is left for records that are written
+        // before replicas have received this one.
         let in_budget = (lacks_bytes + bytes).saturating_sub(longest_bytes.max(bytes));
         let has_room = in_budget <= self.log_bytes_max / 2;
         if !has_room {
@@ -287,7 +300,7 @@ impl ShardLog {
         has_room
     }
 
-    /// Whether a command was put off since the last call, until replicas hold more.
+    /// Whether a command was deferred since the last call, to wait for replicas to catch up. Clears the flag.
     pub fn is_awaited(&self) -> bool {
         self.is_awaited.load(Ordering::Relaxed) && self.is_awaited.swap(false, Ordering::Relaxed)
     }
@@ -297,12 +310,13 @@ impl ShardLog {
         self.keeps.load(Ordering::Relaxed)
     }
 
-    /// How many bytes are kept beyond the budget, for replicas that lack them.
+    /// How many bytes are retained beyond the budget, for replicas that lack them.
     pub(crate) fn bytes_beside_budget(&self) -> usize {
         self.lock().bytes().saturating_sub(self.log_bytes_max)
     }
 
-    /// Drops what is kept beyond the budget for replicas that are not in sync. Returns how many bytes are still kept beyond it.
+    /// Drops the records that are retained beyond the budget only for replicas that are not in sync. Returns how many
+    /// bytes remain beyond it.
     pub(crate) fn keep_for_in_sync_only(&self) -> usize {
         let mut inner = self.lock();
         let HeldThrough { in_sync, .. } = self.held();
@@ -331,7 +345,7 @@ impl ShardLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, Runs> {
-        // Nothing in here panics with the lock held, and the process ends on a panic.
+        // No code here panics while holding the lock, and a panic terminates the process anyway.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -557,7 +571,7 @@ mod tests {
             assert_eq!(lag.room_bytes + lag.lacks_bytes, 1 << 20);
         }
         assert_eq!(log.lag_after(Seq(5000)).lacks_bytes, 0);
-        // A reader that reads the newest records as they come is behind by little.
+        // A reader that keeps up with the newest records has little lag.
         let mut after = Seq(5000);
         for _ in 0..100 {
             log.append(permit(), &record);
@@ -565,7 +579,7 @@ mod tests {
         }
         log.append(permit(), &record);
         assert!(log.lag_after(after).lacks_bytes <= record.len() + 2 * MARK_BYTES, "{:?}", log.lag_after(after));
-        // A long record is kept beside the budget, and takes no room from others.
+        // A long record does not count against the budget, so it takes no room from other records.
         let (short, long) = (log.appended_bytes(), framed(&vec![7; 4 << 20]));
         log.append_long(permit(), long.clone().into(), true);
         assert!(log.lag_after(after).room_bytes > 900 << 10, "{:?}", log.lag_after(after));

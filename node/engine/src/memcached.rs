@@ -1,7 +1,8 @@
 //! The requests of memcached's text, meta and [`binary`] protocols.
 //!
-//! Owns their syntax and the texts of their errors. In: a client's bytes ([`Framer`]). Out: lines, what each asks for, and their data blocks. The
-//! member that a client reaches reads a line to find its key. The key's primary reads it again to execute it (`commands::memcached`).
+//! Owns their syntax and their error messages. In: a client's bytes ([`Framer`]). Out: lines, the requests parsed from
+//! them, and their data blocks. The member that a client connects to parses a line to find its key. The key's primary
+//! parses it again to execute it (`commands::memcached`).
 
 pub mod binary;
 mod counters;
@@ -27,12 +28,13 @@ const BAD_DELTA: &str = "CLIENT_ERROR invalid numeric delta argument";
 const BAD_DELETE: &str = "CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]";
 const DELAYED_FLUSH: &str = "CLIENT_ERROR flush_all with a delay is not supported";
 
-/// What one line says.
+/// A parsed command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line<'a> {
     /// The request, or the reply that refuses it.
     pub request: Result<Request<'a>, &'static str>,
-    /// The length of the data block behind the line, without its end. A refused request has one, too: data must not be taken for commands.
+    /// The length of the data block after the line, without its terminator. It is also set for a refused request, so
+    /// that the data is not parsed as commands.
     pub data_bytes: Option<usize>,
     /// The client wants no reply, not even an error.
     pub noreply: bool,
@@ -40,7 +42,7 @@ pub struct Line<'a> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request<'a> {
-    /// `get`, `gets`, `gat`, `gats`. The operation is for each of the keys, which are the end of the line.
+    /// `get`, `gets`, `gat`, `gats`. The operation applies to each key in `keys`, which is the rest of the line.
     Retrieve {
         operation: Operation<'a>,
         keys: &'a [u8],
@@ -72,12 +74,14 @@ impl<'a> Iterator for Words<'a> {
     }
 }
 
-/// Where a byte is first. Words and lines are too short for a call of `memchr`, and too long to go byte by byte.
+/// The index of a byte's first occurrence. Words and lines are too short to justify calling `memchr`, and too long to
+/// search byte by byte.
 fn find(wanted: u8, bytes: &[u8]) -> Option<usize> {
     const EACH: u64 = u64::from_le_bytes([1; 8]);
     let (chunks, rest) = bytes.as_chunks::<8>();
     for (number, chunk) in chunks.iter().enumerate() {
-        // That byte becomes zero, and the first zero is the first byte that borrows.
+        // The XOR turns matching bytes into zeros, and the first zero is the first byte that borrows in the
+        // subtraction.
         let word = u64::from_le_bytes(*chunk) ^ (EACH * u64::from(wanted));
         let borrows = word.wrapping_sub(EACH) & !word & (EACH << 7);
         if borrows != 0 {
@@ -135,7 +139,7 @@ fn retrieval<'a>(name: &[u8], mut words: Words<'a>) -> Result<Request<'a>, &'sta
     Ok(Request::Retrieve { operation, keys: words.0 })
 }
 
-/// A command that may end with `noreply`. `None` if there is no such command with so many words.
+/// Parses a command that may end with `noreply`. `None` if no such command has this name and number of words.
 fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
     let (mut room, mut count): ([&[u8]; 6], usize) = Default::default();
     for word in words {
@@ -166,7 +170,7 @@ fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
             number(exptime).map(touch).ok_or(BAD_EXPTIME)
         }
         (b"delete", &[key, ref rest @ ..]) if rest.len() <= 2 => {
-            // The key itself may be that word. Old clients send a time of 0.
+            // The key itself may be `noreply`. Old clients send a time of 0.
             noreply &= !rest.is_empty();
             let is_valid = matches!(rest, [] | [b"0" | b"noreply"] | [b"0", b"noreply"]);
             is_valid.then(|| Operation::new(Verb::Delete, key)).ok_or(BAD_DELETE)
@@ -208,7 +212,7 @@ fn data_length(word: &[u8]) -> Option<usize> {
 }
 
 pub(crate) fn number<T: std::str::FromStr + TryFrom<u32>>(word: &[u8]) -> Option<T> {
-    // Nearly all numbers are a few digits, for which the check of the encoding would take longest.
+    // Fast path: nearly all numbers have only a few digits, for which UTF-8 validation would dominate the cost.
     if (1..=9).contains(&word.len()) && word.iter().all(u8::is_ascii_digit) {
         return T::try_from(word.iter().fold(0, |number, digit| number * 10 + u32::from(digit - b'0'))).ok();
     }

@@ -3,9 +3,10 @@
 //! ```text
 //! payload = type:u8 value version:u16 crc:u64        the checksum (CRC-64/Jones) is over all before it; integers are little-endian
 //! ```
-//! Each type is written in its plainest form, which every version since Redis 5 reads, under the lowest version number that knows this
-//! form. Every form is read that Redis up to 8.8 and Valkey up to 9.1 write: plain, ziplists, zipmaps, intsets, listpacks, quicklists,
-//! streams, expiring fields, compressed strings. Arrays and the values of modules can only be skipped.
+//! Each type is written in its plainest form, which every version since Redis 5 reads, under the lowest version number
+//! that supports that form. The reader accepts every form that Redis up to 8.8 and Valkey up to 9.1 write: plain,
+//! ziplists, zipmaps, intsets, listpacks, quicklists, streams, expiring fields and compressed strings. Arrays and
+//! module values can only be skipped.
 //!
 //! Source: the format is documented by its code alone (`rdb.c`, `listpack.c`, `ziplist.c`, `t_stream.c`).
 
@@ -27,7 +28,8 @@ use crate::commands::CommandError;
 use crate::keyspace::ValueRef;
 use crate::record::Change;
 
-/// The first version that knows everything written here except streams, and the first version that knows streams in the form written here.
+/// The first version that supports everything written here except streams, and the first that supports streams in the
+/// form written here.
 const VERSION_WRITTEN: u16 = 9;
 const VERSION_WRITTEN_STREAM: u16 = 11;
 /// The first version that has functions.
@@ -35,14 +37,14 @@ const VERSION_WRITTEN_LIBRARIES: u16 = 10;
 /// From this version on, Redis has types that Valkey lacks.
 const VERSION_OF_REDIS_7_4: u16 = 12;
 const VERSION_OF_REDIS_8_8: u16 = 14;
-/// It brought Valkey's hashes whose fields expire.
+/// This version added Valkey's hashes with expiring fields.
 const VERSION_OF_VALKEY_9: u16 = 80;
 const FOOTER_BYTES: usize = 10;
-/// Stands for the expiry of a field that has none.
+/// The stored expiry of a field that has none.
 const STAYS: i64 = -1;
-/// The flag of a stream entry that has the field names of the first one in its listpack.
+/// Flags a stream entry that has the same field names as the first entry of its listpack.
 const SAME_FIELDS: i64 = 2;
-/// How a group says that it does not know how many entries it has read.
+/// Stored as a consumer group's count of read entries when that is unknown.
 const UNKNOWN: u64 = u64::MAX;
 
 /// Why a payload is refused. The texts are those of Redis.
@@ -58,7 +60,7 @@ pub(crate) enum BadPayload {
     TooLarge,
 }
 
-/// A value with its type in front and the footer behind.
+/// Serializes a value as DUMP does: its type, the value and the footer.
 pub(crate) fn dump(value: ValueRef<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     write::value(value, &mut out);
@@ -73,8 +75,9 @@ pub(crate) fn dump(value: ValueRef<'_>) -> Vec<u8> {
     out
 }
 
-/// Passes the changes that make the value to `visit`; none of them is an expiry. After an error, some of them may have been passed. No
-/// string in the value may be longer than `string_bytes_max`, and all that is unpacked no longer than `bytes_max`.
+/// Calls `visit` with the changes that recreate the value, none of which sets the key's expiry. On an error, some
+/// changes may already have been visited. `string_bytes_max` limits each string, and `bytes_max` the total unpacked
+/// size.
 pub(crate) fn restore(
     payload: &[u8],
     string_bytes_max: usize,
@@ -111,10 +114,10 @@ pub fn dump_libraries<'a>(codes: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> 
     out
 }
 
-/// The code of the libraries in such a payload. What is compressed may take `bytes_max` together.
+/// Reads the code of the libraries in a FUNCTION DUMP payload. Compressed strings may expand to `bytes_max` in total.
 ///
 /// # Errors
-/// What the reply says.
+/// The text of the error reply, if the payload is invalid.
 pub fn read_libraries(payload: &[u8], bytes_max: usize) -> Result<Vec<Vec<u8>>, String> {
     let (mut body, version) = checked_body(payload).map_err(|error| error.to_string())?;
     let mut input = Input::of_payload(&mut body, version, bytes_max, bytes_max);
@@ -130,7 +133,7 @@ pub fn read_libraries(payload: &[u8], bytes_max: usize) -> Result<Vec<Vec<u8>>, 
     Ok(codes)
 }
 
-/// What a payload holds and its version, if its footer fits it.
+/// Verifies a payload's footer, and returns its body and version.
 fn checked_body(payload: &[u8]) -> Result<(&[u8], u16), BadPayload> {
     let at = payload.len().checked_sub(FOOTER_BYTES).ok_or(BadPayload::Frame)?;
     let (body, footer) = payload.split_at_checked(at).ok_or(BadPayload::Frame)?;
@@ -154,7 +157,7 @@ fn payload_kind(input: &mut Input<'_>) -> Option<u8> {
     }
 }
 
-/// The types that a value may be of.
+/// The type bytes of values.
 mod kind {
     pub(super) const STRING: u8 = 0;
     pub(super) const LIST: u8 = 1;
@@ -188,11 +191,11 @@ mod kind {
     /// Adds the entries that XNACK has released.
     pub(super) const STREAM_LISTPACKS_5: u8 = 27;
     pub(super) const ARRAY: u8 = 28;
-    /// No type of a value, but the code of a library.
+    /// Not a value type: introduces the code of a function library.
     pub(super) const LIBRARY: u8 = 245;
 }
 
-/// What a file holds between its keys.
+/// The opcodes that appear between the keys of a file.
 mod opcode {
     /// In Redis.
     pub(super) const KEY_METADATA: u8 = 243;
@@ -214,7 +217,7 @@ fn crc64(bytes: &[u8]) -> u64 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, bytes)
 }
 
-/// The same checksum, for data that comes in parts.
+/// An incremental version of [`crc64`].
 fn checksum() -> crc_fast::Digest {
     crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc64Redis)
 }
@@ -232,7 +235,7 @@ mod tests {
         assert_eq!(crc64(b"123456789"), 0xe9c6_d914_c4b8_d9ca);
     }
 
-    /// What a payload with this body, and a right footer, restores to: its changes as text.
+    /// Restores a payload with this body and a valid footer, and returns its changes as text.
     fn restored(body: &[u8]) -> Result<Vec<String>, BadPayload> {
         let mut payload = body.to_vec();
         payload.extend_from_slice(&VERSION_OF_REDIS_8_8.to_le_bytes());
@@ -262,8 +265,8 @@ mod tests {
 
     #[test]
     fn forms_that_are_no_longer_written_are_read() {
-        // These payloads are from older servers: a ziplist of 1, "two" and -300; a zipmap of a=1, bc=22; an intset of -1 and 70000; an LZF
-        // string.
+        // These payloads are from older servers: a ziplist of 1, "two" and -300; a zipmap of a=1, bc=22; an intset of
+        // -1 and 70000; an LZF string.
         let ziplist = b"\x0a\x16\x16\0\0\0\x12\0\0\0\x03\0\0\xf2\x02\x03two\x05\xc0\xd4\xfe\xff";
         assert_eq!(restored(ziplist).unwrap(), ["insert 0 1", "insert 1 two", "insert 2 -300"]);
         let zipmap = b"\x09\x0f\x02\x01a\x01\x001\x02bc\x02\x0122x\xff";

@@ -1,8 +1,9 @@
-//! A record says what a write did to the data, as bytes that a replica can apply.
+//! A record describes the effect of a write on the data, as bytes that a replica can apply.
 //!
-//! A record is the whole effect of one command, or of one transaction: a list of [`Change`]s, each of one key and of at most one element of
-//! it. It holds the result (`counter is 5`, not `add 1`). So a replica needs neither the time, nor randomness, nor the command's code in
-//! the version that wrote the record. Primaries and replicas change data only through [`Change`], so they agree by construction.
+//! A record is the whole effect of one command or transaction: a list of [`Change`]s, each to one key and to at most
+//! one of its elements. It holds the result (`counter is 5`, not `add 1`), so a replica needs no clock, no randomness,
+//! and no matching version of the command's code. Primaries and replicas change data only through [`Change`], so they
+//! agree by construction.
 //!
 //! ```text
 //! frame   = varint(length of content) content          a length of 0 is a record that changes nothing (see `walk`)
@@ -35,21 +36,22 @@ pub(crate) use writer::RecordWriter;
 const VERSION: u8 = 1;
 const SAME_KEY: u8 = 0x80;
 
-/// A change of one key. `apply` in `keyspace` says what each change does. On data that primaries wrote, none of them can fail.
+/// A change to one key. `Lane::apply` defines what each change does. None can fail on data that primaries wrote.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Change<'a> {
-    /// The key becomes this string, whatever it was.
+    /// Sets the key to this string, replacing any value.
     Put {
         value: &'a [u8],
         expires_at: Option<UnixMs>,
     },
-    /// The same with an extension. This and `Mark` are of [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
+    /// Like `Put`, with an extension. This and `Mark` require
+    /// [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
     PutExtended {
         value: &'a [u8],
         expires_at: Option<UnixMs>,
         extension: Extension<'a>,
     },
-    /// A string gets these marks.
+    /// Sets a string's memcached marks.
     Mark {
         marks: Marks,
     },
@@ -68,7 +70,7 @@ pub(crate) enum Change<'a> {
         field: &'a [u8],
         value: &'a [u8],
     },
-    /// A field of a hash gets this expiry, or loses the one that it has. To set a field's value has it stay, too. Of
+    /// Sets or clears the expiry of a hash field. `HashSet` also clears it. Requires
     /// [`Feature::ExpiringFields`](ringmaster_ring::Feature::ExpiringFields).
     HashExpire {
         field: &'a [u8],
@@ -109,7 +111,8 @@ pub(crate) enum Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// The key becomes this string. Without an extension, members of every level read that.
+    /// Sets the key to this string. Uses `Put` if the extension is empty, since members of every feature level can read
+    /// that.
     #[inline]
     pub(crate) fn put(value: &'a [u8], expires_at: Option<UnixMs>, extension: Extension<'a>) -> Self {
         if extension.is_empty() {
@@ -128,7 +131,7 @@ pub(crate) enum Effect<'a> {
         key: &'a [u8],
         change: Change<'a>,
     },
-    /// How a key was used at another member. It changes no data, and the key may be absent. Of
+    /// How a key was used at another member. It changes no data, and the key may be absent. Requires
     /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Usage {
         db: Database,
@@ -139,41 +142,44 @@ pub(crate) enum Effect<'a> {
     Flush {
         db: Option<Database>,
     },
-    /// Adds a script for EVALSHA. A script that does not stay may be removed to make room for others.
+    /// Adds a script for EVALSHA. Unless `stays` is set, it may be evicted to make room for others.
     Script {
         body: &'a [u8],
         stays: bool,
     },
     /// Removes all scripts.
     FlushScripts,
-    /// Changes a bucket's script cache. Of [`Feature::OneServer`](ringmaster_ring::Feature::OneServer).
+    /// Changes a bucket's script cache. Requires [`Feature::OneServer`](ringmaster_ring::Feature::OneServer).
     BucketScripts {
         bucket: BucketId,
         change: CacheChange<'a>,
     },
-    /// Changes the libraries of functions; `engine::functions` owns the format. Of [`Feature::Functions`](ringmaster_ring::Feature::Functions).
+    /// Changes the function libraries. `engine::functions` defines the format. Requires
+    /// [`Feature::Functions`](ringmaster_ring::Feature::Functions).
     Libraries {
         change: &'a [u8],
     },
-    /// Deletes the keys of these slots: of one database, or of all. It stands for a flush where the member holds slots that are not its own.
+    /// Deletes the keys of these slots, in one database or in all. It replaces `Flush` when the member holds slots that
+    /// its shard does not own.
     FlushSlots {
         db: Option<Database>,
         slots: SlotRange,
     },
-    /// Deletes whatever is known of these slots, because another shard owns them: their keys, and how far an import had come.
+    /// Deletes all state of these slots, because another shard owns them: their keys, and the progress of any import.
     EmptySlots {
         slots: SlotRange,
     },
-    /// The record's changes come from another shard, of which the member holds this much now.
+    /// Marks the record's changes as imported from another shard, and gives the import's progress.
     Import(Import),
-    /// The ring that the writer knew when it emptied slots.
+    /// The ring epoch that the writer knew when it emptied slots.
     KnownRing(RingEpoch),
-    /// The shard holds this much of the source that it follows; `engine::follow` owns the format. Of
+    /// The shard's position in the source that it follows. `engine::follow` defines the format. Requires
     /// [`Feature::Following`](ringmaster_ring::Feature::Following).
     Source {
         position: &'a [u8],
     },
-    /// Ends the entries of a database that have this tag, in these slots. Of [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
+    /// Invalidates a database's entries that have this tag, in these slots. Requires
+    /// [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
     FlushTag {
         db: Database,
         tag: Tag,
@@ -181,8 +187,8 @@ pub(crate) enum Effect<'a> {
     },
 }
 
-/// These bytes are not a record of this format, or do not fit the data that they should change. The replica has diverged: it must ask for a
-/// full sync, and acknowledge nothing before that.
+/// The bytes are not a valid record, or do not match the data that they should change. The replica has diverged: it
+/// must request a full sync, and acknowledge nothing before that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
     #[error("a record ends early")]
@@ -227,24 +233,26 @@ mod op {
     /// `keyspace::extension` owns the format of an extension.
     pub(super) const PUT_EXTENDED: u8 = 21;
     pub(super) const MARK: u8 = 22;
-    /// Levels 10 to 13 wrote this for migrated keys. Its four bytes do not name their policy, so they are skipped.
+    /// Feature levels 10 to 13 wrote this for migrated keys. Its four bytes do not identify their eviction policy, so
+    /// they are skipped.
     pub(super) const RAW_USAGE: u8 = 23;
-    /// Of `Feature::UsageHints`: the kind and the count, one byte each, and the idle time in ticks as a varint.
+    /// Requires `Feature::UsageHints`. The operands are the kind and the count, one byte each, and the idle time in
+    /// ticks as a varint.
     pub(super) const USAGE: u8 = 24;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const SCRIPT_THAT_STAYS: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
     pub(super) const LIBRARIES: u8 = 67;
-    /// Of `Feature::OneServer`. Eight bytes identify the bucket, and one of the three script operations follows.
+    /// Requires `Feature::OneServer`. Eight bytes identify the bucket, and one of the three script operations follows.
     pub(super) const BUCKET_SCRIPTS: u8 = 68;
-    /// From here on for rings whose slots move, of `Feature::SlotMoves`.
+    /// The operations from here on are for slot migrations, and require `Feature::SlotMoves`.
     pub(super) const FLUSH_SLOTS: u8 = 80;
     pub(super) const EMPTY_SLOTS: u8 = 81;
     pub(super) const IMPORT: u8 = 82;
     pub(super) const KNOWN_RING: u8 = 83;
-    /// Of `Feature::Extensions`.
+    /// Requires `Feature::Extensions`.
     pub(super) const FLUSH_TAG: u8 = 84;
-    /// Of `Feature::Following`.
+    /// Requires `Feature::Following`.
     pub(super) const SOURCE: u8 = 85;
 }
 
@@ -340,13 +348,13 @@ impl<'a> Effects<'a> {
     }
 }
 
-/// Of a kind that a later version has added, only the idle time is used.
+/// Reads a usage hint. If its kind was added by a later version, only the idle time is used.
 fn read_hint(rest: &mut &[u8]) -> Option<UsageHint> {
     let kind = UsageKind::ALL.get(usize::from(take_u8(rest)?)).copied().unwrap_or(UsageKind::Recency);
     Some(UsageHint { kind, count: take_u8(rest)?, idle_ticks: take_varint(rest)? })
 }
 
-/// Reads what concerns slots as a whole. `None` also for numbers that are no slots.
+/// Reads an effect on whole slots. `None` if the bytes end early or a slot number is invalid.
 fn read_of_slots(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
     Some(match op {
         op::FLUSH_SLOTS => {

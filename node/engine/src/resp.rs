@@ -1,6 +1,6 @@
 //! The Redis serialisation protocol, versions 2 and 3: requests in, replies out.
 //!
-//! Owns the wire format and its limits, and nothing of what a command means. In: bytes as they arrive. Out: the ranges of a
+//! Owns the wire format and its limits, but not the meaning of commands. In: bytes as they arrive. Out: the ranges of a
 //! request's arguments ([`RequestParser`]), or the bytes of a reply ([`ReplyBuf`]).
 
 mod number;

@@ -1,10 +1,11 @@
-//! Which slots this member serves. There is one answer a slot, and it is asked for while the slot's lane is held.
+//! Tracks which slots this member serves. Each slot has one state, which is read while the slot's lane is held.
 //!
-//! In: what the member's core decided ([`SlotStates::set`]), which takes no lane. Out: the state of one slot for a request
-//! ([`SlotStates::of`]), and those slots of a lane in which keys are seen, expire and are evicted.
+//! In: the decisions of the member's core ([`SlotStates::set`]), which take no lane lock. Out: the state of one slot
+//! for a request ([`SlotStates::of`]), and for each lane the slots in which keys are visible, expire and are evicted.
 //!
-//! To stop a slot, the core sets it as parked and then takes and releases every lane once ([`Engine::barrier`](crate::Engine::barrier)). After
-//! that nothing runs there that was permitted before.
+//! To stop serving a slot, the core marks it as parked and then locks and releases every lane once
+//! ([`Engine::barrier`](crate::Engine::barrier)). After that, no command that was admitted earlier is still running in
+//! the slot.
 
 mod flushed;
 
@@ -20,34 +21,34 @@ use crate::keyspace::{self, LANE_COUNT, SLOTS_PER_LANE, lane_of, slot_at};
 /// Whether this member executes commands on a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotState {
-    /// Another shard serves the slot. What this member holds of it is an import, or is left over.
+    /// Another shard serves the slot. Any data that this member holds for it is being imported, or is stale.
     Elsewhere,
     Served,
-    /// The slot is about to change its shard: requests wait until it is known who serves it.
+    /// The slot is about to move to another shard. Requests wait until its owner is known.
     Parked,
 }
 
 /// The states of all slots. At first all are served, so that an engine without a ring executes everything.
 pub struct SlotStates {
-    /// Two bits a slot: see `bits`.
+    /// Two bits per slot: see `bits`.
     words: [AtomicU64; WORDS],
-    /// The same by lane, as [`LaneSlots`].
+    /// The same states indexed by lane, as [`LaneSlots`] masks.
     own: [AtomicU64; LANE_COUNT],
     served: [AtomicU64; LANE_COUNT],
     has_parked: AtomicBool,
-    /// The ring by which the states were set.
+    /// The epoch of the ring from which the states were set.
     known_ring: AtomicU64,
-    /// The newest ring that a record names by which slots were emptied or imported.
+    /// The newest ring epoch in any record that emptied or imported slots.
     named_ring: AtomicU64,
     /// Held while states are set, so that those of one call are not mixed with those of another.
     setting: Mutex<()>,
-    /// Served slots into which clients do not write for a moment.
+    /// Served slots in which client writes are briefly paused.
     write_paused: Mutex<Vec<SlotRange>>,
     has_write_paused: AtomicBool,
     pub(crate) flushed: FlushedSlots,
 }
 
-/// A parked slot keeps the bit that says whose it is: the shard that gives it away still owns it, and the one that takes it does not yet.
+/// A parked slot keeps its ownership bit: the source shard still owns it, and the target shard does not yet.
 mod bits {
     pub(super) const SERVED: u64 = 0;
     pub(super) const PARKED: u64 = 1;
@@ -107,8 +108,8 @@ impl SlotStates {
         self.has_parked.load(Ordering::Acquire)
     }
 
-    /// Whether the states come from a ring that is at least as new as the one that emptied or imported any data here. If not, a replica does
-    /// not know yet whose slots it holds, and must not answer reads. Ask this before [`of`](Self::of).
+    /// Whether the states come from a ring at least as new as any that emptied or imported data here. If not, a replica
+    /// does not yet know which shard owns its slots, and must not answer reads. Call this before [`of`](Self::of).
     #[must_use]
     pub fn is_current(&self) -> bool {
         self.known_ring.load(Ordering::Acquire) >= self.named_ring.load(Ordering::Acquire)
@@ -145,8 +146,8 @@ impl SlotStates {
         changed
     }
 
-    /// Pauses clients' writes into a range, or ends the pause: nothing else that happens there waits. Whoever pauses them ends that within
-    /// milliseconds.
+    /// Pauses or resumes client writes to a range. Nothing else in those slots waits. The caller must end a pause
+    /// within milliseconds.
     pub fn pause_writes(&self, slots: SlotRange, is_paused: bool) {
         let mut paused = self.write_paused.lock().unwrap_or_else(PoisonError::into_inner);
         paused.retain(|other| *other != slots);
@@ -154,31 +155,32 @@ impl SlotStates {
         self.has_write_paused.store(!paused.is_empty(), Ordering::Relaxed);
     }
 
-    /// Whether clients' writes into a slot are paused. Costs a load where none are.
+    /// Whether client writes to a slot are paused. Costs one atomic load if no slot is paused.
     #[must_use]
     pub fn pauses_writes(&self, slot: Slot) -> bool {
         self.has_write_paused.load(Ordering::Relaxed)
             && self.write_paused.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|range| range.contains(slot))
     }
 
-    /// The ring by which the states were set.
+    /// The epoch of the ring from which the states were set.
     #[must_use]
     pub fn ring(&self) -> RingEpoch {
         RingEpoch(self.known_ring.load(Ordering::Acquire))
     }
 
-    /// Notes which ring the writer of a record knew. The caller holds the lanes of the slots that the record empties or fills.
+    /// Records the ring epoch that a record's writer knew. The caller holds the lanes of the slots that the record
+    /// empties or fills.
     pub(crate) fn note_ring(&self, ring: RingEpoch) {
         self.named_ring.fetch_max(ring.0, Ordering::Release);
     }
 
-    /// The newest ring that a record named.
+    /// The newest ring epoch in any record that emptied or imported slots.
     #[must_use]
     pub fn named_ring(&self) -> RingEpoch {
         RingEpoch(self.named_ring.load(Ordering::Acquire))
     }
 
-    /// Forgets which ring records named, since the data is discarded.
+    /// Resets the required ring epoch, because the data is being discarded.
     pub(crate) fn forget_named_ring(&self) {
         self.named_ring.store(0, Ordering::Release);
     }
@@ -193,7 +195,7 @@ impl SlotStates {
         self.bits(slot) & bits::NOT_OWN == 0
     }
 
-    /// Those slots of a lane whose keys clients see: what the shard owns, parked or not.
+    /// The slots of a lane whose keys are visible to clients: those that the shard owns, parked or not.
     pub(crate) fn own_in(&self, lane: usize) -> LaneSlots {
         LaneSlots(self.own.get(lane).map_or(0, |own| own.load(Ordering::Relaxed)))
     }
@@ -223,7 +225,7 @@ impl SlotStates {
     }
 }
 
-/// The slots that were seen served, and have not been seen elsewhere since. At first there are none.
+/// The slots that were observed as served, and have not been observed as elsewhere since. Initially empty.
 #[derive(Debug)]
 pub struct ServedSlots(Box<[u64; WORDS]>);
 
@@ -234,7 +236,8 @@ impl Default for ServedSlots {
 }
 
 impl ServedSlots {
-    /// Looks at the states, a word at a time: every member does so with each new ring. Returns whether any of these slots has left.
+    /// Updates the set from `states`. Works a word at a time, since every member does this for each new ring. Returns
+    /// whether any served slot has moved away.
     pub fn follow(&mut self, states: &SlotStates) -> bool {
         let mut left = 0;
         for (served, word) in self.0.iter_mut().zip(&states.words) {
@@ -264,7 +267,7 @@ fn put(words: &mut [u64; WORDS], slot: Slot, state: u64) {
     }
 }
 
-/// Marks a range as served, a word at a time: each new ring sets all slots.
+/// Marks a range as served. Works a word at a time, since each new ring sets all slots.
 fn serve(words: &mut [u64; WORDS], range: &SlotRange) {
     let ((first, from), (last, to)) = (place_of(range.first), place_of(range.last));
     for (place, word) in words.iter_mut().enumerate().take(last + 1).skip(first) {
@@ -275,7 +278,7 @@ fn serve(words: &mut [u64; WORDS], range: &SlotRange) {
     }
 }
 
-/// Some slots of one lane, as a bit each.
+/// A set of slots within one lane, one bit each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LaneSlots(u64);
 
@@ -300,7 +303,7 @@ impl LaneSlots {
         self == Self::ALL
     }
 
-    /// Whether the slot at a place of the lane, from 0, is one of them.
+    /// Whether the set contains the slot with this index in the lane.
     pub(crate) fn has(self, place: usize) -> bool {
         self.0 >> (place % SLOTS_PER_LANE) & 1 == 1
     }
@@ -317,17 +320,17 @@ impl LaneSlots {
         Self(self.0 & other.0)
     }
 
-    /// Those of them at this place or a higher one.
+    /// The slots at this index or higher.
     pub(crate) fn starting_at(self, place: u32) -> Self {
         Self(self.0 & u64::MAX.checked_shl(place).unwrap_or(0))
     }
 
-    /// How many of them have a lower place.
+    /// The number of slots with a lower index.
     pub(crate) fn count_before(self, place: usize) -> usize {
         (self.0 & ((1 << (place % SLOTS_PER_LANE)) - 1)).count_ones() as usize
     }
 
-    /// Their places, in order.
+    /// The slots' indexes in the lane, in ascending order.
     pub(crate) fn places(self) -> impl DoubleEndedIterator<Item = usize> {
         let (first, end) = (self.0.trailing_zeros(), u64::BITS - self.0.leading_zeros());
         (first as usize..end as usize).filter(move |place| self.has(*place))
@@ -368,7 +371,7 @@ pub(crate) fn lanes_of(range: &SlotRange) -> Vec<usize> {
     if range.count() < LANE_COUNT { slots_of(range).map(lane_of).collect() } else { (0..LANE_COUNT).collect() }
 }
 
-/// What two ranges have in common.
+/// The intersection of two ranges.
 pub(crate) fn overlap(one: &SlotRange, other: &SlotRange) -> Option<SlotRange> {
     let common = SlotRange { first: one.first.max(other.first), last: one.last.min(other.last) };
     (common.first <= common.last).then_some(common)

@@ -1,10 +1,10 @@
-//! What can change in a stream, and how a record says it.
+//! The changes that can be made to a stream, and their encoding in a record.
 
 use std::fmt;
 
 use crate::record::{BadRecord, take_bytes, take_u8, take_varint, write_bytes, write_varint};
 
-/// The place of an entry in its stream: milliseconds, and a number among the entries of that millisecond.
+/// The ID of a stream entry: milliseconds, and a sequence number within that millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EntryId {
     pub(crate) ms: u64,
@@ -36,30 +36,30 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// A change of one stream. Absent streams begin empty, and a stream that has become empty stays.
+/// A change to one stream. A missing stream is created empty, and a stream that becomes empty is not deleted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum StreamChange<'a> {
-    /// An entry comes in, and the stream has had one more; `fields` are names and values in turn, each behind its length. It becomes the
-    /// stream's last id if it is behind that.
+    /// Adds an entry and increments the count of added entries. `fields` holds alternating names and values, each
+    /// prefixed with its length. `id` becomes the stream's last id if it is greater.
     Add {
         id: EntryId,
         fields: &'a [u8],
     },
-    /// An entry goes away, which leaves a tombstone.
+    /// Deletes an entry, and raises the stream's highest deleted id if needed.
     Delete {
         id: EntryId,
     },
-    /// Every entry before this one goes away, without one.
+    /// Removes every entry before this id, without changing the highest deleted id.
     Trim {
         before: EntryId,
     },
-    /// What the stream remembers of entries that are gone.
+    /// Sets the stream's counters, which outlive its entries.
     Meta {
         last_id: EntryId,
         added: u64,
         deleted_max: EntryId,
     },
-    /// A group is made, or its place in the stream changed.
+    /// Creates a group, or changes its position in the stream.
     Group {
         group: &'a [u8],
         last_id: EntryId,
@@ -68,19 +68,19 @@ pub(crate) enum StreamChange<'a> {
     GroupDelete {
         group: &'a [u8],
     },
-    /// A consumer is made, or was seen.
+    /// Creates a consumer, or updates its activity times.
     Consumer {
         group: &'a [u8],
         consumer: &'a [u8],
         seen_ms: u64,
         active_ms: Option<u64>,
     },
-    /// A consumer goes, with what is pending for it.
+    /// Deletes a consumer and its pending entries.
     ConsumerDelete {
         group: &'a [u8],
         consumer: &'a [u8],
     },
-    /// An entry is pending for a consumer that is there, and for no other any more.
+    /// Makes an entry pending for an existing consumer, and removes it from any other consumer.
     Pending {
         group: &'a [u8],
         consumer: &'a [u8],

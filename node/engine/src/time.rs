@@ -1,4 +1,4 @@
-//! Wall-clock time as data. The engine has no clock: every call that needs the time is given it.
+//! Wall-clock time as a value. The engine has no clock, so every call that needs the time takes it as an argument.
 
 use serde::{Deserialize, Serialize};
 

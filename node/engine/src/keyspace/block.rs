@@ -1,20 +1,23 @@
-//! An entry's one allocation.
+//! The single allocation that holds an entry.
 //!
 //! ```text
 //! header (8 bytes) │ lengths of key and extension (8, if the key is long or there is an extension) │
 //! expiry (8, if there is room for one) │ value (16, unless there is an area) │ key │ area │ extension │
 //! the second byte of the database (if it has one)
 //! ```
-//! The area is a short string, or the fields of a small hash.
-//! What is in it is said by the header alone, so a pointer of 8 bytes is all that a table holds of an entry, and a lookup that found
-//! the pointer waits for memory once more. What the table notes of the entry is in the pointer, too (`tagged`).
+//! The area stores a short string or the fields of a small hash inline. The header describes the whole layout, so a
+//! table needs only an 8-byte pointer per entry, and a lookup that has found the pointer needs just one more memory
+//! access. The table's tag for the entry is stored in the pointer's spare bits (`tagged`).
 //!
-//! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len + tail_len)`, which no other block names. These never change after it was
-//!    made, so the layout is the same until it is freed. A block that moves takes all its bytes along.
-//! 2. If `form` has VALUE, a valid `Value` lies at `value_offset`, which is a multiple of 8, and it is dropped exactly once, by `drop`.
-//! 3. Every byte of the key, the area, the extension and the tail was written before anything is lent.
-//! 4. References into it live no longer than the borrow of the block that they came from.
+//! This module contains `unsafe` code. Its invariants:
+//! 1. `tagged` points to an allocation of `layout(form, key_len, area_len + extension_len + tail_len)` that no other
+//!    block points to. The form and the lengths never change after creation, so the layout stays the same until the
+//!    block is freed. Relocating a block copies all its bytes.
+//! 2. If `form` has VALUE, a valid `Value` lies at `value_offset`, which is a multiple of 8, and it is dropped exactly
+//!    once, by `drop`.
+//! 3. Every byte of the key, the area, the extension and the tail is initialized before any reference to it is handed
+//!    out.
+//! 4. References into the allocation do not outlive the borrow of the block that they came from.
 
 #![allow(
     unsafe_code,
@@ -29,7 +32,7 @@ use super::slabs;
 use super::tagged::Tagged;
 use super::value::Value;
 
-/// Owns its allocation.
+/// An owning pointer to an entry's allocation.
 pub(super) struct Block {
     tagged: Tagged<Header>,
 }
@@ -40,20 +43,21 @@ struct Header {
     shape: Shape,
 }
 
-/// All but the usage, in 32 bits: what the block has ([`EXPIRY`] and so on), its database, how long its area and its key are.
+/// The rest of the header, in 32 bits: the form (flags such as [`EXPIRY`]), the database, and the lengths of the area
+/// and the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shape(u32);
 
-/// There is room for an expiry.
+/// Form flag: the block has an expiry field.
 const EXPIRY: u8 = 1;
-/// There is a `Value`, and no area.
+/// Form flag: the block holds a `Value` instead of an area.
 const VALUE: u8 = 2;
-/// The area is a hash.
+/// Form flag: the area holds a hash.
 const HASH: u8 = 4;
-/// [`Lengths`] stand behind the header.
+/// Form flag: [`Lengths`] follows the header.
 const LENGTHS: u8 = 8;
 
-/// What the header has no room for. Arguments are limited to 512 MiB.
+/// Lengths that do not fit in the header. 32 bits suffice, since arguments are limited to 512 MiB.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Lengths {
@@ -64,7 +68,7 @@ struct Lengths {
 const DB_SHIFT: u32 = 4;
 const AREA_SHIFT: u32 = 12;
 const KEY_SHIFT: u32 = 23;
-/// No area is longer.
+/// The maximum length of an area.
 pub(super) const AREA_BYTES_MAX: usize = (1 << (KEY_SHIFT - AREA_SHIFT)) - 1;
 const KEY_BYTES_MAX: usize = (1 << (32 - KEY_SHIFT)) - 1;
 
@@ -101,13 +105,13 @@ impl Shape {
         (self.0 >> AREA_SHIFT) as usize & AREA_BYTES_MAX
     }
 
-    /// Of a block without [`Lengths`].
+    /// Valid only for a block without [`Lengths`].
     fn key_len(self) -> usize {
         (self.0 >> KEY_SHIFT) as usize
     }
 }
 
-/// What the area is.
+/// The type of the value in the area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Area {
     String,
@@ -117,18 +121,19 @@ pub(super) enum Area {
 const HEADER_BYTES: usize = size_of::<Header>();
 const _: () = assert!(HEADER_BYTES == 8 && size_of::<Lengths>() == 8 && align_of::<Value>() <= 8);
 
-// SAFETY: a block owns what it points to, which is bytes and a `Value`, and lends it as any owner does.
+// SAFETY: a block owns its allocation, which holds only bytes and a `Value`, and follows the usual borrowing rules.
 unsafe impl Send for Block where Value: Send {}
-// SAFETY: as above; nothing in it changes through a shared reference.
+// SAFETY: as for `Send`, and nothing is mutated through a shared reference.
 unsafe impl Sync for Block where Value: Sync {}
 
 impl Block {
-    /// A block whose area has these parts, one behind another. `expires` makes room for an expiry; 0 stands for none yet.
+    /// Creates a block whose area is the concatenation of `parts`. With `expires`, the block gets an expiry field, in
+    /// which 0 means no expiry yet.
     pub(super) fn with_area(db: Database, key: &[u8], area: Area, parts: &[&[u8]], expires: Option<u64>) -> Self {
         Self::extended_area(db, key, area, parts, expires, &[])
     }
 
-    /// The same with an extension of these parts.
+    /// Like [`Block::with_area`], plus an extension that is concatenated from its parts.
     #[inline(always)]
     pub(super) fn extended_area(
         db: Database,
@@ -140,7 +145,7 @@ impl Block {
     ) -> Self {
         let form = if area == Area::Hash { HASH } else { 0 };
         let block = Self::new(db, key, len_of(parts), form, expires, extension);
-        // SAFETY: `new` allocated the sum of their lengths behind the key, and nobody else knows the block yet (1, 3).
+        // SAFETY: `new` allocated the total length of `parts` after the key, and the block is not shared yet (1, 3).
         unsafe { block.write_parts(block.area_offset(), parts) };
         block
     }
@@ -149,7 +154,7 @@ impl Block {
         Self::extended_value(db, key, value, expires, &[])
     }
 
-    /// The same with an extension of these parts.
+    /// Like [`Block::with_value`], plus an extension that is concatenated from its parts.
     #[inline(always)]
     pub(super) fn extended_value(
         db: Database,
@@ -160,7 +165,8 @@ impl Block {
     ) -> Self {
         let block = Self::new(db, key, 0, VALUE, expires, extension);
         let offset = block.value_offset();
-        // SAFETY: the form has VALUE, so the allocation has room for one there, suitably aligned; it holds none yet (2).
+        // SAFETY: the form has VALUE, so there is aligned space for a `Value` at `offset`, and none is stored there yet
+        // (2).
         unsafe { block.byte(offset).cast::<Value>().write(value) };
         block
     }
@@ -173,14 +179,14 @@ impl Block {
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        // SAFETY: that many bytes were written there (3).
+        // SAFETY: `new` initialized `key_len` bytes at this offset (3).
         unsafe { std::slice::from_raw_parts(self.byte(key_offset(self.shape().form())), self.key_len()) }
     }
 
-    /// The area and what it is; none where there is a value.
+    /// The area's type and bytes. `None` if the block holds a `Value` instead.
     pub(super) fn area(&self) -> Option<(Area, &[u8])> {
         let shape = self.shape();
-        // SAFETY: that many bytes were written there (3).
+        // SAFETY: `area_len` bytes at this offset are initialized (3).
         (!shape.has(VALUE))
             .then(|| unsafe { std::slice::from_raw_parts(self.byte(self.area_offset()), shape.area_len()) })
             .map(|bytes| (area_of(shape), bytes))
@@ -188,50 +194,51 @@ impl Block {
 
     pub(super) fn area_mut(&mut self) -> Option<(Area, &mut [u8])> {
         let shape = self.shape();
-        // SAFETY: as in `area`; the block is borrowed for as long, so nobody else reads or writes it (4).
+        // SAFETY: as in `area`, and the block is borrowed exclusively while the slice lives (4).
         (!shape.has(VALUE))
             .then(|| unsafe { std::slice::from_raw_parts_mut(self.byte(self.area_offset()), shape.area_len()) })
             .map(|bytes| (area_of(shape), bytes))
     }
 
-    /// Whether there may be an extension. Costs a look at one bit.
+    /// Whether the block may have an extension. Tests a single bit.
     #[inline]
     pub(super) fn may_be_extended(&self) -> bool {
         self.shape().has(LENGTHS)
     }
 
-    /// Empty where there is none.
+    /// Empty if the block has no extension.
     pub(super) fn extension(&self) -> &[u8] {
-        // SAFETY: that many bytes were written there (3).
+        // SAFETY: `extension_len` bytes at this offset are initialized (3).
         unsafe { std::slice::from_raw_parts(self.byte(self.extension_offset()), self.extension_len()) }
     }
 
-    /// Writes these parts over the extension. Says whether they are as long as it is: otherwise nothing has changed.
+    /// Overwrites the extension with `parts`. Returns false, and changes nothing, if their total length differs from
+    /// the extension's.
     pub(super) fn overwrite_extension(&mut self, parts: &[&[u8]]) -> bool {
         let fits = len_of(parts) == self.extension_len();
         if fits {
-            // SAFETY: they fill the extension, and the block is borrowed alone (1, 4).
+            // SAFETY: the parts fill the extension exactly, and the block is borrowed exclusively (1, 4).
             unsafe { self.write_parts(self.extension_offset(), parts) };
         }
         fits
     }
 
     pub(super) fn value(&self) -> Option<&Value> {
-        // SAFETY: there is one (2), and it is borrowed from the block (4).
+        // SAFETY: the form has VALUE, so a valid `Value` is there (2), and the reference borrows from the block (4).
         self.shape().has(VALUE).then(|| unsafe { &*self.byte(self.value_offset()).cast::<Value>() })
     }
 
     pub(super) fn value_mut(&mut self) -> Option<&mut Value> {
-        // SAFETY: as in `value`, and nobody else borrows the block (4).
+        // SAFETY: as in `value`, and the block is borrowed exclusively (4).
         self.shape().has(VALUE).then(|| unsafe { &mut *self.byte(self.value_offset()).cast::<Value>() })
     }
 
-    /// Whether there is room for an expiry. It reads only the pointer, so a search can skip other blocks cheaply.
+    /// Whether the block has an expiry field. Reads only the pointer, so a search can skip other blocks cheaply.
     pub(super) fn may_expire(&self) -> bool {
         self.tagged.flag()
     }
 
-    /// 0 for none.
+    /// The expiry time, or 0 for none.
     pub(super) fn expires(&self) -> u64 {
         if !self.shape().has(EXPIRY) {
             return 0;
@@ -240,11 +247,11 @@ impl Block {
         unsafe { self.byte(expiry_offset(self.shape().form())).cast::<u64>().read() }
     }
 
-    /// Says whether there was room.
+    /// Sets the expiry. Returns false if the block has no expiry field.
     pub(super) fn set_expires(&mut self, at: u64) -> bool {
         let has_room = self.shape().has(EXPIRY);
         if has_room {
-            // SAFETY: there is room, and the block is borrowed alone (4).
+            // SAFETY: the block has an expiry field, and is borrowed exclusively (4).
             unsafe { self.byte(expiry_offset(self.shape().form())).cast::<u64>().write(at) };
         }
         has_room
@@ -255,11 +262,11 @@ impl Block {
     }
 
     pub(super) fn set_usage(&mut self, usage: u32) {
-        // SAFETY: the header is there as long as the block is (1), which is borrowed alone (4).
+        // SAFETY: the header lives as long as the block (1), and the block is borrowed exclusively (4).
         unsafe { (*self.at()).usage = usage };
     }
 
-    /// What was noted with [`set_tag`](Self::set_tag); 0 at first.
+    /// The value last passed to [`set_tag`](Self::set_tag), initially 0.
     pub(super) fn tag(&self) -> u16 {
         self.tagged.tag()
     }
@@ -268,21 +275,22 @@ impl Block {
         self.tagged.set_tag(tag);
     }
 
-    /// Where it lies.
+    /// The address of the allocation.
     pub(super) fn place(&self) -> *const u8 {
         self.at().cast()
     }
 
-    /// Moves to a new allocation, outside its slab if it is in one.
+    /// Moves the block to a new allocation. If it is in a slab, it leaves that slab.
     pub(super) fn relocate(&mut self) {
         let (from, layout, tag) = (self.at().cast::<u8>(), self.layout(), self.tag());
-        // SAFETY: it was allocated with this layout, which is not empty (1).
+        // SAFETY: `from` was allocated with this layout, whose size is not zero (1).
         let to = unsafe {
             slabs::close_slab_of(from, layout);
             slabs::take(layout)
         };
         let Some(tagged) = Tagged::new(to.cast::<Header>(), self.may_expire()) else { handle_alloc_error(layout) };
-        // SAFETY: both allocations have this layout, and nobody borrows the block (4). Its value moves with its bytes, and is not dropped (2).
+        // SAFETY: both allocations have this layout, and the block is borrowed exclusively (4). The `Value` moves with
+        // the bytes and is not dropped (2).
         unsafe {
             to.as_ptr().copy_from_nonoverlapping(from, layout.size());
             slabs::give_back(from, layout);
@@ -291,12 +299,12 @@ impl Block {
         self.set_tag(tag);
     }
 
-    /// How long the allocation is.
+    /// The size of the allocation, in bytes.
     pub(super) fn len(&self) -> usize {
         self.layout().size()
     }
 
-    /// Room for everything, with all written but the area or the value.
+    /// Allocates a block and initializes everything except the area or the value.
     #[inline(always)]
     fn new(db: Database, key: &[u8], area_len: usize, form: u8, expires: Option<u64>, extension: &[&[u8]]) -> Self {
         let extension_len = len_of(extension);
@@ -305,24 +313,25 @@ impl Block {
         debug_assert!(area_len <= AREA_BYTES_MAX, "an area of {area_len} bytes");
         let shape = Shape::new(form, db.encode().0, key.len(), area_len);
         let layout = layout(form, key.len(), shape.area_len() + extension_len + shape.tail_len());
-        // SAFETY: the layout is not empty: it has the header.
+        // SAFETY: the layout's size is not zero, since it includes the header.
         let at = unsafe { slabs::take(layout) };
         let Some(tagged) = Tagged::new(at.cast::<Header>(), expires.is_some()) else { handle_alloc_error(layout) };
-        // SAFETY: it was just allocated for a header first, aligned for it.
+        // SAFETY: the new allocation starts with aligned space for a header.
         unsafe { tagged.at().write(Header { usage: 0, shape }) };
         let mut block = Self { tagged };
         if has_lengths {
             #[allow(clippy::expect_used, reason = "arguments are limited to 512 MiB, and an entry has few tags")]
             let short = |len| u32::try_from(len).expect("keys and extensions are shorter than 4 GiB");
             let lengths = Lengths { key: short(key.len()), extension: short(extension_len) };
-            // SAFETY: the layout has room for the lengths there, aligned as the block is, and for the extension at its end.
+            // SAFETY: the layout has room for the lengths there, aligned as the block is, and for the extension at its
+            // end.
             unsafe {
                 block.byte(HEADER_BYTES).cast::<Lengths>().write(lengths);
                 block.write_parts(block.extension_offset(), extension);
             }
         }
         if shape.tail_len() > 0 {
-            // SAFETY: the layout ends with this byte, and the lengths that lead there are written.
+            // SAFETY: the layout ends with this byte, and the lengths that `tail_offset` reads are already written.
             unsafe { block.byte(block.tail_offset()).write(db.account()) };
         }
         block.set_expires(expires.unwrap_or(0));
@@ -331,14 +340,14 @@ impl Block {
         block
     }
 
-    /// Writes parts one behind another.
+    /// Writes `parts` back to back.
     ///
     /// # Safety
-    /// The allocation has room for them from `offset` on, and nobody borrows these bytes.
+    /// The allocation must have room for the parts at `offset`, and those bytes must not be borrowed.
     #[inline(always)]
     unsafe fn write_parts(&self, mut offset: usize, parts: &[&[u8]]) {
         for part in parts {
-            // SAFETY: the caller says so.
+            // SAFETY: guaranteed by the caller.
             unsafe { self.byte(offset).copy_from_nonoverlapping(part.as_ptr(), part.len()) };
             offset += part.len();
         }
@@ -361,7 +370,7 @@ impl Block {
     }
 
     fn lengths(&self) -> Option<Lengths> {
-        // SAFETY: `new` wrote them there (3), aligned as the block is.
+        // SAFETY: `new` wrote the lengths there (3), aligned like the block.
         self.shape().has(LENGTHS).then(|| unsafe { self.byte(HEADER_BYTES).cast::<Lengths>().read() })
     }
 
@@ -378,7 +387,7 @@ impl Block {
     }
 
     fn header(&self) -> &Header {
-        // SAFETY: it is there as long as the block is (1).
+        // SAFETY: the header lives as long as the block (1).
         unsafe { &*self.at() }
     }
 
@@ -386,9 +395,9 @@ impl Block {
         self.tagged.at()
     }
 
-    /// A place in the allocation. The offset is at most its length.
+    /// A pointer into the allocation. `offset` must not exceed its size.
     fn byte(&self, offset: usize) -> *mut u8 {
-        // SAFETY: callers name offsets within the allocation (1).
+        // SAFETY: all callers pass offsets within the allocation (1).
         unsafe { self.at().cast::<u8>().add(offset) }
     }
 
@@ -405,10 +414,10 @@ impl Drop for Block {
     fn drop(&mut self) {
         let layout = self.layout();
         if let Some(value) = self.value_mut() {
-            // SAFETY: it is dropped here alone, and the block is not used any more (2).
+            // SAFETY: the value is dropped only here, and the block is not used afterwards (2).
             unsafe { std::ptr::drop_in_place(value) };
         }
-        // SAFETY: it was allocated with this layout (1).
+        // SAFETY: the block was allocated with this layout (1).
         unsafe { slabs::give_back(self.at().cast::<u8>(), layout) };
     }
 }

@@ -1,7 +1,7 @@
-//! The tables of buckets in a lane.
+//! The hash tables of buckets (tenants) in a lane.
 //!
-//! Databases 0 to 15 share one table a slot. Each database of a bucket has tables of its own, for those slots in which it has keys. So it is scanned, sampled for
-//! eviction and flushed without a look at any other key.
+//! Databases 0 to 15 share one table per slot. Each database of a bucket has its own tables, one for each slot in which
+//! it has keys. It can therefore be scanned, sampled for eviction and flushed without touching any other key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use super::relocator::Relocator;
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// What a table takes before it holds anything: itself, and its first segment.
+/// The memory accounted for an empty table: the table itself and its first segment.
 pub(super) const TABLE_BYTES: usize = 2 * size_of::<SlotTable>();
 
-/// What an element is reckoned to take beside its bytes, before it is stored.
+/// The estimated overhead of an element that has not been stored yet.
 pub(crate) const ELEMENT_BYTES: usize = 16;
 
 #[inline]
@@ -25,7 +25,7 @@ pub(crate) fn is_bucket(db: Database) -> bool {
     db.account() >= *BUCKET_DATABASES.start()
 }
 
-/// What each bucket holds in all lanes and all its databases.
+/// Each bucket's key count and memory use, summed over all lanes and all its databases.
 #[derive(Debug)]
 pub(crate) struct BucketTallies([Tally; 256]);
 
@@ -51,7 +51,7 @@ impl BucketTallies {
         self.0.get(usize::from(db.account())).map_or(0, |tally| tally.bytes.load(Ordering::Relaxed))
     }
 
-    /// Notes that so many keys and bytes have become so many.
+    /// Adjusts a bucket's totals by the difference between two `(keys, bytes)` pairs.
     pub(super) fn change(&self, db: Database, before: (usize, usize), after: (usize, usize)) {
         let Some(Tally { keys, bytes }) = self.0.get(usize::from(db.account())) else { return };
         for (sum, before, after) in [(keys, before.0, after.0), (bytes, before.1, after.1)] {
@@ -75,9 +75,9 @@ pub(super) struct BucketTables {
 #[derive(Debug)]
 pub(super) struct Tables {
     present: LaneSlots,
-    /// In the order of their slots.
+    /// One table per slot in `present`, in slot order.
     tables: Vec<SlotTable>,
-    /// No key of these tables expires before.
+    /// A lower bound on the expiry times in these tables.
     pub(super) next_expiry: UnixMs,
 }
 
@@ -86,13 +86,13 @@ impl Tables {
         self.places_among(among).map(|(_, table)| table)
     }
 
-    /// The same, each with the place of its slot.
+    /// The tables in the slots of `among`, each with its slot's index in the lane.
     pub(super) fn places_among(&self, among: LaneSlots) -> impl Iterator<Item = (usize, &SlotTable)> {
         let places = self.present.and(among).places();
         places.filter_map(|place| Some((place, self.tables.get(self.present.count_before(place))?)))
     }
 
-    /// Each with the place of its slot.
+    /// All tables, each with its slot's index in the lane.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (usize, &mut SlotTable)> {
         self.present.places().zip(&mut self.tables)
     }
@@ -127,12 +127,13 @@ impl BucketTables {
         }
     }
 
-    /// The tables of all buckets in some of the slots.
+    /// The tables of all buckets in the slots of `among`.
     pub(super) fn among(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
         self.of_db.values().flat_map(move |own| own.among(among))
     }
 
-    /// Makes a table if there is none, for a key that the caller adds at once. Returns what that takes, in bytes.
+    /// Creates the table if it is missing. The caller must add a key to it immediately. Returns the bytes that this
+    /// added.
     #[inline(never)]
     pub(super) fn provide(&mut self, db: Database, place: usize) -> usize {
         let none = || Tables { present: LaneSlots::NONE, tables: Vec::new(), next_expiry: UnixMs(u64::MAX) };
@@ -148,11 +149,13 @@ impl BucketTables {
         TABLE_BYTES
     }
 
-    /// Takes a bucket's tables out of some of the slots. Returns the slots that had one, and the tables in their order.
+    /// Removes the tables of `db` in the slots of `among`. Returns the slots that had a table, and the tables in slot
+    /// order.
     pub(super) fn take(&mut self, db: Database, among: LaneSlots) -> (LaneSlots, Vec<SlotTable>) {
         let Some(own) = self.of_db.get_mut(&db) else { return (LaneSlots::NONE, Vec::new()) };
         let slots = own.present.and(among);
-        // A flush of the whole bucket hands on the list as it is: fresh pages for a new one would cost it milliseconds.
+        // A flush of the whole bucket returns the existing vector: faulting in pages for a new one would take
+        // milliseconds.
         let taken = if slots == own.present {
             self.of_db.remove(&db).map(|own| own.tables).unwrap_or_default()
         } else {

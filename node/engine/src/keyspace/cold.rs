@@ -1,11 +1,13 @@
-//! Values that lie in the disk tier: what memory keeps of one, the bytes that it becomes, and how a lane swaps the two.
+//! Cold values, which are stored in the disk tier: the stub that stays in memory, the payload on disk, and how a lane
+//! swaps one for the other.
 //!
 //! ```text
 //! payload of a string = its bytes
 //! of a hash = (bytes(field) bytes(value))*      of a set = bytes(member)*      of a sorted set = (bytes(member) score:f64)*
 //! ```
-//! A swap changes no data: it writes no record, and tells neither watchers nor waiters. Keys of buckets stay in memory, and so do lists and
-//! streams, whose waiters are served in the middle of another request.
+//! A swap does not change the data, so it writes no record and notifies neither watchers nor blocked clients. Keys of
+//! buckets stay in memory. So do lists and streams, because their blocked clients are served in the middle of another
+//! request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,11 +23,11 @@ use crate::engine::Eviction;
 use crate::record::{Change, take_bytes, take_u64, write_bytes};
 use crate::time::UnixMs;
 
-/// Longer strings stay in memory, and so do collections that take more: both are copied while their lane is held.
+/// Longer strings and larger collections stay in memory, because a value is copied while its lane is locked.
 const MOVED_STRING_BYTES_MAX: usize = 8 << 20;
 const COLLECTION_BYTES_MAX: usize = 64 << 10;
 
-/// One file of the tier. It has to stay for as long as anybody holds this.
+/// One file of the disk tier. The file must exist as long as any reference to this does.
 #[derive(Debug)]
 pub struct Segment {
     serial: u64,
@@ -43,13 +45,13 @@ impl Segment {
         self.serial
     }
 
-    /// How many of its bytes entries still name.
+    /// How many of its bytes are still referenced by entries.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes.load(Ordering::Relaxed)
     }
 }
 
-/// Where a value lies in the tier. The bytes there never change.
+/// The location of a value in the disk tier. The bytes there never change.
 #[derive(Clone, Debug)]
 pub struct Locator {
     pub segment: Arc<Segment>,
@@ -58,13 +60,13 @@ pub struct Locator {
 }
 
 impl Locator {
-    /// What tells it from all others.
+    /// Identifies the location uniquely.
     pub(crate) fn id(&self) -> (u64, u32) {
         (self.segment.serial, self.offset)
     }
 }
 
-/// What an entry has in place of a value that lies in the tier. However the entry ends, its segment learns of that.
+/// The stub that an entry holds instead of a value in the disk tier. Dropping it reduces the segment's live bytes.
 #[derive(Debug)]
 pub(crate) struct Cold {
     locator: Locator,
@@ -90,7 +92,7 @@ impl Cold {
         self.saved_bytes as usize
     }
 
-    /// Notes a read. Returns how many seconds ago the one before it was, if there was one.
+    /// Records a read. Returns the seconds since the previous read, if there was one.
     pub(crate) fn note_read(&mut self, now: UnixMs) -> Option<u16> {
         let now_s = ((now.0 / 1_000) as u16).max(1);
         Some(std::mem::replace(&mut self.read_at_s, now_s)).filter(|at| *at > 0).map(|at| now_s.wrapping_sub(at))
@@ -110,10 +112,10 @@ pub(crate) struct ColdTally {
     pub(crate) saved_bytes: AtomicU64,
 }
 
-/// The same for each slot of one lane, so that a slot can be taken out whole.
+/// The counts of [`ColdTally`] for each slot of one lane, so that a whole slot can be removed at once.
 #[derive(Debug)]
 pub(super) struct ColdCounts {
-    /// Empty until a value of the lane is cold.
+    /// Empty until the lane has its first cold value.
     of_slots: Vec<(u64, u64)>,
     tally: Arc<ColdTally>,
 }
@@ -162,11 +164,12 @@ pub(crate) struct Movable {
     pub(crate) slot: Slot,
     pub(crate) hash: u64,
     pub(crate) bytes: usize,
-    /// The greater, the less it is used.
+    /// Higher for entries that are used less.
     pub(crate) coldness: u64,
 }
 
-/// The entries that a search for movable ones has looked at, and the memory that those of them take which the policy may evict.
+/// Totals of a search for values to move to disk: how many entries it sampled, and the memory of those that the policy
+/// may evict.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) entries: usize,
@@ -183,7 +186,7 @@ impl Seen {
     }
 }
 
-/// A copy of a value that is on its way to the tier. Slot and hash find its entry again.
+/// A copy of a value that is being written to the disk tier. `slot` and `hash` identify its entry.
 #[derive(Debug)]
 pub struct Leaving {
     pub slot: Slot,
@@ -194,7 +197,7 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// Works out the digest of a string, which may be long. No lane should be held.
+    /// Computes the digest of a string. Call it without holding a lane, since the string may be long.
     pub(crate) fn finish(mut self) -> Self {
         if self.kind == Kind::String {
             self.digest = ValueRef::String(&self.payload).digest();
@@ -204,7 +207,7 @@ impl Leaving {
 }
 
 impl Change<'_> {
-    /// Whether it builds on the value that its key has.
+    /// Whether applying the change requires the key's current value.
     pub(crate) fn needs_value(&self) -> bool {
         !matches!(
             self,
@@ -214,8 +217,8 @@ impl Change<'_> {
 }
 
 impl Entry {
-    /// Whether another member may have this value in its tier, and so know only the digest of the whole. The margin for
-    /// collections allows for a different encoding there.
+    /// Whether another member may have this value in its disk tier, and so know only the digest of the whole value. The
+    /// margin for collections allows for a different encoding there.
     pub(crate) fn may_be_cold_elsewhere(&self) -> bool {
         match self.value() {
             _ if is_bucket(self.db()) => false,
@@ -228,7 +231,8 @@ impl Entry {
         }
     }
 
-    /// What a cold entry is with its value. `None` if it is not cold, or if these bytes are no value of its kind.
+    /// Returns a copy of this cold entry with its value loaded from `payload`. `None` if the entry is not cold, or if
+    /// the payload is invalid for its type.
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
         let mut warm = match self.cold()?.kind {
             Kind::String => self.with_string(payload),
@@ -245,7 +249,7 @@ impl Lane {
         self.entry(key)?.cold()
     }
 
-    /// Counts a sampled entry of a slot, and describes it if its value could move.
+    /// Adds a sampled entry to the totals, and returns it as a candidate if its value could move to disk.
     pub(crate) fn as_movable(
         &self,
         (slot, entry): (Slot, &Entry),
@@ -261,7 +265,7 @@ impl Lane {
         })
     }
 
-    /// Copies a value that was found, if it still could move.
+    /// Copies a candidate's value, if it can still move to disk.
     pub(crate) fn copy_movable(&self, Movable { slot, hash, .. }: Movable, bytes_min: usize) -> Option<Leaving> {
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
         let value = entry.filter(|entry| is_movable(entry, bytes_min))?.value();
@@ -269,8 +273,8 @@ impl Lane {
         Some(Leaving { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
     }
 
-    /// Has an entry name a place in the tier instead of holding its value, unless that has changed since it was copied. Returns what the entry
-    /// was.
+    /// Replaces an entry's value with a stub that points to `locator`, unless the value has changed since it was
+    /// copied. Returns the old entry.
     pub(crate) fn cool(&mut self, leaving: &Leaving, locator: Locator) -> Option<Entry> {
         let (seed, &Leaving { slot, hash, ref payload, kind, digest }) = (self.seed, leaving);
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
@@ -285,14 +289,16 @@ impl Lane {
         self.swap_entry(slot, hash, stub)
     }
 
-    /// Gives a cold key its value. Returns what the entry was; `None` if it was not cold, or if these bytes are no value of its kind.
+    /// Loads a cold key's value from `payload`. Returns the old entry, or `None` if the key is not cold or the payload
+    /// is invalid for its type.
     pub(crate) fn warm(&mut self, key: &Key<'_>, payload: &[u8]) -> Option<Entry> {
         debug_assert!(!is_bucket(key.db), "{key:?} is of a bucket");
         let warm = self.entry(key)?.warmed(self.seed, payload)?;
         self.swap_entry(key.slot, key.hash, warm)
     }
 
-    /// Puts an entry in the place of the one of its key, if there is one. Both must hold the same data. Returns the former.
+    /// Replaces the entry that has the same key as `other`, if there is one. Both must hold the same data. Returns the
+    /// old entry.
     pub(crate) fn swap_entry(&mut self, slot: Slot, hash: u64, other: Entry) -> Option<Entry> {
         let place = place_of(slot);
         let table = self.slots.get_mut(place)?;
@@ -310,13 +316,13 @@ impl Lane {
         Some(former)
     }
 
-    /// Whether an entry of this slot and hash names a place in the tier.
+    /// Whether an entry with this slot and hash points to `locator`.
     pub(crate) fn names(&self, slot: Slot, hash: u64, locator: &Locator) -> bool {
         self.entries(Database::ZERO, slot)
             .is_some_and(|entries| entries.get(hash, |entry| lies_at(entry, locator)).is_some())
     }
 
-    /// The hash and the place of each entry of a slot whose value lies in this segment.
+    /// The hash and the locator of each entry in `slot` whose value is stored in `segment`.
     pub(crate) fn cold_in(&self, slot: Slot, segment: &Segment) -> Vec<(u64, Locator)> {
         let Some(entries) = self.entries(Database::ZERO, slot) else { return Vec::new() };
         let located = entries.iter().filter_map(|entry| Some((entry, &entry.cold()?.locator)));
@@ -324,7 +330,7 @@ impl Lane {
         there.map(|(entry, locator)| (entry.hash(self.seed), locator.clone())).collect()
     }
 
-    /// Has the entry that names `from`, if there still is one, name a copy of those bytes.
+    /// Repoints the entry that refers to `from`, if it still exists, to the copy at `to`.
     pub(crate) fn relocate(&mut self, slot: Slot, hash: u64, from: &Locator, to: Locator) {
         let table = self.slots.get_mut(place_of(slot));
         let entry = table.and_then(|table| table.entries.get_mut(hash, |entry| lies_at(entry, from)));
@@ -336,7 +342,8 @@ impl Lane {
     }
 }
 
-/// The changes that would make a cold entry under an absent key, as [`Entry::describe`] tells them. `None` if the bytes are no value of its kind.
+/// Like [`Entry::describe`] for a cold entry: visits the changes that recreate it under an absent key. `None` if the
+/// payload is invalid for its type.
 pub(crate) fn describe_cold(
     (kind, payload): (Kind, &[u8]),
     expires_at: Option<UnixMs>,
@@ -361,7 +368,7 @@ fn lies_at(entry: &Entry, locator: &Locator) -> bool {
 fn is_movable(entry: &Entry, bytes_min: usize) -> bool {
     match entry.value() {
         ValueRef::String(bytes) => (bytes_min..=MOVED_STRING_BYTES_MAX).contains(&bytes.len()),
-        // The search for expired fields would have to read it.
+        // The search for expired fields would have to load the hash from disk.
         ValueRef::Hash(hash) if hash.is_expiring() => false,
         ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::SortedSet(_) => {
             (bytes_min..=COLLECTION_BYTES_MAX).contains(&entry.bytes().saturating_sub(entry.key().len()))
@@ -385,7 +392,7 @@ fn payload_of(value: ValueRef<'_>) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Tells the elements of a collection's payload, each as the change that adds it.
+/// Decodes a collection's payload, and visits each element as the change that adds it.
 fn elements<'a>(kind: Kind, mut rest: &'a [u8], mut visit: impl FnMut(Change<'a>)) -> Option<()> {
     while !rest.is_empty() {
         let name = take_bytes(&mut rest)?;

@@ -1,6 +1,8 @@
-//! A defragmentation pass: it visits every allocation of the keyspace, in small steps, and moves those that lie in sparse pages.
+//! A defragmentation pass: it visits every allocation of the keyspace, in small steps, and moves those that lie in
+//! sparse pages.
 //!
-//! Clients may change anything between two steps. What they add meanwhile may be missed, and is left to the next pass.
+//! Clients may change anything between two steps. Allocations that they add meanwhile may be missed, and are left to
+//! the next pass.
 
 use ringmaster_ring::Database;
 
@@ -10,7 +12,7 @@ use super::relocator::{Relocator, Resume};
 use super::sparse_pages::SparsePages;
 use super::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, slabs};
 
-/// A larger value takes steps of its own.
+/// A larger value is defragmented in separate steps.
 const AT_ONCE_BYTES_MAX: usize = 16 << 10;
 
 /// A pass over all data of an engine: see [`Engine::defragment`](crate::Engine::defragment).
@@ -18,10 +20,11 @@ const AT_ONCE_BYTES_MAX: usize = 16 << 10;
 pub struct DefragPass {
     relocator: Relocator,
     lane: usize,
-    /// The table of the lane that is being visited: 0 or a bucket's database, and the place of its slot. None behind the last.
+    /// The current table: its database (0 for the shared tables) and its slot's index in the lane. `None` after the
+    /// lane's last table.
     table: Option<(Database, usize)>,
     hash: u64,
-    /// The large values of the last segment, and how far the last of them has come.
+    /// The large values found in the last table segment. `resume` is the progress within the last of them.
     large: Vec<(Database, Box<[u8]>)>,
     resume: Resume,
 }
@@ -66,7 +69,7 @@ impl Drop for DefragPass {
 }
 
 impl Lane {
-    /// Checks about `budget` allocations of this lane, which is the one that the pass is in.
+    /// Checks about `budget` allocations of this lane, which must be the pass's current lane.
     pub(crate) fn defragment(&mut self, pass: &mut DefragPass, budget: usize) {
         pass.relocator.work = 0;
         while pass.relocator.work < budget {

@@ -1,4 +1,4 @@
-//! An entry: a key, its value, its expiry and how lately or how often it was used.
+//! An entry: a key, its value, its expiry and how recently or how often it was used.
 
 use std::fmt;
 
@@ -21,9 +21,9 @@ use super::value::{Value, ValueRef, digest_of};
 use crate::record::{BadRecord, Change};
 use crate::time::UnixMs;
 
-/// A longer string is not kept in the entry's own allocation, so that what grows does not move the entry each time.
+/// A longer string gets a separate allocation, so that a growing string does not reallocate the entry each time.
 const SHORT_BYTES_MAX: usize = 1 << 10;
-/// So is a hash whose fields need more than this.
+/// A hash whose fields need more bytes also gets a separate allocation.
 const SMALL_HASH_BYTES_MAX: usize = 255;
 const _: () = assert!(SHORT_BYTES_MAX <= AREA_BYTES_MAX && SMALL_HASH_BYTES_MAX <= AREA_BYTES_MAX);
 
@@ -62,7 +62,7 @@ impl Entry {
         })
     }
 
-    /// An entry with a string and an extension. `stamp` is kept if that has tags.
+    /// Creates an entry with a string and an extension. `stamp` is stored only if the extension has tags.
     pub(super) fn extended(
         (db, key): (Database, &[u8]),
         string: &[u8],
@@ -94,14 +94,14 @@ impl Entry {
         self.extension().marks
     }
 
-    /// The extension, and the stamp that stands behind its tags; 0 without tags.
+    /// The extension, and the stamp that is stored after its tags (0 without tags).
     pub(super) fn stamped_extension(&self) -> (Extension<'_>, u64) {
         let Extension { marks, tags } = Extension::read(self.0.extension()).unwrap_or_default();
         let (stamp, tags) = tags.split_last().unwrap_or((&[0; 8], &[]));
         (Extension { marks, tags }, u64::from_le_bytes(*stamp))
     }
 
-    /// Gives a string other marks or another stamp.
+    /// Sets the marks and the stamp of a string, keeping its tags.
     pub(super) fn extend(&mut self, marks: Marks, stamp: u64) {
         let tags = self.extension().tags.to_vec();
         with_parts(&Extension { marks, tags: &tags }, stamp, |parts| {
@@ -113,13 +113,13 @@ impl Entry {
         });
     }
 
-    /// Has its first cache lines come nearer.
+    /// Prefetches the entry's first cache lines.
     #[inline]
     pub(crate) fn prefetch(&self, lines: usize) {
         prefetch_lines(self.0.place(), lines);
     }
 
-    /// The value, unless it lies in the entry's own allocation.
+    /// The value, unless it is stored inline in the entry's allocation.
     #[inline]
     pub(crate) fn value_apart(&self) -> Option<&Value> {
         self.0.value()
@@ -145,7 +145,7 @@ impl Entry {
         }
     }
 
-    /// What it has in place of its value, if that lies in the disk tier.
+    /// The entry's stub, if its value is in the disk tier.
     #[inline]
     pub(crate) fn cold(&self) -> Option<&Cold> {
         match self.0.value() {
@@ -161,12 +161,12 @@ impl Entry {
         }
     }
 
-    /// The same key, expiry and extension with another value.
+    /// Returns a new entry with the same key, expiry and extension, and another value.
     pub(super) fn with_value(&self, value: Value) -> Self {
         Self(Block::extended_value(self.db(), self.key(), value, self.expires_at().map(stored), &[self.0.extension()]))
     }
 
-    /// The same with a string.
+    /// Like [`Entry::with_value`], for a string.
     pub(super) fn with_string(&self, string: &[u8]) -> Self {
         let (extension, stamp) = self.stamped_extension();
         Self::extended((self.db(), self.key()), string, self.expires_at(), &extension, stamp)
@@ -179,7 +179,7 @@ impl Entry {
         entry
     }
 
-    /// Sets a field of a hash. Says whether it is one.
+    /// Sets a field of a hash. Returns false if the entry is not a hash.
     pub(crate) fn set_field(&mut self, seed: Seed, field: &[u8], value: &[u8]) -> bool {
         let items = match self.0.area() {
             Some((Area::Hash, area)) => fields_of(area),
@@ -190,7 +190,7 @@ impl Entry {
         };
         match items.find(field) {
             Some(Found { offset, items: [_, old], .. }) if old.len() == value.len() => {
-                // Behind the count of fields, the field, and the lengths of both.
+                // Skip the field count, the field, and the length bytes of the field and the value.
                 let at = offset + field.len() + 3;
                 let place = self.0.area_mut().and_then(|(_, area)| area.get_mut(at..at + value.len()));
                 if let Some(place) = place {
@@ -211,13 +211,13 @@ impl Entry {
         }
     }
 
-    /// Takes a field out of a hash, which may leave none. Says whether it was there.
+    /// Removes a field from a hash, which may become empty. Returns whether the field existed.
     pub(crate) fn remove_field(&mut self, seed: Seed, field: &[u8]) -> bool {
         self.forget_expiry(field);
         self.change_hash(|hash| hash.remove(seed, field)).unwrap_or(false)
     }
 
-    /// Says when a field of a hash expires, if it is to. Says whether the field is there.
+    /// Sets or clears the expiry of a hash field. Returns whether the field exists.
     pub(crate) fn set_field_expiry(&mut self, seed: Seed, field: &[u8], at: Option<UnixMs>) -> bool {
         let ValueRef::Hash(hash) = self.value() else { return false };
         if hash.get(seed, field).is_none() {
@@ -242,7 +242,7 @@ impl Entry {
         true
     }
 
-    /// Has a field stay until it is deleted. A hash whose fields all stay needs no room for times.
+    /// Clears a field's expiry. If no expiring field remains, the hash becomes an ordinary one again.
     fn forget_expiry(&mut self, field: &[u8]) {
         if let Some(value) = self.0.value_mut()
             && let Value::ExpiringHash(hash) = value
@@ -260,7 +260,8 @@ impl Entry {
         }
     }
 
-    /// Changes a hash, and puts it where one of its size belongs. None if it is something else.
+    /// Modifies a hash, then stores it inline or separately according to its new size. `None` if the entry is not a
+    /// hash.
     fn change_hash<R>(&mut self, change: impl FnOnce(&mut Hash) -> R) -> Option<R> {
         let (result, changed) = if let Some((Area::Hash, area)) = self.0.area() {
             let mut hash = Hash::Packed(fields_of(area).to_packed());
@@ -290,19 +291,19 @@ impl Entry {
         Some(result)
     }
 
-    /// The same key and expiry with this value instead of what it has.
+    /// Replaces the value, keeping the key and the expiry.
     fn replace_value(&mut self, value: Value) {
         let expires = self.expires_at().map(stored);
         let other = Self(Block::with_value(self.0.db(), self.0.key(), value, expires));
         drop(self.replace(other));
     }
 
-    /// The same key and expiry with an area instead of what it has.
+    /// Returns a new entry with the same key and expiry, and an inline value concatenated from `parts`.
     fn with_area(&self, area: Area, parts: &[&[u8]]) -> Self {
         Self(Block::with_area(self.0.db(), self.0.key(), area, parts, self.expires_at().map(stored)))
     }
 
-    /// As [`Entry::value_apart`], to change it.
+    /// Like [`Entry::heap_value`], but mutable.
     pub(crate) fn value_mut(&mut self) -> Option<&mut Value> {
         self.0.value_mut()
     }
@@ -316,7 +317,7 @@ impl Entry {
         (at > 0).then_some(UnixMs(at))
     }
 
-    /// Does not read the entry if it never had an expiry.
+    /// Whether the entry has an expiry. Avoids reading the entry's memory if it never had one.
     pub(super) fn has_expiry(&self) -> bool {
         self.0.may_expire() && self.expires_at().is_some()
     }
@@ -331,19 +332,19 @@ impl Entry {
         drop(self.replace(roomier));
     }
 
-    /// The same under another key.
+    /// Returns this entry under another key.
     pub(crate) fn renamed(mut self, db: Database, key: &[u8]) -> Self {
         let expires = self.expires_at().map(stored);
         self.moved(db, key, expires)
     }
 
-    /// Another allocation with what this one has, which is worth nothing then.
+    /// Moves the value and the extension into a new entry. `self` must not be used afterwards, except to drop it.
     fn moved(&mut self, db: Database, key: &[u8], expires: Option<u64>) -> Self {
         let extension = self.0.extension().to_vec();
         self.moved_with(db, key, expires, &[&extension])
     }
 
-    /// The same with an extension of these parts.
+    /// Like [`Entry::move_into_new`], with a new extension that is concatenated from its parts.
     fn moved_with(&mut self, db: Database, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
         Self(match self.0.area() {
             Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
@@ -357,7 +358,7 @@ impl Entry {
         })
     }
 
-    /// Becomes this string, whatever it was. Returns what it was if that takes long to drop.
+    /// Replaces the value, of any type, with a string. Returns the old value if it is slow to drop.
     pub(crate) fn put_string(&mut self, string: &[u8], expires_at: Option<UnixMs>) -> Option<Value> {
         if !self.may_be_extended()
             && let Some(old) = self.string_mut()
@@ -370,7 +371,8 @@ impl Entry {
         self.replace(Self::string(self.0.db(), self.0.key(), string, expires_at)).take_slow_value()
     }
 
-    /// The bytes of a string that has no room to spare. Room that APPEND has left is to be freed with the next value.
+    /// The bytes of a string that has no spare capacity. Spare capacity left by APPEND should be freed when the value
+    /// is replaced.
     fn string_mut(&mut self) -> Option<&mut [u8]> {
         if self.0.value().is_none() {
             return self.0.area_mut().filter(|(area, _)| *area == Area::String).map(|(_, bytes)| bytes);
@@ -411,20 +413,23 @@ impl Entry {
         }
     }
 
-    /// Goes on as another allocation of the same key, and returns the former.
+    /// Replaces this entry with another allocation for the same key, keeping its usage and table tag. Returns the old
+    /// entry.
     pub(super) fn replace(&mut self, mut other: Self) -> Self {
         other.0.set_usage(self.0.usage());
         other.0.set_tag(self.0.tag());
         std::mem::replace(self, other)
     }
 
-    /// The value, if it takes long to drop, so that somebody else can. The entry is worth nothing then.
+    /// Takes the value out if it is slow to drop, so that it can be freed lazily. The entry must not be used
+    /// afterwards.
     pub(crate) fn take_slow_value(&mut self) -> Option<Value> {
         let value = self.0.value_mut().filter(|value| value.is_slow_to_drop())?;
         Some(std::mem::replace(value, nothing()))
     }
 
-    /// Writes bytes into a string at an offset; a gap before it is filled with zeros. It loses the mark `cas`, which named its value.
+    /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears the `cas` mark, which identified
+    /// the old value.
     pub(crate) fn splice(&mut self, offset: usize, bytes: &[u8]) -> Result<(), BadRecord> {
         if self.marks().cas != 0 {
             self.extend(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);
@@ -474,12 +479,12 @@ impl Entry {
         POINTER_BYTES + allocated(self.0.len()) + self.0.value().map_or(0, Value::heap_bytes)
     }
 
-    /// What it would take with its value in memory.
+    /// The memory that the entry would use with its value loaded.
     pub(crate) fn data_bytes(&self) -> usize {
         self.bytes() + self.cold().map_or(0, Cold::saved_bytes)
     }
 
-    /// The changes that would make this entry under any absent key.
+    /// Visits the changes that recreate this entry under any absent key.
     pub(crate) fn describe(&self, mut visit: impl FnMut(Change<'_>)) {
         let expires_at = self.expires_at();
         match self.value() {
@@ -525,25 +530,25 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// Passes on an extension as an entry holds it.
+/// Calls `write` with the parts of an extension as an entry stores them.
 fn with_parts<R>(extension: &Extension<'_>, stamp: u64, write: impl FnOnce(&[&[u8]]) -> R) -> R {
     let stamp = stamp.to_le_bytes();
     let stamp: &[u8] = if extension.tags.is_empty() { &[] } else { &stamp };
     write(&[extension.head().bytes(), extension.tags.as_flattened(), stamp])
 }
 
-/// The first millisecond of 1970 stands for "none"; it is as much in the past as the second.
+/// Encodes an expiry for a block. 0 means no expiry, so time 0 becomes 1, which is equally in the past.
 fn stored(UnixMs(at): UnixMs) -> u64 {
     at.max(1)
 }
 
-/// The fields of a small hash: a byte says how many there are.
+/// The fields of a small hash. The area's first byte is their count.
 fn fields_of(area: &[u8]) -> PackedRef<'_, 2> {
     let (&count, items) = area.split_first().unwrap_or((&0, &[]));
     PackedRef::new(items, usize::from(count))
 }
 
-/// What is put where a value was taken from.
+/// The placeholder that is left where a value was taken out.
 fn nothing() -> Value {
     Value::Bytes(Box::default())
 }

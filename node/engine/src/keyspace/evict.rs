@@ -15,7 +15,7 @@ impl Eviction {
         matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
     }
 
-    /// Whether a policy that evicts may take this entry.
+    /// Whether this policy, if it evicts at all, may evict the entry.
     pub(super) fn covers(self, entry: &Entry) -> bool {
         !self.is_volatile() || entry.has_expiry()
     }
@@ -48,7 +48,7 @@ impl Lane {
         policy.rank(entry.usage(), entry.expires_at(), now, || entry.data_bytes())
     }
 
-    /// An entry at a sampled position that the policy covers and `is_victim` accepts.
+    /// Finds an entry at a sampled position that the policy may evict and that `is_victim` accepts.
     pub(crate) fn find_victim(&self, policy: Eviction, at: Hand, is_victim: impl Fn(&Entry) -> bool) -> Option<&Entry> {
         let table = self.table_at(at.db, at.place.into())?;
         table.entries.get(at.hash, |entry| policy.covers(entry) && is_victim(entry))

@@ -1,7 +1,8 @@
-//! Finding keys that have expired, and hashes of which fields have.
+//! Finds expired keys, and hashes with expired fields.
 //!
-//! Each slot knows a time before which nothing in it expires, and each lane the earliest of these, so that lanes without anything expired cost
-//! one comparison. A slot that may have some is swept in hash order, in as many calls as the budget makes of it.
+//! Each slot keeps a lower bound on its expiry times, and each lane the minimum of those, so a lane with nothing
+//! expired costs one comparison. A slot that may have expired keys is swept in hash order, over as many calls as the
+//! budget requires.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -13,21 +14,22 @@ use crate::keyspace::ValueRef;
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// Keys by their databases and names.
+/// A list of keys, each as its database and name.
 pub(crate) type Names = Vec<(Database, Box<[u8]>)>;
 
-/// What a search found.
+/// The result of a search for expired data.
 #[derive(Debug, Default)]
 pub(crate) struct Expired {
     pub(crate) keys: Names,
-    /// Hashes that stay and have fields that have expired.
+    /// Hashes that have not expired themselves but have expired fields.
     pub(crate) hashes: Names,
 }
 
 impl Lane {
-    /// What has expired in some of the slots, found while looking at no more than `budget` entries; what was not used stays in `budget`.
+    /// Finds expired data in the slots of `among`. Examines at most `budget` entries, and subtracts them from `budget`.
     ///
-    /// The caller deletes all of it before it lets the lane go, or says with [`look_again`](Self::look_again) which hashes it left.
+    /// Before it unlocks the lane, the caller must delete everything found, or call
+    /// [`reschedule_expiry`](Self::reschedule_expiry) for each hash that it did not finish.
     pub(crate) fn find_expired(&mut self, now: UnixMs, among: LaneSlots, budget: &mut usize) -> Expired {
         if self.next_expiry > now {
             return Expired::default();
@@ -59,13 +61,13 @@ impl Lane {
         expired
     }
 
-    /// At most so many fields of a hash that have expired, the one first that did so first.
+    /// Up to `count_max` expired fields of a hash, earliest first.
     pub(crate) fn expired_fields(&self, key: &Key<'_>, now: UnixMs, count_max: usize) -> Vec<Box<[u8]>> {
         let Some(ValueRef::Hash(hash)) = self.entry(key).map(|entry| entry.value()) else { return Vec::new() };
         hash.expiries().take(count_max).take_while(|(_, at)| *at <= now).map(|(field, _)| field.into()).collect()
     }
 
-    /// Has the next search come back to a hash in time.
+    /// Schedules a hash to be swept again when its next field expires.
     pub(crate) fn look_again(&mut self, key: &Key<'_>) {
         if let Some(at) = self.entry(key).and_then(|entry| entry.next_field_expiry()) {
             self.note_expiry(key, at);
@@ -82,7 +84,7 @@ struct ExpirySearch<'a> {
 }
 
 impl ExpirySearch<'_> {
-    /// Goes on with the sweep of a table, if something there may have expired and the budget is not spent.
+    /// Continues the sweep of a table, if it may have expired keys and the budget is not spent.
     fn look_at(&mut self, sweep: (Database, usize), table: &mut SlotTable) {
         let Self { now, seed, ref mut budget, ref mut sweeps, ref mut expired } = *self;
         if table.next_expiry > now || **budget == 0 {

@@ -1,7 +1,8 @@
-//! Hashes whose fields expire: the fields as in any hash, and beside them when those expire that do.
+//! Hashes with expiring fields: an ordinary hash, plus the expiry times of the fields that have one.
 //!
-//! The times are a sorted set, so that the next field is found at once, and a few times take little memory. A hash without any becomes an ordinary
-//! one again. A field that has expired is still here until somebody deletes it; a view for a time leaves it out.
+//! The times are stored in a sorted set, so the next field to expire is found immediately and a few times use little
+//! memory. A hash whose last time is removed becomes an ordinary hash again. An expired field stays stored until it is
+//! deleted, but a view at a given time omits it.
 
 use super::hash::{Rng, Seed};
 use super::hashes::{Hash, HashRef};
@@ -12,12 +13,12 @@ use crate::time::UnixMs;
 #[derive(Debug)]
 pub(crate) struct ExpiringHash {
     pub(super) fields: Hash,
-    /// Fields under their times, as [`score_of`] writes them.
+    /// The expiring fields, scored by their expiry times (see [`score_of`]).
     expiries: SortedSet,
     seed: Seed,
 }
 
-/// What the fields of a hash are at a time.
+/// A view of a hash at a given time, without the fields that have expired by then.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExpiringRef<'a> {
     hash: &'a ExpiringHash,
@@ -25,12 +26,12 @@ pub(crate) struct ExpiringRef<'a> {
     now: UnixMs,
 }
 
-/// How often a field is drawn at random before all of them are looked at.
+/// How many random draws to try before falling back to iterating over all fields.
 const DRAWS_MAX: usize = 32;
-/// The latest time that can be kept, in 292 million years. Whatever is later becomes this one.
+/// The latest time that can be stored, 292 million years from now. Later times are clamped to it.
 const LATEST_MS: u64 = f64::MAX.to_bits();
 
-/// A time as a score. Positive doubles have the order of their bits, so no millisecond is lost.
+/// Encodes a time as a score. Positive doubles sort like their bit patterns, so no precision is lost.
 fn score_of(UnixMs(at): UnixMs) -> f64 {
     f64::from_bits(at.clamp(1, LATEST_MS))
 }
@@ -55,7 +56,7 @@ impl ExpiringHash {
         }
     }
 
-    /// The times come first, in the parts that a sorted set has, and then the fields.
+    /// Defragments the expiry times first, using a sorted set's part numbers, and then the fields.
     pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
         if from.part < SortedSet::PARTS {
             return self.expiries.defragment(from, relocator).or(Some(Resume::start_of(SortedSet::PARTS)));
@@ -72,12 +73,12 @@ impl ExpiringHash {
         self.expiries.range(0, 1, false).next().map(|(_, score)| time_of(score))
     }
 
-    /// Sets when a field expires, which must be there.
+    /// Sets the expiry of a field, which must exist.
     pub(super) fn set_expiry(&mut self, field: &[u8], at: UnixMs) {
         self.expiries.set(self.seed, field, score_of(at));
     }
 
-    /// Has a field stay. Returns the hash without its times, if this was the last one.
+    /// Clears a field's expiry. If no expiry remains, returns the fields as an ordinary hash.
     pub(super) fn forget_expiry(&mut self, field: &[u8]) -> Option<Hash> {
         self.expiries.remove(self.seed, field);
         (self.expiries.len() == 0).then(|| std::mem::take(&mut self.fields))
@@ -101,17 +102,17 @@ impl<'a> ExpiringRef<'a> {
         self.hash.fields.len() - self.hash.expired_count(self.now)
     }
 
-    /// All fields, whatever the time.
+    /// All fields, including expired ones.
     pub(super) fn fields(self) -> HashRef<'a> {
         self.hash.fields.view()
     }
 
-    /// When a field expires; none if it stays or is not there.
+    /// When a field expires. `None` if it has no expiry or does not exist.
     pub(super) fn expiry(self, field: &[u8]) -> Option<UnixMs> {
         self.hash.expiries.score(self.hash.seed, field).map(time_of)
     }
 
-    /// The fields that expire, the next one first, each with its time.
+    /// The expiring fields with their times, earliest first.
     pub(super) fn expiries(self) -> impl Iterator<Item = (&'a [u8], UnixMs)> {
         self.hash.expiries.iter().map(|(field, score)| (field, time_of(score)))
     }
@@ -121,9 +122,9 @@ impl<'a> ExpiringRef<'a> {
         self.now == UnixMs(0) || self.expiry(field).is_none_or(|at| at > self.now)
     }
 
-    /// Any field, each as likely as any other.
+    /// A uniformly random field.
     pub(super) fn sample(self, rng: &mut Rng) -> Option<(&'a [u8], &'a [u8])> {
-        // As a rule all fields are there: those that have expired are soon deleted.
+        // A draw usually succeeds, because expired fields are soon deleted.
         let drawn = (0..DRAWS_MAX).filter_map(|_| self.fields().sample(rng)).find(|(field, _)| self.keeps(field));
         drawn.or_else(|| {
             let rank = rng.below(self.len().max(1));

@@ -1,9 +1,10 @@
-//! What a string may have beside its value and its expiry: marks, and tags. Most have neither, and pay nothing for that.
+//! A string's optional extra data: memcached's marks, and tags. Most strings have neither and pay nothing for them.
 //!
 //! ```text
 //! extension = present:u8 [flags:u32] [bits:u8] [cas:u64] tag:u64*      `present` has a bit for each of the three marks, from the lowest
 //! ```
-//! Records hold these bytes. An entry with tags holds its stamp behind them (`tags`), which no record has.
+//! Records contain exactly these bytes. An entry with tags also stores its stamp after them (see `tags`), which records
+//! omit.
 
 use super::value::digest_of;
 
@@ -12,7 +13,7 @@ const BITS: u8 = 2;
 const CAS: u8 = 4;
 const HEAD_BYTES_MAX: usize = 1 + 4 + 1 + 8;
 
-/// What memcached's clients store with a value. Each takes room only where it is not 0.
+/// The metadata that memcached clients store with a value. A field that is 0 takes no space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Marks {
     pub(crate) flags: u32,
@@ -20,7 +21,8 @@ pub(crate) struct Marks {
     pub(crate) cas: u64,
 }
 
-/// A tag by the hash of its name, which is the same for all members and all versions. Tags of one hash are flushed together.
+/// A tag, identified by the hash of its name. The hash is the same on all members and versions. Tags whose hashes
+/// collide are flushed together.
 pub type Tag = [u8; 8];
 
 #[must_use]
@@ -41,7 +43,7 @@ pub(crate) struct ExtensionHead {
 }
 
 impl<'a> Extension<'a> {
-    /// None if the bytes are no extension of this version.
+    /// Parses an extension. `None` if the bytes are not valid in this version.
     pub(crate) fn read(bytes: &'a [u8]) -> Option<Self> {
         let Some((&present, mut rest)) = bytes.split_first() else { return Some(Self::default()) };
         let flags = u32::from_le_bytes(take(present & FLAGS, &mut rest)?);
@@ -55,7 +57,7 @@ impl<'a> Extension<'a> {
         *self == Self::default()
     }
 
-    /// No bytes for an empty extension.
+    /// Encodes the part before the tags. An empty extension has no bytes.
     pub(crate) fn head(&self) -> ExtensionHead {
         let Marks { flags, bits, cas } = self.marks;
         let mut head = ExtensionHead { bytes: [0; HEAD_BYTES_MAX], len: usize::from(!self.is_empty()) };
@@ -83,7 +85,7 @@ impl ExtensionHead {
     }
 }
 
-/// The next mark if its bit is set, and otherwise 0.
+/// Reads the next mark if its bit is set. Otherwise returns zeros.
 fn take<const N: usize>(bit: u8, rest: &mut &[u8]) -> Option<[u8; N]> {
     if bit == 0 {
         return Some([0; N]);

@@ -1,4 +1,5 @@
-//! What left the keyspace and is still to be dropped: as much at a time as its owner likes, since gigabytes may leave at once.
+//! Data that was removed from the keyspace and awaits lazy free. Its owner drops it in steps of any size, since
+//! gigabytes may be removed at once.
 
 use super::SlotTable;
 use super::entry::Entry;
@@ -9,9 +10,9 @@ use super::value::Value;
 pub(crate) struct Garbage {
     values: Vec<Value>,
     tables: Vec<HashTable<Entry>>,
-    /// Tables that came together, and stay in their list until their turn.
+    /// Batches of tables that were removed together. Each stays in its vector until it is dropped.
     lists: Vec<Vec<SlotTable>>,
-    /// What all of it took when it left.
+    /// The memory that all of this used when it was removed.
     bytes: usize,
 }
 
@@ -48,7 +49,7 @@ impl Garbage {
         self.values.is_empty() && self.tables.is_empty() && self.lists.is_empty()
     }
 
-    /// Drops about so many entries and elements. Returns how many it dropped, which is 0 only if nothing is left.
+    /// Drops about `count` entries and elements. Returns how many it dropped, which is 0 only if nothing is left.
     pub(crate) fn drop_some(&mut self, count: usize) -> usize {
         let mut dropped = 0;
         while dropped < count {
@@ -66,7 +67,7 @@ impl Garbage {
                     continue;
                 };
                 dropped += entries.len();
-                // Large collections have their turn next.
+                // Queue large collections, to be dropped incrementally next.
                 self.values.extend(entries.into_iter().filter_map(|mut entry| entry.take_slow_value()));
             } else if let Some(list) = self.lists.pop() {
                 self.tables.extend(list.into_iter().map(|table| table.entries));

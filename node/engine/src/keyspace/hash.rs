@@ -1,4 +1,5 @@
-//! The keyed hash of every table: SipHash-1-3 (Aumasson and Bernstein), which a client that does not know the seed cannot make collide.
+//! The keyed hash function of all tables: SipHash-1-3 (Aumasson and Bernstein). A client that does not know the seed
+//! cannot force collisions.
 
 use ringmaster_ring::Database;
 
@@ -7,19 +8,19 @@ use ringmaster_ring::Database;
 pub(crate) struct Seed(pub(crate) [u64; 2]);
 
 impl Seed {
-    /// Where an element, or a key of database 0, stands in hash order.
+    /// Hashes a collection element, or a key of database 0.
     pub(crate) fn hash(self, bytes: &[u8]) -> u64 {
         sip::<1, 3>(self.0, bytes)
     }
 
-    /// Where a key stands in hash order: the same name in two databases stands in two places.
+    /// Hashes a key. The same name has different hashes in different databases.
     pub(crate) fn hash_key(self, db: Database, key: &[u8]) -> u64 {
         let [k0, k1] = self.0;
         sip::<1, 3>([k0, k1 ^ u64::from(u16::from(db))], key)
     }
 }
 
-/// SipHash with `C` rounds a word and `D` at the end.
+/// SipHash with `C` rounds per word and `D` finalization rounds.
 pub(crate) fn sip<const C: usize, const D: usize>([k0, k1]: [u64; 2], bytes: &[u8]) -> u64 {
     let mut v = [
         k0 ^ 0x736f_6d65_7073_6575,
@@ -81,7 +82,7 @@ impl Rng {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// A number below `bound`, or 0 if there is none.
+    /// A random number below `bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }

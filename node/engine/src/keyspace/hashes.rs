@@ -1,4 +1,5 @@
-//! Hashes: fields and their values. Small ones are packed, in the order of insertion; large ones are tables, in hash order.
+//! Hashes: fields and their values. Small ones are packed, in the order of insertion; large ones are tables, in hash
+//! order.
 
 use super::expiring_hash::ExpiringRef;
 use super::hash::{Rng, Seed};
@@ -13,7 +14,7 @@ use crate::time::UnixMs;
 pub(crate) enum Hash {
     /// Fields with their values.
     Packed(Packed<2>),
-    /// The table is boxed for the sake of the many hashes that are packed.
+    /// The table is boxed to keep the enum small, since most hashes are packed.
     Table { fields: Box<HashTable<Field>>, heap_bytes: usize },
 }
 
@@ -22,15 +23,15 @@ pub(crate) enum Hash {
 pub(crate) enum HashRef<'a> {
     Packed(PackedRef<'a, 2>),
     Table(&'a HashTable<Field>),
-    /// One whose fields expire.
+    /// A hash with expiring fields.
     Expiring(ExpiringRef<'a>),
 }
 
-/// How long its name is; its name, then its value.
+/// A field in a table. The head is the length of the name, and the bytes are the name followed by the value.
 pub(crate) type Field = Thin<u32>;
-/// Fields with their values, as they are read.
+/// An iterator over fields and their values.
 type Fields<'a> = Box<dyn Iterator<Item = (&'a [u8], &'a [u8])> + 'a>;
-/// The same with their hashes.
+/// Like [`Fields`], with the hash of each field.
 type HashedFields<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], &'a [u8]))> + 'a>;
 
 impl Element for Field {
@@ -58,7 +59,7 @@ impl Default for Hash {
 }
 
 impl<'a> HashRef<'a> {
-    /// The hash without the fields that have expired by then. Without this, all fields are there.
+    /// A view without the fields that have expired at `now`. By default, a view includes all fields.
     #[inline]
     pub(crate) fn at(self, now: UnixMs) -> Self {
         match self {
@@ -72,7 +73,7 @@ impl<'a> HashRef<'a> {
         matches!(self, Self::Expiring(_))
     }
 
-    /// When a field expires; none if it stays.
+    /// When a field expires. `None` if it has no expiry.
     pub(crate) fn expiry(self, field: &[u8]) -> Option<UnixMs> {
         match self {
             Self::Expiring(hash) => hash.expiry(field),
@@ -80,7 +81,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// The fields that expire, the next one first, each with its time.
+    /// The expiring fields with their times, earliest first.
     pub(crate) fn expiries(self) -> impl Iterator<Item = (&'a [u8], UnixMs)> {
         let expiring = if let Self::Expiring(hash) = self { Some(hash) } else { None };
         expiring.into_iter().flat_map(ExpiringRef::expiries)
@@ -115,7 +116,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// As [`HashTable::scan`]; a packed hash is visited at once.
+    /// Like [`HashTable::scan`]. A packed hash is visited in a single call.
     pub(crate) fn scan(self, seed: Seed, from: u64, count: usize, visit: &mut dyn FnMut(&[u8], &[u8])) -> Option<u64> {
         match self {
             Self::Packed(_) => {
@@ -134,7 +135,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// Any field, each as likely as any other.
+    /// A uniformly random field.
     pub(crate) fn sample(self, rng: &mut Rng) -> Option<(&'a [u8], &'a [u8])> {
         match self {
             Self::Packed(_) => self.iter().nth(rng.below(self.len())),
@@ -143,7 +144,7 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// Fields with their hashes and values, in hash order from a hash on.
+    /// Fields with their hashes and values, in hash order, starting at the hash `from`.
     pub(crate) fn iter_from(self, seed: Seed, from: u64) -> HashedFields<'a> {
         match self {
             Self::Packed(_) => Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(pair.0), pair)))),
@@ -258,7 +259,7 @@ impl Hash {
     }
 }
 
-/// What a field and its value of so many bytes are reckoned to take in a table.
+/// The memory accounted for a field in a table, where `len` is the length of its name plus its value.
 fn taken_by(len: usize) -> usize {
     Field::allocated(len) + POINTER_BYTES
 }

@@ -1,8 +1,8 @@
 //! Collects usage hints for the other copies of a shard (ADR 0036).
 //!
-//! In: reads that changed a key's usage. Out: batches in the format of a record, which each stream reads at its own
-//! pace. The queue has a budget of bytes per second. To stay within it, a key gives one hint per *period*, which grows
-//! under load. So keys that were idle for long, whose hints matter most, are the last to be left out.
+//! In: reads that changed a key's usage. Out: batches in the format of a record, which each replication stream reads at
+//! its own pace. The queue has a budget of bytes per second. To stay within it, a key produces at most one hint per
+//! *period*, which grows under load. Hints for long-idle keys, which matter most, are therefore the last to be dropped.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,11 +18,11 @@ use crate::time::UnixMs;
 /// About 10,000 hints per second, and bursts of 40,000.
 const BYTES_PER_MS: usize = 256;
 const BURST_BYTES: usize = 1 << 20;
-/// Batches are small, because the records behind one wait until it is applied.
+/// Batches are small, because the records that follow a batch must wait until it is applied.
 const BATCH_BYTES: usize = 16 << 10;
 /// How often the budget is refilled, the period is adjusted, and a batch is closed before it is full.
 const ROUND_MS: u64 = 50;
-/// A stream that has not read a batch by then misses it.
+/// How long a closed batch is retained. A stream that has not read it by then misses it.
 const KEPT_MS: u64 = 2_000;
 const PERIOD_MIN_MS: u64 = 64;
 const PERIOD_MAX_MS: u64 = 1 << 26;
@@ -58,7 +58,7 @@ impl HintQueue {
         let is_due = match self.period_ms.load(Ordering::Relaxed) {
             0 => false,
             1 => true,
-            // The first use in a period gives the hint. The hash staggers the periods of different keys.
+            // Only the first use in a period produces a hint. The hash staggers the periods of different keys.
             period_ms => now.0.wrapping_add(key.hash >> u32::BITS) & (period_ms - 1) < before.idle_ms(kind, now),
         };
         if is_due {

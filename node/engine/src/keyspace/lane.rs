@@ -1,4 +1,4 @@
-//! A lane: the tables of 64 slots, and what each [`Change`] means.
+//! A lane: the tables of 64 slots, and the code that applies each [`Change`] to them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,27 +46,27 @@ pub(crate) struct Lane {
     pub(crate) eviction: Eviction,
     pub(super) ghosts: Ghosts,
     pub(super) hints: Arc<HintQueue>,
-    /// What whoever executes on this lane has changed and not committed.
+    /// The changes that the current holder of the lane has made and not yet committed to the log.
     pub(crate) record: RecordWriter,
     pub(crate) garbage: Garbage,
     pub(crate) waiting: BlockedQueues,
     pub(crate) tokens: Tokens,
-    /// No key of this lane expires before.
+    /// A lower bound on the expiry times in this lane.
     pub(super) next_expiry: UnixMs,
-    /// Of tables (see [`sweep_of`]) whose search for expired keys is not at its end: how far it has come, and the earliest expiry that it
-    /// left behind.
+    /// The expiry sweeps in progress, by table (see [`sweep_of`]): the hash at which to resume, and the earliest expiry
+    /// among the entries already swept.
     pub(super) sweeps: BTreeMap<(Database, usize), (u64, UnixMs)>,
     pub(super) seed: Seed,
     pub(super) used_bytes: usize,
     pub(super) cold: ColdCounts,
     len: usize,
     pub(super) volatile: usize,
-    /// How many keys each slot has of a database from 1 to 15, by the database and the slot's place here. Nearly always there are none.
+    /// Key counts of databases 1 to 15, by database and slot index. Nearly always empty.
     pub(super) in_others: BTreeMap<(Database, usize), KeyCounts>,
     pub(super) watches: Watches,
 }
 
-/// What all lanes of an engine have in common.
+/// State shared by all lanes of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct LaneCommons {
     pub(crate) flushed_tags: Arc<FlushedTags>,
@@ -75,15 +75,15 @@ pub(crate) struct LaneCommons {
     pub(crate) hints: Arc<HintQueue>,
 }
 
-/// One slot's entries. It is one line of the processor's cache, so that a lookup waits for it once.
+/// One slot's entries. The struct fills exactly one cache line, so a lookup takes at most one cache miss on it.
 #[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct SlotTable {
     /// Its tally counts the entries that have an expiry.
     pub(super) entries: HashTable<Entry>,
-    /// What the entries take: so a slot can be taken out whole, whatever its size.
+    /// The memory used by the entries, tracked so that a slot of any size can be removed in constant time.
     pub(super) used_bytes: usize,
-    /// No key of this slot expires before.
+    /// A lower bound on the expiry times in this slot.
     pub(super) next_expiry: UnixMs,
 }
 
@@ -133,7 +133,7 @@ impl Lane {
         self.len
     }
 
-    /// The entry of a key, expired or not. One that is flushed is absent.
+    /// The entry of a key, expired or not. An entry with a flushed tag counts as absent.
     pub(crate) fn entry(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.is(key.db, key.bytes));
         entry.filter(|entry| !self.is_flushed(entry))
@@ -144,39 +144,40 @@ impl Lane {
         self.entry(key).filter(|entry| !entry.is_expired(now))
     }
 
-    /// Where the table of its first slot lies, for as long as the lane lives; the others follow it.
+    /// The address of the lane's array of slot tables, which is stable for the life of the lane.
     pub(crate) fn tables_at(&self) -> usize {
         self.slots.as_ptr().addr()
     }
 
-    /// Has a step of the way through a slot's table come nearer: see [`HashTable::prefetch`].
+    /// Prefetches one step of a lookup in a slot's table: see [`HashTable::prefetch`].
     pub(crate) fn prefetch_place(&self, db: Database, slot: Slot, hash: u64, step: u8) -> bool {
         self.entries(db, slot).is_some_and(|entries| entries.prefetch(hash, step))
     }
 
-    /// The entry that a key most likely has. To find it reads no entry.
+    /// The entry that most likely belongs to a key with this hash. Finding it reads no entry's memory.
     pub(crate) fn likely_entry(&self, db: Database, slot: Slot, hash: u64) -> Option<&Entry> {
         self.entries(db, slot)?.get(hash, |_| true)
     }
 
-    /// No key of this lane expires before.
+    /// A lower bound on the expiry times in this lane.
     pub(crate) fn next_expiry(&self) -> UnixMs {
         self.next_expiry
     }
 
-    /// Whether a key of this lane can have expired. Cheap, and rarely true without reason.
+    /// Whether any key in this lane may have expired. Cheap, and false positives are rare.
     pub(crate) fn may_have_expired(&self, now: UnixMs) -> bool {
         self.next_expiry <= now
     }
 
-    /// Raises the flag once the key changes, if anyone still holds it then. Returns when the key expires, if it is to.
+    /// Registers `changed` to be set when the key changes, unless the watcher has dropped it by then. Returns the key's
+    /// expiry, if it has one.
     pub(crate) fn watch(&mut self, key: &Key<'_>, changed: &Arc<AtomicBool>, now: UnixMs) -> Option<UnixMs> {
         let found_expired = self.entry(key).is_some_and(|entry| entry.is_expired(now));
         self.watches.add(key, changed, found_expired);
         self.live(key, now)?.expires_at()
     }
 
-    /// Voids the refill tokens of a key. A request that waits for its refill gets the next one.
+    /// Invalidates the refill tokens of a key. A request that is waiting for the refill gets the next token.
     #[inline]
     pub(crate) fn void_tokens(&mut self, key: &Key<'_>) {
         if self.tokens.void(key) && !self.waiting.is_empty() {
@@ -184,7 +185,8 @@ impl Lane {
         }
     }
 
-    /// Changes a key, for a command as for a record. An error means that a record does not fit; the key may be half changed then.
+    /// Applies a change to a key, from a command or from a record. An error means that a record does not match the
+    /// data. The key may then be partly changed.
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) -> Result<(), BadRecord> {
         self.signal(key, change, now);
         let seed = self.seed;
@@ -223,7 +225,8 @@ impl Lane {
                 Ok(())
             }),
             Change::Splice { offset, bytes } => {
-                // No command writes further, and filling a larger gap would abort the process for lack of memory.
+                // No command writes at a larger offset, and filling a larger gap would abort the process for lack of
+                // memory.
                 let offset = usize::try_from(offset).ok().filter(|offset| *offset <= STRING_BYTES_MAX);
                 let offset = offset.ok_or(BadRecord::Diverged)?;
                 if self.entry(key).is_none() {
@@ -326,7 +329,7 @@ impl Lane {
         }
     }
 
-    /// Takes out every key of one database, or of all, in some of the slots.
+    /// Removes every key of `db`, or of all databases, in the slots of `among`.
     pub(crate) fn flush(&mut self, db: Option<Database>, among: LaneSlots, now: UnixMs) {
         self.waiting.touch_all(db);
         self.tokens.void_where(|of, slot| db.is_none_or(|db| db == of) && among.contains(slot));
@@ -356,8 +359,8 @@ impl Lane {
         }
     }
 
-    /// Empties slots whose keys another shard has from now on, or sends anew. Whoever watches a key there, or has a token for it, cannot
-    /// know any more whether it changes.
+    /// Empties slots whose keys now belong to another shard, or that another shard will send again. Changes to those
+    /// keys can no longer be observed here, so their watches fire and their refill tokens are invalidated.
     pub(crate) fn empty(&mut self, among: LaneSlots) {
         self.tokens.void_where(|_, slot| among.contains(slot));
         self.watches.tell_all(|db, bytes| match among.contains(db.slot_of(bytes)) {
@@ -372,7 +375,7 @@ impl Lane {
         self.last_seq.max(self.imported_seq)
     }
 
-    /// Takes whole slots out, in a time that does not depend on what they hold.
+    /// Removes whole slots, in a time that does not depend on their size.
     fn take_tables(&mut self, among: LaneSlots) {
         let buckets: Vec<Database> = self.buckets.of_db.keys().copied().collect();
         buckets.into_iter().for_each(|db| self.take_bucket(db, among));
@@ -398,7 +401,7 @@ impl Lane {
         self.garbage.take_in_all(tables);
     }
 
-    /// Keeps the accounts for a table that was taken out.
+    /// Subtracts a removed table from the lane's counters.
     fn discount(&mut self, sweep: (Database, usize), table: &SlotTable) {
         self.used_bytes -= table.used_bytes;
         self.len -= table.entries.len();
@@ -411,7 +414,7 @@ impl Lane {
         entries.fold(0, |sum, (_, entry)| sum.wrapping_add(entry.digest()))
     }
 
-    /// The stamp of an entry that is written now.
+    /// The stamp for an entry that is being written now.
     fn stamp(&mut self, key: &Key<'_>, extension: &Extension<'_>) -> u64 {
         if extension.tags.is_empty() {
             return 0;
@@ -420,7 +423,7 @@ impl Lane {
         self.flushed_tags.stamp()
     }
 
-    /// Changes a value other than a short string, made empty if the key is absent.
+    /// Modifies any value except a short string. If the key is absent, starts from `empty()`.
     fn update(
         &mut self,
         key: &Key<'_>,
@@ -442,7 +445,7 @@ impl Lane {
         made
     }
 
-    /// Changes an entry that must be there.
+    /// Modifies an entry, which must exist.
     fn change_present(
         &mut self,
         key: &Key<'_>,
@@ -452,11 +455,12 @@ impl Lane {
         if self.entry(key).is_none() {
             return Err(BadRecord::Diverged);
         }
-        // Expiry also makes such changes. A command that makes them has read the key, if that is to count as a use.
+        // Expiry also uses this path, so it does not count as a use. A command that should count has already read the
+        // key.
         self.change_entry(key, now, false, || Entry::string(key.db, key.bytes, b"", None), change)
     }
 
-    /// Changes an entry, or makes it if there is none. This counts as a use of the key, at every copy.
+    /// Modifies an entry, or creates it if it is missing. This counts as a use of the key, on every copy of the shard.
     fn change(
         &mut self,
         key: &Key<'_>,
@@ -467,7 +471,7 @@ impl Lane {
         self.change_entry(key, now, true, make, change)
     }
 
-    /// Changes or makes an entry, and keeps the accounts.
+    /// Modifies or creates an entry, and updates the counters.
     fn change_entry(
         &mut self,
         key: &Key<'_>,
@@ -516,7 +520,7 @@ impl Lane {
                 after
             }
         };
-        // Most writes change neither, and then the slot's line stays as it is.
+        // Most writes change neither the size nor the expiry, and then the slot's cache line is not dirtied.
         if bytes != before_bytes {
             self.used_bytes = self.used_bytes + bytes - before_bytes;
             table.used_bytes = table.used_bytes + bytes - before_bytes;
@@ -541,7 +545,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Has the search for what has expired look at a key's table in time.
+    /// Lowers the expiry bounds of a key's table and lane, so that the table is swept at `at`.
     pub(super) fn note_expiry(&mut self, key: &Key<'_>, at: UnixMs) {
         if let Some(table) = table_of(&mut self.slots, &mut self.buckets, key) {
             table.next_expiry = table.next_expiry.min(at);
@@ -562,7 +566,7 @@ impl Lane {
         }
     }
 
-    /// Changes the value of an entry that must be there, and removes the entry if that leaves an empty collection.
+    /// Modifies the value of an entry, which must exist, and removes the entry if that leaves an empty collection.
     fn shrink(&mut self, key: &Key<'_>, now: UnixMs, change: impl FnOnce(&mut Value) -> bool) -> Result<(), BadRecord> {
         self.shrink_entry(key, now, |entry| entry.value_mut().is_some_and(change))
     }
@@ -585,17 +589,17 @@ impl Lane {
         Ok(())
     }
 
-    /// Takes an entry out, to be put elsewhere.
+    /// Removes and returns an entry, so that it can be inserted elsewhere.
     pub(crate) fn take(&mut self, key: &Key<'_>, now: UnixMs) -> Option<Entry> {
         self.signal(key, &Change::Del, now);
         self.take_out(key)
     }
 
-    /// Puts an entry of this key where there is none.
+    /// Inserts an entry under a key that must be absent.
     pub(crate) fn put(&mut self, key: &Key<'_>, mut entry: Entry, now: UnixMs) {
         self.signal(key, &Change::Put { value: b"", expires_at: None }, now);
         if !entry.extension().tags.is_empty() {
-            // What was flushed before in its new database or slot does not concern it.
+            // Restamp the entry, so that earlier tag flushes in its new database or slot do not apply to it.
             let stamp = self.stamp(key, &entry.extension());
             entry.extend(entry.marks(), stamp);
         }
@@ -665,12 +669,13 @@ pub(super) fn table_of<'l>(
     if is_bucket(key.db) { buckets.table_mut(key.db, place_of(key.slot)) } else { shared.get_mut(place_of(key.slot)) }
 }
 
-/// Names a table: its bucket's database, or 0 for one that is shared, and its slot's place in the lane.
+/// Identifies a table by its database (0 for the shared tables) and its slot's index in the lane.
 fn sweep_of(db: Database, place: usize) -> (Database, usize) {
     (if is_bucket(db) { db } else { Database::ZERO }, place)
 }
 
-/// Whether somebody who waits for a key may have to hear of a change: what consumers do about entries that they have brings nothing.
+/// Whether a change may unblock a client that is blocked on the key. Consumers' bookkeeping on existing stream entries
+/// cannot.
 fn may_end_a_wait(change: &Change<'_>) -> bool {
     use StreamChange::{Consumer, ConsumerDelete, Delete, Pending, PendingDelete, Trim};
     let of_consumers = |change: &StreamChange<'_>| {

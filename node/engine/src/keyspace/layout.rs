@@ -1,4 +1,4 @@
-//! Which lane a slot is in.
+//! The mapping from slots to lanes.
 //!
 //! Adjacent slots are in different lanes, so a shard with a short range of slots still has a lock for each of them.
 //! Each row of 256 slots is rotated by its number, which gives every `OneShard` bucket a different lane: their slots
@@ -24,13 +24,13 @@ pub(crate) fn lanes_of(db: Database) -> Range<usize> {
     db.slot().map(lane_of).map_or(0..LANE_COUNT, |only| only..only + 1)
 }
 
-/// The index of a slot within its lane. Higher slots have higher places.
+/// The index of a slot within its lane. Higher slots have higher indexes.
 #[inline]
 pub(crate) fn place_of(slot: Slot) -> usize {
     usize::from(slot.number()) / LANE_COUNT
 }
 
-/// The inverse of [`lane_of`] and [`place_of`]. `None` if either argument is out of range.
+/// The inverse of [`lane_of`] and [`index_in_lane`]. `None` if either argument is out of range.
 pub(crate) fn slot_at(lane: usize, place: usize) -> Option<Slot> {
     let number = place * LANE_COUNT + lane.wrapping_sub(place) % LANE_COUNT;
     u16::try_from(number).ok().filter(|_| lane < LANE_COUNT).and_then(Slot::new)

@@ -3,9 +3,9 @@
 //! ```text
 //! block = gap element*        element = varint(length) byte*
 //! ```
-//! What is put at the start grows into the gap, and what is taken from there leaves one, so that either end of a list is cheap to work on.
-//! Whatever is done to one takes time in proportion to its bytes, so it stays small: see [`BLOCK_BYTES_MAX`]. Only an element that is longer
-//! makes a longer one, alone.
+//! An element inserted at the front grows into the gap, and one removed from the front widens it, so both ends of a
+//! list are cheap to modify. Every operation takes time proportional to the block's size, so blocks stay small: see
+//! [`BLOCK_BYTES_MAX`]. Only an oversized element gets a larger block, which it has to itself.
 
 use std::ops::Range;
 
@@ -13,9 +13,9 @@ use super::prefetch::prefetch;
 use super::relocator::Relocator;
 use super::size_class::shrink;
 
-/// A block is not let grow beyond this.
+/// The size beyond which a block does not grow.
 pub(super) const BLOCK_BYTES_MAX: usize = 2 << 10;
-/// Allocations grow by a quarter, in steps of so many bytes: a list that doubled would waste a third of its memory.
+/// Allocations grow by a quarter, rounded up to a multiple of this. Doubling would waste a third of a list's memory.
 const STEP_BYTES: usize = 32;
 /// The longest varint of a length.
 const LENGTH_BYTES_MAX: usize = 10;
@@ -23,7 +23,7 @@ const LENGTH_BYTES_MAX: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct Block {
     bytes: Vec<u8>,
-    /// How long the gap is.
+    /// The length of the gap, in bytes.
     gap: u32,
     len: u32,
 }
@@ -33,7 +33,7 @@ impl Block {
         prefetch(self.bytes.as_ptr().wrapping_add(self.gap as usize));
     }
 
-    /// Elements, not bytes.
+    /// The number of elements.
     pub(super) fn len(&self) -> usize {
         self.len as usize
     }
@@ -46,7 +46,7 @@ impl Block {
         relocator.vec(&mut self.bytes);
     }
 
-    /// Whether one more element leaves it small. The first one always does.
+    /// Whether `value` fits within the size limit. An empty block accepts any value.
     pub(super) fn has_room_for(&self, value: &[u8]) -> bool {
         self.len == 0 || self.elements().len() + value.len() + length_bytes(value.len()) <= BLOCK_BYTES_MAX
     }
@@ -56,7 +56,7 @@ impl Block {
         std::iter::from_fn(move || take(&mut rest))
     }
 
-    /// The same, last first.
+    /// Iterates from the last element to the first.
     pub(super) fn iter_rev(&self) -> impl Iterator<Item = &[u8]> {
         self.iter().collect::<Vec<_>>().into_iter().rev()
     }
@@ -65,7 +65,7 @@ impl Block {
         self.iter().nth(index)
     }
 
-    /// Puts an element before the one that is `index`th now, or at the end.
+    /// Inserts an element before the one at `index`, or at the end.
     pub(super) fn insert(&mut self, index: usize, value: &[u8]) {
         let at = self.offset_of(index);
         self.splice(at..at, Some(value));
@@ -98,7 +98,7 @@ impl Block {
         right
     }
 
-    /// Takes in all elements of a block behind this one, if that leaves it well below its limit.
+    /// Moves all elements of the following block into this one, if the result stays well below the size limit.
     pub(super) fn absorb(&mut self, right: &mut Self) -> bool {
         let fits = self.elements().len() + right.elements().len() <= BLOCK_BYTES_MAX / 2;
         if fits {
@@ -109,7 +109,7 @@ impl Block {
         fits
     }
 
-    /// Where an element begins; the end, if there is none.
+    /// The byte offset of an element, or the end of the block if `index` is out of range.
     fn offset_of(&self, index: usize) -> usize {
         if index >= self.len() {
             return self.bytes.len();
@@ -121,7 +121,7 @@ impl Block {
         self.bytes.len() - rest.len()
     }
 
-    /// Puts one element, or none, in place of some bytes.
+    /// Replaces a range of bytes with one element, or with nothing.
     fn splice(&mut self, place: Range<usize>, value: Option<&[u8]>) {
         let mut room = [0; LENGTH_BYTES_MAX];
         let (length, value) = match value {
@@ -138,7 +138,7 @@ impl Block {
         }
     }
 
-    /// Has so many bytes be where others were, and returns where they begin now.
+    /// Resizes a range of bytes to `new_len`, and returns its new start.
     fn make_place(&mut self, place: Range<usize>, wanted: usize) -> usize {
         let gap = self.gap as usize;
         let is_first = place.start == gap && place.end < self.bytes.len();
@@ -158,7 +158,7 @@ impl Block {
                 self.bytes.reserve_exact(roomy(after) - self.bytes.len());
             }
         }
-        // The gap may have gone.
+        // The gap may just have been closed.
         let start = place.start + self.gap as usize - gap;
         let (end, before) = (start + place.len(), self.bytes.len());
         self.bytes.resize(before + more, 0);
@@ -171,7 +171,7 @@ impl Block {
         self.bytes.get(self.gap as usize..).unwrap_or_default()
     }
 
-    /// Makes the gap as wide as a block that grows has room, and at least so wide.
+    /// Widens the gap to at least `min_len` bytes, plus the usual headroom for growth.
     fn widen_gap(&mut self, wanted: usize) {
         let len = self.elements().len();
         let gap = roomy(len + wanted) - len;
@@ -187,7 +187,7 @@ impl Block {
     }
 }
 
-/// The capacity for so many bytes.
+/// The capacity to allocate for `bytes` bytes, including headroom.
 fn roomy(bytes: usize) -> usize {
     (bytes + bytes / 4).next_multiple_of(STEP_BYTES).min(bytes.max(BLOCK_BYTES_MAX))
 }

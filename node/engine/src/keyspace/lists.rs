@@ -1,6 +1,6 @@
-//! Lists: elements by position, packed into blocks (`list_block`), and those into groups that know how many elements they have.
+//! Lists. Elements are packed into blocks (`list_block`), and blocks into groups that track their element count.
 //!
-//! To find a position takes a look at each group and at each block of one: a few hundred for a million short elements.
+//! Finding a position visits each group and each block of one group: a few hundred steps for a million short elements.
 
 use std::collections::VecDeque;
 
@@ -8,17 +8,17 @@ use super::list_block::Block;
 use super::prefetch::prefetch;
 use super::relocator::{Relocator, Resume};
 
-/// So many blocks fill the queue of a group exactly.
+/// This many blocks fill a group's deque exactly.
 const GROUP_BLOCKS_MAX: usize = 128;
-/// What an element is reckoned to take beside its bytes where lists are told apart by their size, as clients see it.
+/// The overhead assumed per element when lists are classified by size for clients.
 const ELEMENT_OVERHEAD_BYTES: usize = 24;
 
 #[derive(Debug, Default)]
 pub(crate) struct List {
-    /// None is empty, and neither is a block of one.
+    /// No group is empty, and neither is any block.
     groups: Vec<Group>,
     len: usize,
-    /// The sum of the elements.
+    /// The total length of the elements.
     bytes: usize,
     heap_bytes: usize,
 }
@@ -29,7 +29,7 @@ struct Group {
     blocks: VecDeque<Block>,
 }
 
-/// Where an element is, or where one is to be.
+/// The position of an existing element, or an insertion point.
 #[derive(Clone, Copy, Debug)]
 struct ElementIndex {
     group: usize,
@@ -38,7 +38,7 @@ struct ElementIndex {
 }
 
 impl List {
-    /// Has the next thing come nearer on the way to its first block. Returns whether another step follows.
+    /// Prefetches the next step on the path to the first block. Returns whether another step follows.
     pub(super) fn prefetch(&self, step: u8) -> bool {
         let first = || self.groups.first()?.blocks.front();
         match step {
@@ -57,7 +57,7 @@ impl List {
         self.heap_bytes
     }
 
-    /// Each group is one part.
+    /// Defragments one group per call. `from.part` is the group's index.
     pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
         relocator.vec(&mut self.groups);
         let group = self.groups.get_mut(from.part)?;
@@ -66,7 +66,7 @@ impl List {
         (from.part + 1 < self.groups.len()).then(|| Resume::start_of(from.part + 1))
     }
 
-    /// How large it is, by its elements alone.
+    /// The estimated size, which depends only on the elements.
     pub(crate) fn reckoned_bytes(&self) -> usize {
         self.bytes + self.len * ELEMENT_OVERHEAD_BYTES
     }
@@ -76,7 +76,7 @@ impl List {
         self.block(place)?.get(place.index)
     }
 
-    /// Puts an element before the one that is `index`th now, or at the end.
+    /// Inserts an element before the one at `index`, or at the end.
     pub(crate) fn insert(&mut self, index: usize, value: &[u8]) {
         let place = match self.place(index) {
             Some(place) => place,
@@ -97,7 +97,7 @@ impl List {
         true
     }
 
-    /// Takes out `count` elements from `index` on. Says whether they were there.
+    /// Removes `count` elements starting at `index`. Returns false, and removes nothing, if they are not all there.
     pub(crate) fn remove(&mut self, index: usize, count: usize) -> bool {
         let there = index.checked_add(count).is_some_and(|end| end <= self.len);
         let mut missing = if there { count } else { 0 };
@@ -119,7 +119,7 @@ impl List {
         found.take(count)
     }
 
-    /// The same elements, last first.
+    /// Like [`List::range`], in reverse order.
     pub(crate) fn range_rev(&self, start: usize, end: usize) -> impl Iterator<Item = &[u8]> {
         let end = end.min(self.len);
         let last = end.checked_sub(1).and_then(|last| self.place(last));
@@ -135,7 +135,7 @@ impl List {
         found.take(end.saturating_sub(start))
     }
 
-    /// Where an element is. Looked for from the nearer end.
+    /// Finds the position of an element, searching from the nearer end.
     fn place(&self, index: usize) -> Option<ElementIndex> {
         if index >= self.len {
             return None;
@@ -158,7 +158,7 @@ impl List {
         Some(ElementIndex { group, block, index })
     }
 
-    /// Where an element at the end is to be.
+    /// The insertion point at the end of the list.
     fn end(&mut self) -> ElementIndex {
         if self.groups.is_empty() {
             // Most lists are short.
@@ -173,7 +173,7 @@ impl List {
         ElementIndex { group, block: blocks.saturating_sub(1), index: last.map_or(0, Block::len) }
     }
 
-    /// Has room for a value where it is to be, which may be another place then.
+    /// Makes room for `value` at an insertion point. Returns that point, which may have moved.
     fn make_room(&mut self, place: ElementIndex, value: &[u8]) -> ElementIndex {
         let ElementIndex { group, block, index } = place;
         let Some(blocks) = self.groups.get_mut(group).map(|group| &mut group.blocks) else { return place };
@@ -183,7 +183,7 @@ impl List {
         }
         let len = present.len();
         if index == 0 {
-            // The end of the block before it is the same place.
+            // The end of the previous block is the same position in the list.
             if let Some(before) = block.checked_sub(1)
                 && let Some(other) = blocks.get(before).filter(|other| other.has_room_for(value))
             {
@@ -206,7 +206,7 @@ impl List {
         self.groups.get(place.group)?.blocks.get(place.block)
     }
 
-    /// Divides a block before one of its elements. Returns where its parts begin.
+    /// Splits a block before its element `at`. Returns the positions at which the two halves start.
     fn split(&mut self, place: ElementIndex, at: usize) -> Option<(ElementIndex, ElementIndex)> {
         let ElementIndex { group, block, .. } = place;
         let parted = self.groups.get_mut(group)?;
@@ -216,7 +216,7 @@ impl List {
         self.heap_bytes = self.heap_bytes + present.heap_bytes() - before;
         parted.len -= right.len();
         let right = self.insert_block(ElementIndex { group, block: block + 1, index: 0 }, right);
-        // Both may be in another group now.
+        // Both halves may be in another group now.
         let left = match right.block.checked_sub(1) {
             Some(block) => ElementIndex { group: right.group, block, index: 0 },
             None => ElementIndex { group, block, index: 0 },
@@ -224,12 +224,12 @@ impl List {
         Some((left, right))
     }
 
-    /// Puts a block before the one at a place, and returns where it begins.
+    /// Inserts a block before the one at `position`, and returns the new block's position.
     fn insert_block(&mut self, place: ElementIndex, new: Block) -> ElementIndex {
         let ElementIndex { group: mut at, mut block, .. } = place;
         let Some(group) = self.groups.get_mut(at) else { return place };
         if group.blocks.len() >= GROUP_BLOCKS_MAX {
-            // Lists grow at their ends more often than within: a group there is left full.
+            // Lists grow at their ends more often than in the middle, so a split at an end leaves the group full.
             let kept = match block {
                 0 => 0,
                 _ if block == group.blocks.len() => block,
@@ -237,7 +237,7 @@ impl List {
             };
             let before = group.heap_bytes();
             let right = group.split_off(kept);
-            // An empty one is about to get its block.
+            // If either group is empty now, it is about to get the new block.
             self.heap_bytes = self.heap_bytes + group.heap_bytes() + right.heap_bytes() - before;
             self.groups.insert(at + 1, right);
             if block > kept || kept == block && block > 0 {
@@ -253,7 +253,7 @@ impl List {
         ElementIndex { group: at, block, index: 0 }
     }
 
-    /// An element that became long gets a block of its own, so that others do not move with it.
+    /// Gives an element that became long its own block, so that other elements are not copied along with it.
     fn split_large(&mut self, place: ElementIndex) {
         let mut left = place;
         for at in [place.index + 1, place.index] {
@@ -266,7 +266,7 @@ impl List {
         }
     }
 
-    /// Takes out at most `count` elements of one block from a place on. Returns how many.
+    /// Removes up to `count` elements from one block, starting at `position`. Returns how many it removed.
     fn remove_in_block(&mut self, place: ElementIndex, count: usize) -> usize {
         let ElementIndex { group: at, block, index } = place;
         let Some(present) = self.block(place) else { return count };
@@ -278,7 +278,7 @@ impl List {
         self.change(place, |block| block.remove(index..end));
         let Some(group) = self.groups.get_mut(at) else { return removed };
         let before = group.heap_bytes();
-        // Those that became short join their neighbours.
+        // Merge a block that became short with a neighbour.
         let mut gone = (group.blocks.get(block).is_some_and(|block| block.len() == 0)).then_some(block);
         for left in [block.checked_sub(1), Some(block)].into_iter().flatten() {
             if gone.is_none() && group.join(left, &mut self.heap_bytes) {
@@ -296,7 +296,7 @@ impl List {
         removed
     }
 
-    /// Changes a block, and keeps the accounts but for the elements' bytes.
+    /// Modifies a block and updates the counters, except for `bytes` and the list's `len`.
     fn change(&mut self, place: ElementIndex, change: impl FnOnce(&mut Block)) {
         let Some(group) = self.groups.get_mut(place.group) else { return };
         let Some(block) = group.blocks.get_mut(place.block) else { return };
@@ -308,7 +308,7 @@ impl List {
 }
 
 impl Group {
-    /// What it takes beside its blocks' elements.
+    /// The group's memory use, excluding the contents of its blocks.
     fn heap_bytes(&self) -> usize {
         size_of::<Self>() + self.blocks.capacity() * size_of::<Block>()
     }
@@ -321,7 +321,7 @@ impl Group {
         Self { len, blocks }
     }
 
-    /// Has a block take in the next one, if both are short. That is empty then.
+    /// Merges the next block into block `left`, if both are short. The next block is then empty.
     fn join(&mut self, left: usize, heap_bytes: &mut usize) -> bool {
         if left + 1 >= self.blocks.len() {
             return false;
@@ -335,7 +335,7 @@ impl Group {
     }
 }
 
-/// Which of some parts of these lengths holds an index, and which one it is there.
+/// Given the lengths of consecutive parts, returns the part that contains `index` and the offset within it.
 fn find(lens: impl Iterator<Item = usize>, mut index: usize) -> Option<(usize, usize)> {
     for (at, len) in lens.enumerate() {
         if index < len {

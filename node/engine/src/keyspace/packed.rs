@@ -1,20 +1,20 @@
-//! A small collection in one allocation: what small hashes, sets and sorted sets are made of.
+//! A small collection in one allocation: the representation of small hashes, sets and sorted sets.
 //!
 //! ```text
 //! collection = element*        element = item{N}        item = length:u8 byte*
 //! ```
-//! The first item of an element is its name, by which it is found; no two have the same. A collection of more than a few elements also has
-//! a mark for each: where it begins, and 8 bits of its name. So to find one takes a look at the marks and at that element, not at all of
-//! them. What changes the collection takes time in proportion to its bytes, which is why it stays small: see [`PACKED_ELEMENTS_MAX`] and
-//! [`PACKED_ITEM_BYTES_MAX`].
+//! The first item of an element is its name, which is unique and is used for lookups. A collection of more than a few
+//! elements also keeps a mark for each element: its offset, and an 8-bit hash of its name. A lookup then reads only the
+//! marks and the matching element. Modifications take time proportional to the collection's size, which is why it stays
+//! small: see [`PACKED_ELEMENTS_MAX`] and [`PACKED_ITEM_BYTES_MAX`].
 
 use super::relocator::Relocator;
 
-/// A collection of more elements than this is kept in tables.
+/// A collection with more elements is converted to a table.
 pub(crate) const PACKED_ELEMENTS_MAX: usize = 128;
-/// So is one that holds a longer item.
+/// A collection with a longer item is converted to a table.
 pub(crate) const PACKED_ITEM_BYTES_MAX: usize = 64;
-/// From so many elements on there are marks.
+/// Collections with at least this many elements have marks.
 const MARKED_ELEMENTS_MIN: usize = 16;
 const _: () = assert!(PACKED_ITEM_BYTES_MAX <= u8::MAX as usize);
 const _: () =
@@ -39,15 +39,15 @@ pub(crate) struct PackedRef<'a, const N: usize> {
 #[derive(Debug, Clone, Copy)]
 struct Mark {
     tag: u8,
-    /// Little-endian: so a mark takes three bytes.
+    /// Little-endian bytes rather than a `u16`, so that a mark takes only three bytes.
     offset: [u8; 2],
 }
 
-/// An element and where it is.
+/// An element and its position.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found<'a, const N: usize> {
     pub(crate) index: usize,
-    /// Where its first item begins among the bytes.
+    /// The byte offset of its first item.
     pub(crate) offset: usize,
     pub(crate) items: [&'a [u8]; N],
 }
@@ -67,19 +67,19 @@ impl Mark {
         usize::from(u16::from_le_bytes(self.offset))
     }
 
-    /// What comes before the element has become longer or shorter.
+    /// Adjusts the offset after preceding data has changed in length from `before` to `after`.
     fn shift(&mut self, before: usize, after: usize) {
         self.offset = ((self.offset() + after - before) as u16).to_le_bytes();
     }
 }
 
 impl<'a, const N: usize> PackedRef<'a, N> {
-    /// So many elements, one behind another.
+    /// A view of `len` consecutive elements in `bytes`.
     pub(crate) fn new(bytes: &'a [u8], len: usize) -> Self {
         Self { bytes, len, marks: None }
     }
 
-    /// Elements, not bytes.
+    /// The number of elements.
     pub(crate) fn len(self) -> usize {
         self.len
     }
@@ -108,7 +108,7 @@ impl<'a, const N: usize> PackedRef<'a, N> {
         }
     }
 
-    /// How many elements hold, given that all that hold come first.
+    /// The number of elements that satisfy the predicate, which must all come first.
     pub(crate) fn partition_point(self, holds: impl Fn([&'a [u8]; N]) -> bool) -> usize {
         match self.marks {
             Some(marks) => {
@@ -145,7 +145,7 @@ impl<'a, const N: usize> PackedRef<'a, N> {
 }
 
 impl<const N: usize> Packed<N> {
-    /// Elements, not bytes.
+    /// The number of elements.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -160,7 +160,7 @@ impl<const N: usize> Packed<N> {
         PackedRef { bytes: &self.bytes, len: self.len, marks: self.marks.as_ref().map(|marks| marks.as_slice()) }
     }
 
-    /// Puts an element before the one that is `index`th now, or at the end. None has its name.
+    /// Inserts an element before the one at `index`, or at the end. Its name must not be present yet.
     pub(crate) fn insert(&mut self, index: usize, items: [&[u8]; N]) {
         let offset = self.offset_of(index);
         self.splice(offset, 0, &items);
@@ -177,7 +177,7 @@ impl<const N: usize> Packed<N> {
         }
     }
 
-    /// Gives an element other items behind its name.
+    /// Replaces the items of an element. Its name must stay the same.
     pub(crate) fn replace(&mut self, index: usize, items: [&[u8]; N]) {
         let Some(Found { offset, items: old, .. }) = self.view().get(index) else { return };
         let (before, after) = (element_bytes(&old), element_bytes(&items));
@@ -205,7 +205,7 @@ impl<const N: usize> Packed<N> {
         }
     }
 
-    /// Takes an element to where another is; those between them move up.
+    /// Moves the element at `from` to index `to`, shifting the elements in between.
     pub(crate) fn relocate(&mut self, from: usize, to: usize) {
         let (start, end) = (self.offset_of(from.min(to)), self.offset_of(from.max(to) + 1));
         let Some(Found { items, .. }) = self.view().get(from) else { return };
@@ -242,7 +242,7 @@ impl<const N: usize> Packed<N> {
         }
     }
 
-    /// Makes the marks if there are to be any.
+    /// Builds the marks, if the collection is large enough to have them.
     fn mark(&mut self) {
         if self.len >= MARKED_ELEMENTS_MIN {
             let marks = self.view().walk().map(|found| Mark::new(found.name(), found.offset)).collect();
@@ -250,7 +250,7 @@ impl<const N: usize> Packed<N> {
         }
     }
 
-    /// Where an element begins; the end, if there is none.
+    /// The byte offset of an element, or the end of the data if `index` is out of range.
     fn offset_of(&self, index: usize) -> usize {
         if index >= self.len {
             return self.bytes.len();
@@ -258,13 +258,13 @@ impl<const N: usize> Packed<N> {
         self.view().get(index).map_or(self.bytes.len(), |found| found.offset)
     }
 
-    /// Puts items in place of so many bytes.
+    /// Replaces `old_len` bytes at `offset` with `items`.
     fn splice(&mut self, offset: usize, taken: usize, items: &[&[u8]]) {
         let (len_before, wanted) = (self.bytes.len(), element_bytes(items));
         if wanted > taken {
             let more = wanted - taken;
             if self.bytes.capacity() - len_before < more {
-                // A small collection that doubled would waste much of what packing saves. Allocators deal in steps of 16 bytes anyway.
+                // Doubling would waste much of what packing saves. Allocators round up to multiples of 16 bytes anyway.
                 let slack = if len_before < 256 { 0 } else { len_before / 8 };
                 self.bytes.reserve_exact(more + slack);
             }
@@ -288,17 +288,17 @@ impl<const N: usize> Packed<N> {
     }
 }
 
-/// What an element of these items takes.
+/// The encoded size of an element with these items.
 fn element_bytes(items: &[&[u8]]) -> usize {
     items.iter().map(|item| item.len() + 1).sum()
 }
 
-/// Names that a collection holds often begin alike: their ends tell them apart.
+/// Hashes the end of a name, because the names in a collection often share a prefix.
 fn tag_of(name: &[u8]) -> u8 {
     name.iter().rev().take(8).fold(name.len() as u8, |tag, &byte| tag.wrapping_mul(31).wrapping_add(byte))
 }
 
-/// Whether two names are equal. Their ends are looked at first, too.
+/// Whether two names are equal. Compares their ends first, since names often share a prefix.
 fn is_same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.last_chunk::<8>() == b.last_chunk::<8>() && a == b
 }

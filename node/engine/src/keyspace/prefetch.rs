@@ -1,15 +1,16 @@
-//! Asking the processor for memory before it is needed.
+//! CPU cache prefetching.
 //!
-//! This is one of the modules with `unsafe` code. Its invariant: what is asked for is never read or written here, so any address will do.
+//! This module contains `unsafe` code. Its invariant: a prefetched address is never read or written here, so any
+//! address is safe.
 
 #![allow(unsafe_code, reason = "an instruction that has no other name; it touches nothing")]
 
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Has what begins at this address come nearer. The address may be of anything, or of nothing any more.
+/// Prefetches the cache line at an address. The address may be invalid or dangling.
 pub(crate) fn prefetch<T>(place: *const T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch reads nothing that the program could see, and faults nowhere.
+    // SAFETY: a prefetch has no effect that the program can observe, and never faults.
     unsafe {
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(place.cast());
     }
@@ -17,16 +18,16 @@ pub(crate) fn prefetch<T>(place: *const T) {
     let _ = place;
 }
 
-/// The same for the first `bytes_max` of these bytes.
+/// Prefetches up to the first `bytes_max` bytes of a slice.
 #[inline]
 pub(crate) fn prefetch_bytes(bytes: &[u8], bytes_max: usize) {
     bytes.iter().take(bytes_max).step_by(CACHE_LINE_BYTES).for_each(|byte| prefetch(byte));
 }
 
-/// The same for about so many lines of the cache.
+/// Prefetches about `lines` cache lines from an address.
 #[inline]
 pub(super) fn prefetch_lines(place: *const u8, lines: usize) {
     (0..lines).for_each(|line| prefetch(place.wrapping_add(line * CACHE_LINE_BYTES)));
-    // What begins late in its line ends in one more.
+    // Data that starts late in a cache line extends into one more line.
     prefetch(place.wrapping_add(lines * CACHE_LINE_BYTES - CACHE_LINE_BYTES / 2 - 1));
 }

@@ -1,4 +1,4 @@
-//! S3-FIFO without queues: a policy that resists scans and keys of a single use.
+//! S3-FIFO without physical queues: an eviction policy that resists scans and keys that are used only once.
 //!
 //! Source: Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023. A new key enters a small queue.
 //! At its end, a key that was used moves to the main queue. Any other key is evicted, and enters the main queue
@@ -11,24 +11,25 @@ use super::usage::{Usage, UsageKind};
 use super::{Key, Lane};
 use crate::time::UnixMs;
 
-/// The youngest keys of the small queue, up to this part of a sample, have not reached its end.
+/// The youngest keys of the small queue, up to 1/`SMALL_DIVISOR` of a sample, count as not having reached its end.
 const SMALL_DIVISOR: usize = 20;
 /// A rank is one of these bits plus the key's age. Keys that have not reached the end of the small queue have neither.
 const SMALL_RANK: u64 = 1 << 61;
 const MAIN_RANK: u64 = 1 << 60;
 const GHOSTS_MIN: usize = 64;
 
-/// Keys that were recently evicted from the small queue: 16 bits of each hash, at an index that other bits give.
+/// Keys that were recently evicted from the small queue. Each is stored as 16 bits of its hash, at an index taken from
+/// other bits.
 #[derive(Debug, Default)]
 pub(super) struct Ghosts(Vec<u16>);
 
 impl Ghosts {
-    /// Returns whether a key was there, and forgets it.
+    /// Removes a key's ghost, and returns whether there was one.
     pub(super) fn take(&mut self, hash: u64) -> bool {
         self.place(hash).filter(|place| **place == fingerprint(hash)).map(|place| *place = 0).is_some()
     }
 
-    /// Adds a key that leaves a lane of `len` entries.
+    /// Adds a key that is being evicted from a lane of `len` entries.
     fn insert(&mut self, hash: u64, len: usize) {
         if self.0.len() < len / 2 || self.0.is_empty() {
             self.0 = vec![0; (len / 2).next_power_of_two().max(GHOSTS_MIN)];
@@ -65,7 +66,8 @@ pub(crate) fn protect_small_queue<T>(sample: &mut [T], rank: impl Fn(&mut T) -> 
 }
 
 impl Lane {
-    /// Handles a key at the end of its queue. Returns whether it was used, and so has entered the main queue anew.
+    /// Handles a key at the end of its queue. Returns whether it had been used, in which case it is requeued in the
+    /// main queue.
     pub(crate) fn requeue(&mut self, key: &Key<'_>, now: UnixMs) -> bool {
         let Some(usage) = self.entry(key).map(|entry| entry.usage()) else { return false };
         match (usage.is_in_main_queue(), usage.queue_uses()) {

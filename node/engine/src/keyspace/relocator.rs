@@ -1,6 +1,6 @@
-//! Moving single allocations out of sparse pages. Each kind of value calls this for its own parts.
+//! Moves individual allocations out of sparse pages. Each value type calls this for its own allocations.
 //!
-//! A move changes an address and nothing else: capacities stay, so `used_memory` stays too.
+//! A move changes only an address. Capacities stay the same, so `used_memory` does too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ptr::from_ref;
@@ -9,10 +9,10 @@ use super::sparse_pages::{PageFilter, SparsePages};
 
 /// A longer allocation has pages of its own, and is never moved.
 const SHARED_BYTES_MAX: usize = 64 << 10;
-/// A move counts for as much work as checking so many allocations, and for one more per so many bytes.
+/// A move costs `MOVE_WORK` units of work, plus one per `BYTES_PER_WORK` bytes. Checking an allocation costs one.
 const MOVE_WORK: usize = 4;
 const BYTES_PER_WORK: usize = 256;
-/// So many neighbouring entries of a B-tree are taken out and put in again together, which frees the nodes that held them.
+/// This many adjacent entries of a B-tree are removed and reinserted together, which frees the nodes that held them.
 const RUN_ENTRIES: usize = 64;
 
 /// Where the defragmentation of a large collection continues. What the numbers mean is up to the collection.
@@ -35,7 +35,7 @@ impl Resume {
 #[derive(Debug)]
 pub(super) struct Relocator {
     sparse: PageFilter,
-    /// About how many allocations were checked: it bounds a step.
+    /// The work done, roughly in allocations checked. It limits the length of a step.
     pub(super) work: usize,
     pub(super) moved: u64,
 }
@@ -87,8 +87,8 @@ impl Relocator {
         }
     }
 
-    /// Visits one run of a map's values, from a key or from the start, and renews the run's nodes if one is in a sparse page. Returns the key
-    /// behind the run.
+    /// Visits one run of a map's values, starting at `from` or at the first key. Reallocates the run's nodes if any is
+    /// in a sparse page. Returns the first key after the run.
     pub(super) fn map<K: Ord + Clone, V>(
         &mut self,
         map: &mut BTreeMap<K, V>,

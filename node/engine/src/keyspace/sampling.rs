@@ -1,7 +1,7 @@
 //! Samples a lane's keys for eviction and for the disk tier.
 //!
-//! A [`Hand`] moves over the keys in hash order, which is independent of their usage. Unlike random draws, it meets
-//! every key once per turn, and it reads neighbouring memory.
+//! A [`Hand`] moves over the keys in hash order, like the hand of the CLOCK algorithm. That order is independent of
+//! their usage. Unlike random draws, the hand visits every key once per revolution, and it reads adjacent memory.
 
 use ringmaster_ring::{Database, Slot};
 
@@ -18,10 +18,11 @@ pub(crate) struct Pool {
     pub(crate) is_volatile: bool,
 }
 
-/// A position among a lane's keys. As the position of one key, it leads to the few with the same tag.
+/// A position among a lane's keys. A single key's position narrows a lookup to the few entries that share those hash
+/// bits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hand {
-    /// The table's database, which is 0 outside buckets, and the place of its slot in the lane.
+    /// The table's database, which is 0 outside buckets, and its slot's index in the lane.
     pub(super) db: Database,
     pub(super) place: u8,
     /// The first bits of a hash.
@@ -35,7 +36,7 @@ impl Hand {
 }
 
 impl Lane {
-    /// How many keys of a pool are in some of the slots.
+    /// The number of a pool's keys in the slots of `among`.
     pub(crate) fn pool_len(&self, pool: Pool, among: LaneSlots) -> usize {
         let in_lane = if pool.is_volatile { self.volatile } else { self.len() };
         if in_lane == 0 || !is_bucket(pool.db) && among.is_all() && self.buckets.of_db.is_empty() {
@@ -45,7 +46,7 @@ impl Lane {
         tables.map(|(_, table)| table.pool_len(pool)).sum()
     }
 
-    /// Visits the next `count` keys of a pool in some of the slots, or a few more, and moves the hand past them.
+    /// Visits the next `count` keys of a pool in the slots of `among`, or a few more, and moves the hand past them.
     pub(crate) fn sample_pool(
         &self,
         pool: Pool,
@@ -70,7 +71,7 @@ impl Lane {
         }
     }
 
-    /// The tables of a pool from that of the hand on, each with the position of its start.
+    /// A pool's tables, starting with the one that `from` points into, each with the position of its start.
     fn pool_tables(&self, pool: Pool, among: LaneSlots, from: Hand) -> impl Iterator<Item = (Hand, &SlotTable)> {
         let at = |db, place: usize| Hand { db, place: place as u8, hash: 0 };
         let slots_of = move |db| if db == from.db { among.starting_at(from.place.into()) } else { among };

@@ -1,18 +1,18 @@
-//! A sequence with fast access by rank: a B+-tree whose inner nodes count what is below them.
+//! A sequence with fast access by rank: a B+-tree whose inner nodes count the items in each subtree.
 //!
-//! Sorted sets keep one in score order, where [`Sequence::partition_point`] turns a score into a rank. All operations on one element take
-//! logarithmic time.
+//! Sorted sets keep one in score order, where [`Sequence::partition_point`] turns a score into a rank. All operations
+//! on one element take logarithmic time.
 
 use super::relocator::Relocator;
 use super::size_class::shrink;
 
-/// A node splits when it has more. Its allocation has room for one more then, which is a multiple of the step.
+/// A node with more items splits. Just before the split it holds one more, which is a multiple of the growth step.
 const LEAF_ITEMS_MAX: usize = 63;
 const CHILDREN_MAX: usize = 31;
-/// Nodes that doubled would waste a third of their memory, and nodes that split half of it.
+/// Nodes grow and shrink in these steps. Doubling would waste a third of their memory, and splitting would waste half.
 const LEAF_ITEMS_STEP: usize = 8;
 const CHILDREN_STEP: usize = 4;
-/// What a sequence is reckoned to take for an item that is a pointer: that, and a share of its nodes.
+/// The memory accounted for an item that is a pointer: the pointer, plus a share of the nodes.
 pub(super) const HANDLE_BYTES: usize = 8 + 2;
 /// Into how many parts each round of a search divides a node.
 const SEARCH_PARTS: usize = 8;
@@ -29,8 +29,8 @@ enum Node<T> {
     Inner(Vec<Child<T>>),
 }
 
-/// Where in the whole sequence an item comes in. Sequences grow at their ends more often than within: a node there is left full when it
-/// splits.
+/// Where in the whole sequence an item is inserted. Sequences grow at their ends more often than in the middle, so a
+/// split at an end leaves the node full.
 #[derive(Debug, Clone, Copy)]
 enum Grows {
     AtStart,
@@ -51,7 +51,7 @@ impl Grows {
 
 #[derive(Debug)]
 struct Child<T> {
-    /// How many items are below.
+    /// The number of items in this subtree.
     count: usize,
     node: Node<T>,
 }
@@ -67,7 +67,7 @@ impl<T> Sequence<T> {
         self.len
     }
 
-    /// Puts an item before the one at `rank`, or at the end.
+    /// Inserts an item before the one at `rank`, or at the end.
     pub(crate) fn insert(&mut self, rank: usize, item: T) {
         let rank = rank.min(self.len);
         let grows = match rank {
@@ -93,26 +93,27 @@ impl<T> Sequence<T> {
         Some(item)
     }
 
-    /// Puts an item in place of the one at `rank`.
+    /// Replaces the item at `rank`.
     pub(super) fn replace(&mut self, rank: usize, item: T) {
         if let Some(held) = self.root.leaf_mut(rank, |_| {}).and_then(|(items, offset)| items.get_mut(offset)) {
             *held = item;
         }
     }
 
-    /// Moves the leaf of a rank and the nodes above it out of sparse pages. Returns the first rank of the next leaf, if there is one.
+    /// Moves the leaf of a rank and the nodes above it out of sparse pages. Returns the first rank of the next leaf, if
+    /// there is one.
     pub(super) fn defragment(&mut self, rank: usize, relocator: &mut Relocator) -> Option<usize> {
         let (items, offset) = self.root.leaf_mut(rank, |children| relocator.vec(children))?;
         relocator.vec(items);
         Some(rank - offset + items.len()).filter(|next| (rank + 1..self.len).contains(next))
     }
 
-    /// Drops at most so many items from the end. Returns how many.
+    /// Drops up to `count` items from the end. Returns how many it dropped.
     pub(crate) fn drop_some(&mut self, count: usize) -> usize {
         (0..count).take_while(|_| self.len > 0 && self.remove(self.len - 1).is_some()).count()
     }
 
-    /// How many items hold, given that all that hold come first.
+    /// The number of items that satisfy the predicate, which must all come first.
     pub(crate) fn partition_point(&self, holds: impl Fn(&T) -> bool) -> usize {
         let (mut node, mut before) = (&self.root, 0);
         loop {
@@ -142,7 +143,7 @@ impl<T> Sequence<T> {
         .flatten()
     }
 
-    /// The same items, last first.
+    /// Like [`Sequence::range`], in reverse order.
     pub(crate) fn range_rev(&self, start: usize, end: usize) -> impl Iterator<Item = &T> {
         let mut end = end.min(self.len);
         std::iter::from_fn(move || {
@@ -171,7 +172,7 @@ impl<T> Node<T> {
         }
     }
 
-    /// The leaf that holds a rank, and where in it.
+    /// The leaf that holds a rank, and the offset within that leaf.
     fn leaf(&self, mut rank: usize) -> Option<(&[T], usize)> {
         let mut node = self;
         loop {
@@ -186,7 +187,7 @@ impl<T> Node<T> {
         }
     }
 
-    /// The same, to change it. `visit` gets each inner node on the way.
+    /// Like [`Node::leaf`], but mutable. Calls `visit` for each inner node on the path.
     fn leaf_mut(&mut self, mut rank: usize, mut visit: impl FnMut(&mut Vec<Child<T>>)) -> Option<(&mut Vec<T>, usize)> {
         let mut node = self;
         loop {
@@ -251,7 +252,7 @@ impl<T> Node<T> {
         }
     }
 
-    /// Whether it is worth looking for a neighbour to join.
+    /// Whether the node is small enough to try merging it with a neighbour.
     fn is_sparse(&self) -> bool {
         match self {
             Self::Leaf(items) => items.len() < LEAF_ITEMS_MAX / 4,
@@ -266,14 +267,14 @@ impl<T> Child<T> {
     }
 }
 
-/// Has room for one more, if it must in steps.
+/// Reserves room for one more part, growing the capacity to the next multiple of `step` if needed.
 fn reserve<T>(parts: &mut Vec<T>, step: usize) {
     if parts.len() == parts.capacity() {
         parts.reserve_exact(step - parts.len() % step);
     }
 }
 
-/// Which child holds a rank, and which rank it is there.
+/// The index of the child that holds a rank, and the rank within that child.
 fn place<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) {
     for (at, child) in children.iter().enumerate() {
         if rank < child.count {
@@ -294,7 +295,8 @@ fn place_to_insert<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) 
     (children.len().saturating_sub(1), rank)
 }
 
-/// Joins the child at `at` with the next, dividing them evenly again if they do not fit into one. An empty child goes in any case.
+/// Merges the child at `at` with the next one, and splits them evenly again if they do not fit in one node. An empty
+/// child is always removed.
 fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
     if at + 1 >= children.len() {
         return;
@@ -321,8 +323,8 @@ fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
     }
 }
 
-/// As [`slice::partition_point`]. Each look at a part of a node waits for memory, and those of a binary search wait one after another. Here the
-/// looks of a round do not depend on each other, so their waits overlap.
+/// Like [`slice::partition_point`]. Each probe may miss the cache, and a binary search pays for its misses one after
+/// another. Here the probes of a round are independent, so their misses overlap.
 fn search<T>(parts: &[T], holds: impl Fn(&T) -> bool) -> usize {
     let (mut before, mut open) = (0, parts);
     while !open.is_empty() {

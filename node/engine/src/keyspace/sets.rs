@@ -10,7 +10,7 @@ use super::thin::Thin;
 #[derive(Debug)]
 pub(crate) enum Set {
     Packed(Packed<1>),
-    /// The table is boxed for the sake of the many sets that are packed.
+    /// The table is boxed to keep the enum small, since most sets are packed.
     Table {
         members: Box<HashTable<Member>>,
         heap_bytes: usize,
@@ -130,7 +130,7 @@ impl Set {
         }
     }
 
-    /// As [`HashTable::scan`]; a packed set is visited at once.
+    /// Like [`HashTable::scan`]. A packed set is visited in a single call.
     pub(crate) fn scan(&self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&[u8])) -> Option<u64> {
         match self {
             Self::Packed(packed) => {
@@ -141,7 +141,7 @@ impl Set {
         }
     }
 
-    /// Any member, each as likely as any other.
+    /// A uniformly random member.
     pub(crate) fn sample(&self, rng: &mut Rng) -> Option<&[u8]> {
         match self {
             Self::Packed(packed) => {
@@ -151,7 +151,7 @@ impl Set {
         }
     }
 
-    /// Members with their hashes, in hash order from a hash on.
+    /// Members with their hashes, in hash order, starting at the hash `from`.
     pub(crate) fn iter_from(&self, seed: Seed, from: u64) -> Box<dyn Iterator<Item = (u64, &[u8])> + '_> {
         match self {
             Self::Packed(_) => {
@@ -173,7 +173,7 @@ impl Set {
     }
 }
 
-/// What a member of a table is reckoned to take.
+/// The memory accounted for a member in a table.
 fn taken_by(member: &[u8]) -> usize {
     Member::allocated(member.len()) + POINTER_BYTES
 }

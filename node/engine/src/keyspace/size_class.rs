@@ -1,16 +1,16 @@
-//! What an entry or an element takes, so that accounts are true of the process: allocators deal in size classes.
+//! Rounds sizes up to the allocator's size classes, so that memory accounting matches what the process really uses.
 
 use super::slabs::cell_bytes;
 
-/// The classes of mimalloc and of jemalloc alike: four to each doubling, and at least so many bytes apart.
+/// Both mimalloc and jemalloc have four size classes per doubling, at least this many bytes apart.
 const STEP_BYTES_MIN: usize = 16;
 
 pub(super) fn allocated(bytes: usize) -> usize {
     cell_bytes(bytes).unwrap_or_else(|| bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(STEP_BYTES_MIN)))
 }
 
-/// Gives a vector so much capacity, in a new allocation. `shrink_to` would free nothing: mimalloc leaves an allocation as it is while half of it is
-/// still asked for.
+/// Shrinks a vector to `capacity` by moving it to a new allocation. `shrink_to` would free nothing: mimalloc
+/// reallocates in place as long as half of the allocation is still needed.
 pub(super) fn shrink<T>(items: &mut Vec<T>, capacity: usize) {
     if capacity < items.capacity() {
         let mut smaller = Vec::with_capacity(capacity);

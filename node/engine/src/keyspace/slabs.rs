@@ -1,16 +1,21 @@
-//! Memory for entries and elements. Short ones whose size lies between two classes of the allocator get a cell of a slab; all others come from
-//! the allocator.
+//! Allocates memory for entries and elements. A small allocation whose size falls between two of the allocator's size
+//! classes gets a cell in a slab. All others come from the allocator.
 //!
-//! The allocator's classes are 16 bytes apart, which would waste 8 bytes on every other short entry. A slab is one allocation of cells of one
-//! size. It goes back to the allocator with its last cell, unless no other slab of that size has room.
+//! The allocator's classes are 16 bytes apart, which would waste 8 bytes on every other short entry. A slab is one
+//! allocation that is divided into cells of one size. It is freed together with its last cell, unless no other slab of
+//! that size has room.
 //!
-//! Defragmentation closes the slabs that it empties, so that they give out no more cells, and opens those that are left at the end of its pass.
+//! Defragmentation closes the slabs that it is emptying, so that no new cells are allocated from them. It reopens the
+//! remaining ones at the end of its pass.
 //!
-//! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. A slab is an allocation of [`SLAB`]: it begins with its `Head`, at the address of any of its cells rounded down to its size.
-//! 2. Heads and free cells are read and written only under the lock of their size's `Shelf`.
-//! 3. A cell before `fresh` is either given out, and counted in `used`, or in the list `free`. No other cell was ever given out.
-//! 4. A closed slab is in its shelf's list `closed`. Any other is in the list `first` exactly while it has a cell to give.
+//! This module contains `unsafe` code. Its invariants:
+//! 1. A slab is an allocation with the layout [`SLAB`] and begins with its `Head`. Rounding any cell's address down to
+//!    the slab size gives that address.
+//! 2. Heads and free cells are read and written only under the lock of the `SlabPool` for their cell size.
+//! 3. Each cell before `fresh` is either allocated and counted in `used`, or in the `free` list. No later cell has ever
+//!    been allocated.
+//! 4. A closed slab is in its pool's `closed` list. Any other slab is in the `first` list exactly while it has a cell
+//!    available.
 
 #![allow(
     unsafe_code,
@@ -23,85 +28,86 @@ use std::sync::{Mutex, PoisonError};
 
 use super::sparse_pages::Page;
 
-/// Cells are aligned to this many bytes, and their sizes are odd multiples of it, from the least to the greatest.
+/// Cells are aligned to this many bytes. Their sizes are its odd multiples from `CELL_BYTES_MIN` to `CELL_BYTES_MAX`.
 const WORD_BYTES: usize = 8;
 const CELL_BYTES_MIN: usize = 24;
 const CELL_BYTES_MAX: usize = 120;
-/// The most that mimalloc aligns to its own size without waste.
+/// The largest size that mimalloc can align to itself without waste.
 const SLAB_BYTES: usize = 64 << 10;
-// SAFETY: it is a power of two, and small.
+// SAFETY: `SLAB_BYTES` is a power of two, and far too small to overflow.
 const SLAB: Layout = unsafe { Layout::from_size_align_unchecked(SLAB_BYTES, SLAB_BYTES) };
 
 const SHELF_COUNT: usize = (CELL_BYTES_MAX - CELL_BYTES_MIN) / (2 * WORD_BYTES) + 1;
 static SHELVES: [Apart; SHELF_COUNT] = [const { Apart(Mutex::new(Shelf::EMPTY)) }; SHELF_COUNT];
 
-/// Checkers of memory see no border between two cells, so `ci/asan`, `ci/valgrind` and Miri do without slabs.
+/// Memory checkers cannot see the boundaries between cells, so `ci/asan`, `ci/valgrind` and Miri run without slabs.
 const HAS_SLABS: bool = !cfg!(miri) && option_env!("RINGMASTER_NO_SLABS").is_none();
 
-/// A lock in a line of the cache of its own, so that threads which take different sizes do not slow each other.
+/// A lock on its own cache line, so that threads that allocate different sizes do not slow each other down.
 #[repr(align(64))]
 struct Apart(Mutex<Shelf>);
 
-/// The slabs of one size that have a cell to give, and those that are closed.
+/// The slabs of one cell size: a list of those with a cell available, and a list of closed ones.
 struct Shelf {
     first: *mut Head,
     closed: *mut Head,
 }
 
-// SAFETY: a shelf alone uses what it points to (2).
+// SAFETY: only the pool accesses the slab heads and free cells that it points to (2).
 unsafe impl Send for Shelf {}
 
 struct Head {
     previous: *mut Head,
     next: *mut Head,
-    /// The cell that was given back last. Each begins with the address of the one before.
+    /// The free list: the most recently freed cell. Each free cell begins with the address of the next.
     free: *mut u8,
-    /// The offset of the first cell that was never given out. The system gives no memory for what was never written.
+    /// The offset of the first cell that has never been allocated. The OS commits no memory for pages that were never
+    /// written.
     fresh: u32,
     used: u16,
     is_closed: bool,
 }
 
-/// The size of the cell for so many bytes, if they get one.
+/// The cell size for an allocation of `bytes` bytes, or `None` if it does not use a slab.
 #[inline]
 pub(super) fn cell_bytes(bytes: usize) -> Option<usize> {
     let cell = bytes.next_multiple_of(WORD_BYTES);
     ((CELL_BYTES_MIN..=CELL_BYTES_MAX).contains(&cell) && !cell.is_multiple_of(2 * WORD_BYTES)).then_some(cell)
 }
 
-/// Memory of this layout, which is not written yet.
+/// Allocates uninitialized memory with this layout.
 ///
 /// # Safety
-/// The layout is not empty.
+/// The layout's size must not be zero.
 #[inline]
 pub(super) unsafe fn take(layout: Layout) -> NonNull<u8> {
     let at = match shelf_of(layout) {
         Some((shelf, cell)) => shelf.lock().unwrap_or_else(PoisonError::into_inner).take(cell),
-        // SAFETY: the caller says so.
+        // SAFETY: guaranteed by the caller.
         None => unsafe { alloc(layout) },
     };
     NonNull::new(at).unwrap_or_else(|| handle_alloc_error(layout))
 }
 
 /// # Safety
-/// [`take`] gave this address for this layout, and the memory is not used any more.
+/// `at` must come from [`allocate`] with this layout, and the memory must not be used afterwards.
 #[inline]
 pub(super) unsafe fn give_back(at: *mut u8, layout: Layout) {
     match shelf_of(layout) {
-        // SAFETY: the same layout has led `take` to this shelf.
+        // SAFETY: for the same layout, `allocate` used this pool.
         Some((shelf, cell)) => unsafe { shelf.lock().unwrap_or_else(PoisonError::into_inner).give_back(at, cell) },
-        // SAFETY: the same layout has led `take` to the allocator.
+        // SAFETY: for the same layout, `allocate` used the global allocator.
         None => unsafe { dealloc(at, layout) },
     }
 }
 
-/// If this is a cell, its slab gives out no more until [`reopen_all`].
+/// If `at` is a slab cell, stops allocating from its slab until [`reopen_all`].
 ///
 /// # Safety
-/// [`take`] gave this address for this layout, and it has not been given back.
+/// `at` must come from [`allocate`] with this layout, and must not have been deallocated.
 pub(super) unsafe fn close_slab_of(at: *mut u8, layout: Layout) {
     if let Some((shelf, cell)) = shelf_of(layout) {
-        // SAFETY: the same layout has led `take` to this shelf, and the cell keeps its slab there (3).
+        // SAFETY: for the same layout, `allocate` used this pool, and the live cell keeps its slab allocated (3).
         unsafe { shelf.lock().unwrap_or_else(PoisonError::into_inner).set_closed(slab_of(at), cell, true) };
     }
 }
@@ -112,14 +118,15 @@ pub(super) fn reopen_all() {
     }
 }
 
-/// The slabs that have a cell to give, by address. The allocator keeps several slabs in one of its pages, so it is best if neighbours are emptied.
+/// The slabs with a cell available, sorted by address. One allocator page holds several slabs, so it is best to empty
+/// adjacent ones.
 pub(super) fn with_room() -> Vec<Page> {
     let mut slabs = Vec::new();
     for (shelf, cell_bytes) in shelves() {
         let shelf = shelf.lock().unwrap_or_else(PoisonError::into_inner);
         let mut slab = shelf.first;
         while !slab.is_null() {
-            // SAFETY: slabs in the list are there (4), and the lock is held (2).
+            // SAFETY: listed slabs are valid (4), and the lock is held (2).
             let Head { next, used, .. } = unsafe { slab.read() };
             let (addresses, cells) =
                 (slab.addr()..slab.addr() + SLAB_BYTES, (SLAB_BYTES - size_of::<Head>()) / cell_bytes);
@@ -131,7 +138,7 @@ pub(super) fn with_room() -> Vec<Page> {
     slabs
 }
 
-/// Each with the size of its cells.
+/// All pools, each with its cell size.
 fn shelves() -> impl Iterator<Item = (&'static Mutex<Shelf>, usize)> {
     SHELVES.iter().map(|shelf| &shelf.0).zip((CELL_BYTES_MIN..).step_by(2 * WORD_BYTES))
 }
@@ -159,13 +166,14 @@ impl Head {
 impl Shelf {
     const EMPTY: Self = Self { first: null_mut(), closed: null_mut() };
 
-    /// Null if there is no memory. `cell` is the same in every call.
+    /// Returns null if out of memory. `cell` must be the same in every call.
     fn take(&mut self, cell: usize) -> *mut u8 {
         if self.first.is_null() && !self.add_slab() {
             return null_mut();
         }
         let slab = self.first;
-        // SAFETY: a slab in the list is there and has a cell to give (4): a free one, which names the next (3), or else a fresh one.
+        // SAFETY: a listed slab is valid and has a cell available (4): either a free one, which links to the next (3),
+        // or a fresh one.
         unsafe {
             let mut at = (*slab).free;
             if at.is_null() {
@@ -183,10 +191,11 @@ impl Shelf {
     }
 
     /// # Safety
-    /// This shelf gave the cell out, and it is not used any more.
+    /// The cell must have been allocated from this pool, and must not be used afterwards.
     unsafe fn give_back(&mut self, at: *mut u8, cell: usize) {
         let slab = slab_of(at);
-        // SAFETY: the cell is counted, so its slab is there (1, 3). It is aligned and long enough for an address.
+        // SAFETY: the cell is counted in `used`, so its slab is valid (1, 3). The cell is aligned and large enough for
+        // a pointer.
         unsafe {
             if !(*slab).is_listed(cell) {
                 self.list(slab);
@@ -194,7 +203,7 @@ impl Shelf {
             at.cast::<*mut u8>().write((*slab).free);
             (*slab).free = at;
             (*slab).used -= 1;
-            // One key that comes and goes is not to cost a slab each time.
+            // Keep the only slab, or one key that is repeatedly set and deleted would allocate a slab each time.
             let is_only = (*slab).previous.is_null() && (*slab).next.is_null() && !(*slab).is_closed;
             if (*slab).used == 0 && !is_only {
                 self.unlist(slab);
@@ -204,9 +213,10 @@ impl Shelf {
     }
 
     /// # Safety
-    /// The slab is of this shelf.
+    /// The slab must belong to this pool.
     unsafe fn set_closed(&mut self, slab: *mut Head, cell: usize, is_closed: bool) {
-        // SAFETY: the caller says so. The slab leaves the list that it is in, and enters the one that it belongs in (4).
+        // SAFETY: the caller guarantees that the slab is this pool's. It moves from its current list to the correct one
+        // (4).
         unsafe {
             if (*slab).is_closed == is_closed {
                 return;
@@ -223,19 +233,19 @@ impl Shelf {
 
     fn reopen(&mut self, cell: usize) {
         while !self.closed.is_null() {
-            // SAFETY: slabs in the list are of this shelf (4).
+            // SAFETY: listed slabs belong to this pool (4).
             unsafe { self.set_closed(self.closed, cell, false) };
         }
     }
 
-    /// Says whether there was memory.
+    /// Returns false if out of memory.
     #[cold]
     fn add_slab(&mut self) -> bool {
-        // SAFETY: the layout is not empty.
+        // SAFETY: the layout's size is not zero.
         let slab = unsafe { alloc(SLAB) }.cast::<Head>();
         if !slab.is_null() {
             let fresh = size_of::<Head>() as u32;
-            // SAFETY: it was just allocated, and is in no list.
+            // SAFETY: the slab was just allocated, and is in no list.
             unsafe {
                 slab.write(Head {
                     previous: null_mut(),
@@ -252,9 +262,9 @@ impl Shelf {
     }
 
     /// # Safety
-    /// The slab is of this shelf, and not in its list.
+    /// The slab must belong to this pool, and must not be in a list.
     unsafe fn list(&mut self, slab: *mut Head) {
-        // SAFETY: the caller says so of this slab, and those in the list are there (4).
+        // SAFETY: the caller guarantees that this slab is valid and unlisted, and listed slabs are valid (4).
         unsafe {
             let next = std::mem::replace(self.start_of_list((*slab).is_closed), slab);
             ((*slab).previous, (*slab).next) = (null_mut(), next);
@@ -269,9 +279,9 @@ impl Shelf {
     }
 
     /// # Safety
-    /// The slab is in this shelf's list.
+    /// The slab must be in one of this pool's lists.
     unsafe fn unlist(&mut self, slab: *mut Head) {
-        // SAFETY: it and its neighbours are in the list, so they are there (4).
+        // SAFETY: the slab and its neighbours are listed, so they are valid (4).
         unsafe {
             let Head { previous, next, is_closed, .. } = *slab;
             if previous.is_null() {
@@ -294,7 +304,7 @@ mod tests {
     use crate::keyspace::Rng;
 
     fn listed(shelf: &Shelf) -> usize {
-        // SAFETY: slabs in the list are there.
+        // SAFETY: listed slabs are valid.
         std::iter::successors(NonNull::new(shelf.first), |slab| NonNull::new(unsafe { slab.as_ref().next })).count()
     }
 
@@ -307,7 +317,7 @@ mod tests {
                 while held.len() < count {
                     let (at, byte) = (shelf.take(cell), rng.next() as u8);
                     assert!(!at.is_null() && at.addr().is_multiple_of(WORD_BYTES));
-                    // SAFETY: the cell is this test's.
+                    // SAFETY: this test owns the cell.
                     unsafe { at.write_bytes(byte, cell) };
                     held.push((at, byte));
                 }
@@ -315,7 +325,7 @@ mod tests {
                 assert!(slabs.len() <= 5, "free cells are used before new slabs");
                 while held.len() > count {
                     let (at, byte) = held.swap_remove(rng.below(held.len()));
-                    // SAFETY: the cell is this test's until it is given back.
+                    // SAFETY: this test owns the cell until it deallocates it.
                     unsafe {
                         assert!(std::slice::from_raw_parts(at, cell).iter().all(|found| *found == byte));
                         shelf.give_back(at, cell);
@@ -323,7 +333,7 @@ mod tests {
                 }
             }
             assert_eq!(listed(&shelf), 1);
-            // SAFETY: none of its cells is given out, and the shelf is not used any more.
+            // SAFETY: none of the slab's cells is allocated, and the pool is not used again.
             unsafe { dealloc(shelf.first.cast(), SLAB) };
         }
     }
@@ -334,7 +344,7 @@ mod tests {
         let in_a_slab = (SLAB_BYTES - size_of::<Head>()) / cell;
         let mut held: Vec<_> = (0..in_a_slab).map(|_| shelf.take(cell)).collect();
         let full = slab_of(held[0]);
-        // SAFETY: all cells and slabs are this shelf's, and each cell is given back once.
+        // SAFETY: all cells and slabs belong to this pool, and each cell is deallocated once.
         unsafe {
             shelf.set_closed(full, cell, true);
             shelf.give_back(held.pop().unwrap(), cell);

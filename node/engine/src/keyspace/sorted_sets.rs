@@ -1,5 +1,5 @@
-//! Sorted sets: members in the order of (score, bytes). Small ones are packed in that order; large ones are a table by member beside a
-//! sequence by score, which share each member's bytes.
+//! Sorted sets: members ordered by (score, bytes). Small ones are packed in that order. Large ones have a table by
+//! member and a sequence by score, which share each member's bytes.
 
 use std::cmp::Ordering;
 
@@ -15,16 +15,16 @@ use super::thin::Thin;
 pub(crate) enum SortedSet {
     /// Members with their scores; a score is the 8 bytes of the double.
     Packed(Packed<2>),
-    /// Both are boxed for the sake of the many sorted sets that are packed.
+    /// Both are boxed to keep the enum small, since most sorted sets are packed.
     Indexed { by_member: Box<HashTable<Scored>>, by_score: Box<Sequence<Scored>>, heap_bytes: usize },
 }
 
-/// Members with their scores, as they are read.
+/// An iterator over members and their scores.
 type Members<'a> = Box<dyn Iterator<Item = (&'a [u8], f64)> + 'a>;
-/// The same with their hashes.
+/// Like [`Members`], with the hash of each member.
 type HashedMembers<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], f64))> + 'a>;
 
-/// A member under its score. The table and the sequence have a handle each.
+/// A member with its score. The table and the sequence each hold a handle to it.
 #[derive(Debug, Clone)]
 pub(crate) struct Scored(Thin<f64>);
 
@@ -75,7 +75,7 @@ impl Default for SortedSet {
 }
 
 impl SortedSet {
-    /// Defragmentation visits the members by their table, and then the nodes of the sequence.
+    /// Defragmentation has two parts: the members, visited through the table, and then the nodes of the sequence.
     pub(super) const PARTS: usize = 2;
 
     pub(crate) fn len(&self) -> usize {
@@ -96,7 +96,7 @@ impl SortedSet {
         }
     }
 
-    /// A member goes with the second of its handles.
+    /// A member is freed when the second of its two handles is dropped.
     pub(super) fn drop_some(&mut self, count: usize) -> usize {
         match self {
             Self::Packed(_) => 0,
@@ -143,7 +143,7 @@ impl SortedSet {
 
     /// Adds a member or moves it to another score.
     pub(crate) fn set(&mut self, seed: Seed, member: &[u8], score: f64) {
-        // Zero has one sign here.
+        // Normalize -0 to 0.
         let score = score + 0.0;
         if let Self::Packed(packed) = self {
             if set_packed(packed, member, score) {
@@ -179,7 +179,7 @@ impl SortedSet {
         }
     }
 
-    /// How many members hold, given that all that hold come first.
+    /// The number of members that satisfy the predicate, which must all come first.
     pub(crate) fn partition_point(&self, holds: impl Fn(f64, &[u8]) -> bool) -> usize {
         match self {
             Self::Packed(packed) => packed.view().partition_point(|items| {
@@ -219,7 +219,7 @@ impl SortedSet {
         self.range(0, usize::MAX, false)
     }
 
-    /// As [`HashTable::scan`]; a packed set is visited at once.
+    /// Like [`HashTable::scan`]. A packed set is visited in a single call.
     pub(crate) fn scan(&self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&[u8], f64)) -> Option<u64> {
         match self {
             Self::Packed(_) => {
@@ -232,13 +232,13 @@ impl SortedSet {
         }
     }
 
-    /// Any member, each as likely as any other.
+    /// A uniformly random member.
     pub(crate) fn sample(&self, rng: &mut Rng) -> Option<(&[u8], f64)> {
         let rank = rng.below(self.len());
         self.range(rank, rank.saturating_add(1), false).next()
     }
 
-    /// Members with their hashes and scores, in hash order from a hash on.
+    /// Members with their hashes and scores, in hash order, starting at the hash `from`.
     pub(crate) fn iter_from(&self, seed: Seed, from: u64) -> HashedMembers<'_> {
         match self {
             Self::Packed(_) => Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(pair.0), pair)))),
@@ -261,7 +261,7 @@ impl SortedSet {
     }
 }
 
-/// Adds or moves a member, unless the set is to be packed no more.
+/// Adds or moves a member. Returns false if the set can no longer stay packed.
 fn set_packed(packed: &mut Packed<2>, member: &[u8], score: f64) -> bool {
     let present = packed.view().find(member).map(|found| found.index);
     if present.is_none() && packed.len() >= PACKED_ELEMENTS_MAX || member.len() > PACKED_ITEM_BYTES_MAX {
@@ -275,7 +275,7 @@ fn set_packed(packed: &mut Packed<2>, member: &[u8], score: f64) -> bool {
     match present {
         None => packed.insert(rank, items),
         Some(index) => {
-            // It is no longer before itself.
+            // `rank` counted the member's old position if that came first.
             let rank = if rank > index { rank - 1 } else { rank };
             packed.relocate(index, rank);
             packed.replace(rank, items);
@@ -284,12 +284,12 @@ fn set_packed(packed: &mut Packed<2>, member: &[u8], score: f64) -> bool {
     true
 }
 
-/// The order of a sorted set. No score is not-a-number, and -0 equals 0.
+/// The order of a sorted set. Scores are never NaN, and -0 equals 0.
 fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
     a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(|| a.1.cmp(b.1))
 }
 
-/// What a member of a large sorted set is reckoned to take: the table and the sequence name it.
+/// The memory accounted for a member of a large sorted set, including its handles in the table and the sequence.
 fn taken_by(member: &[u8]) -> usize {
     Thin::<f64>::allocated(member.len()) + POINTER_BYTES + HANDLE_BYTES
 }

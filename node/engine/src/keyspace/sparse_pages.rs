@@ -1,15 +1,16 @@
 //! Choosing the pages of memory that a defragmentation pass empties.
 //!
-//! An allocator keeps the cells of one size together in pages, and can give a page back only when all of its cells are free. It fills the pages
-//! that have room in a fixed order. So the pages at the end of that order are emptied into the free cells of those at its start: that needs no
-//! new page, and moves fewer bytes than it frees.
+//! An allocator groups cells of one size into pages, and can release a page only when all its cells are free. It fills
+//! pages that have room in a fixed order. The pages at the end of that order are therefore emptied into the free cells
+//! of those at its start. That needs no new page, and moves fewer bytes than it frees.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Pages of the allocator and slabs consist of whole chunks of `1 << CHUNK_SHIFT` bytes.
 const CHUNK_SHIFT: u32 = 16;
-/// The filter tells so many consecutive chunks apart, which are 256 GiB. Beyond that it also matches other chunks, whose cells move in vain.
+/// The filter distinguishes this many consecutive chunks, which is 256 GiB. Beyond that it has false positives, whose
+/// cells are moved needlessly.
 const FILTER_BITS: usize = 1 << 22;
 
 /// A page of the allocator, or a slab.
@@ -38,14 +39,15 @@ pub struct SparsePages {
 }
 
 impl SparsePages {
-    /// Chooses among the pages of one heap. Those of one cell size are given in the order in which the allocator fills them.
+    /// Chooses among the pages of one heap. Pages of the same cell size must be in the order in which the allocator
+    /// fills them.
     pub fn choose_among(&mut self, mut pages: Vec<Page>) {
         pages.retain(|page| page.free_cells() > 0);
         pages.sort_by_key(|page| page.cell_bytes);
         for pages in pages.chunk_by(|a, b| a.cell_bytes == b.cell_bytes) {
             let mut free_cells: usize = pages.iter().map(Page::free_cells).sum();
             for page in pages.iter().rev() {
-                // The page takes its own free cells away, and its used ones fill as many elsewhere.
+                // Emptying the page removes its free cells from the total, and its used cells fill as many elsewhere.
                 let Some(left) = free_cells.checked_sub(page.cells) else { break };
                 free_cells = left;
                 self.pages.push(page.clone());
@@ -64,7 +66,7 @@ impl SparsePages {
         self.pages.iter().map(Page::bytes).sum()
     }
 
-    /// How much of that lies in pages that were also chosen before.
+    /// How many of those bytes are in pages that `before` had also chosen.
     #[must_use]
     pub fn bytes_also_in(&self, before: &Self) -> u64 {
         let name = |page: &Page| (page.addresses.start, page.cell_bytes);
@@ -73,7 +75,7 @@ impl SparsePages {
     }
 }
 
-/// Tells quickly whether an address lies in one of some pages.
+/// A bitmap that quickly tests whether an address lies in one of the chosen pages.
 #[derive(Debug)]
 pub(super) struct PageFilter(Vec<u64>);
 

@@ -1,7 +1,7 @@
 //! The order in which a scan sends the parts of a stream.
 //!
-//! Each part depends only on earlier ones. So the parts before any position form a valid stream, and a change of one of
-//! them applies to it.
+//! Each part depends only on earlier ones. The parts before any position therefore form a valid stream, to which a
+//! change of one of those parts can be applied.
 
 use std::borrow::Cow;
 

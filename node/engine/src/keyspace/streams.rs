@@ -1,6 +1,6 @@
 //! Streams: entries in the order of their ids, and the groups of consumers that read them.
 //!
-//! Everything that a stream remembers is changed through [`StreamChange`], and can be described as a series of these.
+//! All of a stream's state is modified through [`StreamChange`], and can be described as a series of such changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
@@ -12,7 +12,7 @@ use super::value::digest_of;
 use crate::record::take_bytes;
 use crate::stream_change::{EntryId, StreamChange};
 
-/// What an entry, a pending entry, a consumer and a group are reckoned to cost beside their bytes.
+/// The overhead accounted for an entry, a pending entry, a consumer and a group.
 const ENTRY_OVERHEAD_BYTES: usize = 56;
 const PENDING_OVERHEAD_BYTES: usize = 96;
 const CONSUMER_OVERHEAD_BYTES: usize = 96;
@@ -34,7 +34,7 @@ pub(crate) struct Stream {
 pub(crate) struct Group {
     /// The last entry that was delivered.
     pub(crate) last_id: EntryId,
-    /// How many entries up to there were ever added, if that is known.
+    /// How many entries were ever added up to `last_id`, if that is known.
     pub(crate) read: Option<u64>,
     pub(crate) pending: BTreeMap<EntryId, Pending>,
     pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
@@ -50,13 +50,13 @@ pub(crate) struct Pending {
 
 #[derive(Debug, Default)]
 pub(crate) struct Consumer {
-    /// When it last asked, and when it last got something.
+    /// When the consumer last tried to read, and when it last received an entry.
     pub(crate) seen_ms: u64,
     pub(crate) active_ms: Option<u64>,
     pub(crate) pending: BTreeSet<EntryId>,
 }
 
-/// The names and values of an entry, in turn.
+/// The field names and values of an entry, alternating.
 #[derive(Debug, Clone)]
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
@@ -68,13 +68,13 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 impl Stream {
-    /// Drops at most so many entries. Returns how many.
+    /// Drops up to `count` entries. Returns how many it dropped.
     pub(super) fn drop_some(&mut self, count: usize) -> usize {
         (0..count).take_while(|_| self.entries.pop_last().is_some()).count()
     }
 
-    /// Part 0 is the entries, and each further part the pending entries of one group. Of groups and consumers only the first few dozen move: they are
-    /// small beside their entries.
+    /// Part 0 is the entries, and each further part is the pending entries of one group. Only the first few dozen
+    /// groups and consumers are moved, since they are small compared with their entries.
     pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
         let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
         let next = match from.part.checked_sub(1) {
@@ -114,7 +114,7 @@ impl Stream {
         self.entries.first_key_value().map(|(id, _)| *id)
     }
 
-    /// The last entry that is there, which [`last_id`](Self::last_id) need not be.
+    /// The id of the last entry that still exists. The entry at [`last_id`](Self::last_id) may have been deleted.
     pub(crate) fn last_entry_id(&self) -> Option<EntryId> {
         self.entries.last_key_value().map(|(id, _)| *id)
     }
@@ -127,7 +127,7 @@ impl Stream {
         self.groups.get(name)
     }
 
-    /// `None` if the change does not fit.
+    /// Applies a change. `None` if it does not match the stream's state.
     pub(crate) fn apply(&mut self, change: &StreamChange<'_>) -> Option<()> {
         match *change {
             StreamChange::Add { id, fields } => {
@@ -239,7 +239,7 @@ impl Group {
         consumers + self.pending.len() * PENDING_OVERHEAD_BYTES
     }
 
-    /// Returns by how much the group grew.
+    /// Applies a change, and returns the difference in the group's memory use.
     fn apply(&mut self, change: &StreamChange<'_>) -> Option<isize> {
         let pending_bytes = PENDING_OVERHEAD_BYTES.cast_signed();
         match *change {

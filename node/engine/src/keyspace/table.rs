@@ -1,14 +1,17 @@
-//! A hash table in hash order whose growth never stops the world: extendible hashing.
+//! A hash table that keeps its items in hash order and grows without long pauses, using extendible hashing.
 //!
-//! A segment holds up to [`SEGMENT_ITEMS_MAX`] items in the order of their hashes and splits in two when it is full, which moves only its own
-//! items. A directory, indexed by the top bits of the hash, says which segment holds what; it doubles by copying four bytes a segment.
-//! So hash order is the same whatever the table's size: a cursor into it (SCAN's, the slot stream's) stays true under growth and shrinking.
+//! A segment holds up to [`SEGMENT_ITEMS_MAX`] items in hash order. When full, it splits in two, which moves only its
+//! own items. A directory, indexed by the top bits of the hash, maps hashes to segments. Doubling it copies four bytes
+//! per segment. The order does not depend on the table's size, so a cursor (of SCAN, or of a keyspace scan) stays valid
+//! as the table grows and shrinks.
 //!
-//! A lookup costs what it waits for memory, so it waits seldom: the first segment lies in the table itself, each item keeps 16 bits of
-//! its hash with it (its tag), and since hashes are spread evenly, where one stands in its segment can be told from the hash but for a few
-//! places. The rest of a hash is reckoned from the item again where it matters, which is not in lookups.
+//! Cache misses dominate the cost of a lookup, so the table avoids them. The first segment is stored inline, and each
+//! item carries 16 bits of its hash (its tag). Since hashes are evenly spread, an item's index in its segment can be
+//! predicted from the hash to within a few positions. The full hash is recomputed from the item when needed, which
+//! lookups never require.
 //!
-//! Source: Fagin et al., "Extendible Hashing", 1979; the ordered segments as in Dash (Lu et al., 2020), without its stash.
+//! Source: Fagin et al., "Extendible Hashing", 1979; the ordered segments as in Dash (Lu et al., 2020), without its
+//! stash.
 
 use std::cmp::Ordering;
 
@@ -18,17 +21,19 @@ use super::relocator::{Relocator, reboxed};
 use super::size_class::shrink;
 
 const SEGMENT_ITEMS_MAX: usize = 64;
-/// Room grows by this many items up to half a segment, and then at once to a whole one. All segments of a large table grow at about the same time, and
-/// the allocator keeps pages of each size that they have passed through: more steps would waste more than they save.
+/// Capacity grows by this many items up to half a segment, and then jumps to a whole one. All segments of a large table
+/// grow at about the same time, and the allocator keeps pages of each size that they have passed through, so more steps
+/// would waste more than they save.
 const SEGMENT_ITEMS_STEP: usize = 8;
-/// What a table is reckoned to take for an item that is a pointer: that, and a share of the segment's slack. Segments are two thirds full on average.
+/// The memory accounted for an item that is a pointer: the pointer, plus a share of the segment's slack. Segments are
+/// two thirds full on average.
 pub(super) const POINTER_BYTES: usize = 8 + 4;
-/// A segment that all hashes fall into is let grow beyond its size rather than the directory beyond 2^28. With a keyed hash of 64 bits this
-/// is never reached.
+/// At this depth a segment grows beyond its usual size instead of splitting, which limits the directory to 2^28
+/// entries. With a keyed 64-bit hash, this is never reached.
 const DEPTH_MAX: u8 = 28;
-/// Segments live in pages, so that a new one never moves the others.
+/// Segments are stored in pages, so that adding one never moves the others.
 const PAGE_SEGMENTS: usize = 64;
-/// By how many places an item is off its guessed one, as a rule at most.
+/// The typical maximum distance between an item's predicted and actual index.
 const GUESS_ERROR: usize = 4;
 /// How many steps [`HashTable::prefetch`] takes at most.
 pub(crate) const PREFETCH_STEPS: u8 = 4;
@@ -39,13 +44,13 @@ pub(crate) struct HashTable<T> {
     first: Segment<T>,
     /// None while there is one segment.
     more: Option<Box<More<T>>>,
-    /// So many items would take tens of gigabytes.
+    /// 32 bits suffice: more items would take tens of gigabytes.
     len: u32,
-    /// A count that belongs to the table's owner: there is room for it here.
+    /// A counter that the table's owner maintains. It is stored here because it fits in the padding.
     pub(super) tally: u32,
 }
 
-/// What a table of several segments has.
+/// The additional state of a table with several segments.
 #[derive(Debug)]
 struct More<T> {
     /// How many top bits of a hash index the directory.
@@ -56,23 +61,24 @@ struct More<T> {
     pages: Vec<Vec<Segment<T>>>,
 }
 
-/// What a table can hold.
+/// An item of a [`HashTable`].
 pub(crate) trait Element {
-    /// Where it stands in hash order.
+    /// The item's hash, which determines its order.
     fn hash(&self, seed: Seed) -> u64;
-    /// 16 bits of its hash, as the table noted them with [`set_tag`](Self::set_tag).
+    /// The 16 bits of its hash that the table stored with [`set_tag`](Self::set_tag).
     fn tag(&self) -> u16;
     fn set_tag(&mut self, tag: u16);
-    /// Has what [`hash`](Self::hash) reads come nearer, if that lies elsewhere.
+    /// Prefetches the memory that [`hash`](Self::hash) reads, if it is behind a pointer.
     fn prefetch_hashed(&self) {}
 }
 
-/// So many items ahead of the one that is hashed are prefetched: hashing them takes about as long as memory does.
+/// How many items ahead to prefetch while hashing. Hashing that many takes about as long as one memory access.
 const HASHED_AHEAD: usize = 6;
 
 #[derive(Debug)]
 struct Segment<T> {
-    /// The top bits that all hashes of this segment share, and in the lowest byte how many these are: [`DEPTH_MAX`] leaves that byte free.
+    /// The top bits that all hashes in this segment share, with their count in the lowest byte, which [`DEPTH_MAX`]
+    /// leaves free.
     bounds: u64,
     /// In ascending order of their hashes.
     items: Vec<T>,
@@ -112,8 +118,8 @@ impl<T: Element> HashTable<T> {
         segment.items.get_mut(at)
     }
 
-    /// Has the next thing come nearer that a lookup of this hash waits for. A step reads only what the steps before it have asked for, from 0
-    /// on. Returns whether another step follows.
+    /// Prefetches the next piece of memory that a lookup of this hash needs. Steps count from 0, and each reads only
+    /// memory that earlier steps have prefetched. Returns whether another step follows.
     #[inline]
     pub(crate) fn prefetch(&self, hash: u64, step: u8) -> bool {
         match (self.more.as_deref(), step) {
@@ -135,7 +141,7 @@ impl<T: Element> HashTable<T> {
         true
     }
 
-    /// Adds an item. The caller knows that no equal one is there.
+    /// Adds an item. No equal item may be present.
     pub(crate) fn insert(&mut self, seed: Seed, hash: u64, item: T) {
         let mut number = self.number_of(hash);
         while self.segment(number).is_some_and(Segment::must_split) {
@@ -162,8 +168,8 @@ impl<T: Element> HashTable<T> {
         Some(item)
     }
 
-    /// Takes items out, whichever are at hand: a few dozen at most. None if there are none left. Of a table that is given up; what stays in it is not
-    /// found any more.
+    /// Removes up to a few dozen arbitrary items, or returns `None` if none are left. Only for a table that is being
+    /// dropped: lookups of the remaining items no longer work.
     pub(crate) fn take_some(&mut self) -> Option<Vec<T>> {
         let items = loop {
             let Some(more) = &mut self.more else { break std::mem::take(&mut self.first.items) };
@@ -178,8 +184,8 @@ impl<T: Element> HashTable<T> {
         (!items.is_empty()).then_some(items)
     }
 
-    /// Moves the segment of a hash out of sparse pages, and has `visit` do the same for each of its items, which keep their tags. Returns the first
-    /// hash of the next segment, if there is one.
+    /// Moves the segment that contains the hash `from` out of sparse pages, and calls `visit` to do the same for each
+    /// item. Items keep their tags. Returns the first hash of the next segment, if there is one.
     pub(super) fn defragment(
         &mut self,
         from: u64,
@@ -204,7 +210,7 @@ impl<T: Element> HashTable<T> {
         segment.end()
     }
 
-    /// Items in hash order, from the hash on.
+    /// Items in hash order, starting at `hash`.
     pub(crate) fn iter_from(&self, seed: Seed, hash: u64) -> impl Iterator<Item = (u64, &T)> {
         let items = self.segments_from(hash).flat_map(move |Segment { items, .. }| {
             items.iter().take(HASHED_AHEAD).for_each(T::prefetch_hashed);
@@ -220,7 +226,7 @@ impl<T: Element> HashTable<T> {
         self.segments_from(0).flat_map(|segment| &segment.items)
     }
 
-    /// Segments in hash order, from that of the hash on.
+    /// Segments in hash order, starting with the one that contains `hash`.
     fn segments_from(&self, hash: u64) -> impl Iterator<Item = &Segment<T>> {
         let mut next = Some(hash);
         std::iter::from_fn(move || {
@@ -230,9 +236,10 @@ impl<T: Element> HashTable<T> {
         })
     }
 
-    /// Visits at least `count` items from the hash on, if there are so many, and whole runs of equal top 39 bits. Returns where to go on.
+    /// Visits at least `count` items from the hash `from`, if there are that many. Items whose hashes share the top 39
+    /// bits are always visited in the same call. Returns the hash at which to resume.
     ///
-    /// 39 bits, so that a cursor of theirs and of the slot's 14 fits the 53 bits of a JavaScript number.
+    /// With 39 hash bits and 14 slot bits, a cursor fits the 53 bits of a JavaScript number.
     pub(crate) fn scan(&self, seed: Seed, from: u64, count: usize, mut visit: impl FnMut(&T)) -> Option<u64> {
         let mut run_end = None;
         for (visited, (hash, item)) in self.iter_from(seed, from).enumerate() {
@@ -246,9 +253,9 @@ impl<T: Element> HashTable<T> {
         None
     }
 
-    /// Visits the items from the hash on that `is_wanted` accepts, until `count` has fallen to 0. It hashes nothing: an
-    /// item comes with the first bits of its hash, which are enough for [`get`](Self::get). Items with equal bits are
-    /// visited together. Returns where to go on, unless the table has ended.
+    /// Starting at the hash `from`, visits the items that `is_wanted` accepts until `count` reaches 0. It hashes
+    /// nothing: each item comes with the first bits of its hash, which are enough for [`get`](Self::get). Items with
+    /// equal bits are visited together. Returns the hash at which to resume, or `None` at the end of the table.
     pub(crate) fn visit_from(
         &self,
         from: u64,
@@ -275,7 +282,7 @@ impl<T: Element> HashTable<T> {
         None
     }
 
-    /// Any item, each as likely as any other.
+    /// A uniformly random item.
     pub(crate) fn sample(&self, rng: &mut Rng) -> Option<&T> {
         if self.len == 0 {
             return None;
@@ -283,8 +290,8 @@ impl<T: Element> HashTable<T> {
         loop {
             let prefix = rng.next();
             let segment = self.segment(self.number_of(prefix))?;
-            // A segment that several places of the directory name is taken at the first of them only, and an item only if its place
-            // is filled: otherwise items of sparse segments would come up more often.
+            // Accept a segment only through its first directory entry, and retry if the drawn index is unoccupied.
+            // Otherwise items of sparse segments would be picked more often.
             let depth = self.depth();
             let place = prefix.checked_shr(64 - u32::from(depth)).unwrap_or(0);
             let first_place = place.trailing_zeros() >= u32::from(depth - segment.depth());
@@ -346,7 +353,7 @@ impl<T: Element> HashTable<T> {
             return;
         }
         let Some(removed) = self.more.as_mut().and_then(|more| more.take_segment(high)) else { return };
-        // Taking one out may have moved the other into its place.
+        // Removing `high` may have given the low segment another number.
         let low = self.number_of(prefix & !half);
         if let Some(low) = self.segment_mut(low) {
             low.items.extend(removed.items);
@@ -358,8 +365,8 @@ impl<T: Element> HashTable<T> {
         self.halve_directory(low);
     }
 
-    /// Halves the directory while no segment needs its last bit. `merged` was just made: if a segment is still as deep as the directory, it
-    /// is rarely far away, so looking usually ends at once.
+    /// Halves the directory while no segment needs its last bit. `merged` is the segment that was just merged. A
+    /// segment that is still as deep as the directory is rarely far away, so the search usually ends quickly.
     fn halve_directory(&mut self, merged: usize) {
         let first_depth = self.first.depth();
         let merged_depth = self.segment(merged).map_or(0, |segment| segment.depth());
@@ -381,7 +388,7 @@ impl<T: Element> HashTable<T> {
 }
 
 impl<T> More<T> {
-    /// Where a hash is in the directory.
+    /// The directory index of a hash.
     fn place_of(&self, hash: u64) -> usize {
         hash.checked_shr(64 - u32::from(self.depth)).unwrap_or(0) as usize
     }
@@ -400,7 +407,7 @@ impl<T> More<T> {
         full + self.pages.last().map_or(0, Vec::len)
     }
 
-    /// Makes every place of the directory that belongs to a prefix name one segment.
+    /// Points all directory entries for a prefix at segment `number`.
     fn name(&mut self, prefix: u64, depth: u8, number: usize) {
         let first = self.place_of(prefix);
         let places = 1usize << (self.depth - depth);
@@ -451,7 +458,8 @@ impl<T: Element> Segment<T> {
         self.prefix() | u64::from(item.tag()) << 48 >> self.base()
     }
 
-    /// Where the first item is that is not before a hash, given how to tell that of one whose tag is the hash's.
+    /// The index of the first item that is not before `hash`. `is_before` decides for items whose tag equals that of
+    /// `hash`.
     fn place_of(&self, hash: u64, is_before: impl Fn(&T) -> bool) -> usize {
         let items = self.items.as_slice();
         let tag = tag_of(hash, self.base());
@@ -472,7 +480,8 @@ impl<T: Element> Segment<T> {
         at
     }
 
-    /// Where it would be if hashes were spread quite evenly: the hash within the segment's range, as a fraction of it, of its items.
+    /// Predicts a hash's index, assuming evenly spread hashes: its fraction of the segment's range, times the item
+    /// count.
     fn guess(&self, hash: u64) -> usize {
         let within = hash << self.depth();
         ((u128::from(within) * self.items.len() as u128) >> 64) as usize
@@ -541,19 +550,19 @@ impl<T: Element> Segment<T> {
         }
     }
 
-    /// The first hash behind this segment, if there is one.
+    /// The first hash after this segment, if there is one.
     fn end(&self) -> Option<u64> {
         let width = 1u64.checked_shl(64 - u32::from(self.depth()))?;
         self.prefix().checked_add(width)
     }
 }
 
-/// The capacity for one more than so many items.
+/// The capacity to allocate so that one more item fits.
 fn roomy(items: usize) -> usize {
     (items + 1).next_multiple_of(if items < SEGMENT_ITEMS_MAX / 2 { SEGMENT_ITEMS_STEP } else { SEGMENT_ITEMS_MAX })
 }
 
-/// What a table would give, for a few elements that are in none.
+/// Iterates over the elements of a packed collection in the same order as a table would, starting at the hash `from`.
 pub(crate) fn in_hash_order<T>(from: u64, elements: impl Iterator<Item = (u64, T)>) -> impl Iterator<Item = (u64, T)> {
     let mut elements: Vec<(u64, T)> = elements.filter(|(hash, _)| *hash >= from).collect();
     elements.sort_by_key(|(hash, _)| *hash);
@@ -574,7 +583,7 @@ mod tests {
 
     const SEED: Seed = Seed([1, 2]);
 
-    /// A number with the tag that a table noted of it.
+    /// A number, and the tag that the table stored for it.
     #[derive(Clone, Copy, Debug, PartialEq)]
     struct Tagged(u16, u16);
 

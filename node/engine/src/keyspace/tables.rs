@@ -16,7 +16,7 @@ pub(super) struct KeyCounts {
 }
 
 impl Lane {
-    /// The table in which a database has the keys of a slot.
+    /// The table that holds a database's keys in a slot.
     #[inline]
     pub(crate) fn entries(&self, db: Database, slot: Slot) -> Option<&HashTable<Entry>> {
         self.table_at(db, place_of(slot)).map(|table| &table.entries)
@@ -27,7 +27,7 @@ impl Lane {
         if is_bucket(db) { self.buckets.table(db, place) } else { self.slots.get(place) }
     }
 
-    /// What all tables of a slot hold, including values in the disk tier.
+    /// The key count and size of all tables of a slot, including values in the disk tier.
     pub(crate) fn keys_and_bytes(&self, slot: Slot) -> (u64, u64) {
         let tables = self.tables(LaneSlots::NONE.with(place_of(slot)));
         tables.fold((0, self.cold.saved_bytes(place_of(slot))), |(keys, bytes), table| {
@@ -35,13 +35,14 @@ impl Lane {
         })
     }
 
-    /// The entries of the tables in which a database has its keys, in some of the slots. Those that are flushed are left out.
+    /// All entries in the tables that `db` uses, in the slots of `among`, except those with a flushed tag. A shared
+    /// table also yields the entries of other databases.
     pub(crate) fn entries_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &Entry> {
         let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
         entries.filter(|entry| !self.flushed_tags.ends(entry))
     }
 
-    /// Whether commands see an entry of this lane.
+    /// Whether an entry is visible to commands: neither expired nor flushed by a tag.
     pub(crate) fn is_live(&self, entry: &Entry, now: UnixMs) -> bool {
         !entry.is_expired(now) && !self.is_flushed(entry)
     }
@@ -51,7 +52,7 @@ impl Lane {
         self.flushed_tags.ends(entry)
     }
 
-    /// All entries of a slot from a hash on, whatever their tables.
+    /// The entries of all tables of a slot, in hash order, starting at the hash `from`.
     pub(crate) fn in_hash_order(&self, slot: Slot, from: u64) -> impl Iterator<Item = (u64, &Entry)> {
         let tables = self.tables(LaneSlots::NONE.with(place_of(slot))).filter(|table| !table.entries.is_empty());
         let mut heads: Vec<_> = tables.map(|table| table.entries.iter_from(self.seed, from).peekable()).collect();
@@ -61,18 +62,18 @@ impl Lane {
         })
     }
 
-    /// How many keys some of the slots have.
+    /// The number of keys in the slots of `among`.
     pub(crate) fn len_among(&self, among: LaneSlots) -> usize {
         if among.is_all() { self.len() } else { self.tables(among).map(|table| table.entries.len()).sum() }
     }
 
-    /// Those of the slots that have a key in any database.
+    /// The slots of `among` that have a key in any database.
     pub(crate) fn slots_with_keys(&self, among: LaneSlots) -> LaneSlots {
         let has_keys = |place: &usize| self.len_among(LaneSlots::NONE.with(*place)) > 0;
         among.places().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with)
     }
 
-    /// How many keys with an expiry some of the slots have.
+    /// The number of keys with an expiry in the slots of `among`.
     pub(crate) fn volatile(&self, among: LaneSlots) -> usize {
         if among.is_all() {
             return self.volatile;
@@ -80,7 +81,7 @@ impl Lane {
         self.tables(among).map(|table| table.entries.tally as usize).sum()
     }
 
-    /// How many keys of one database some of the slots have.
+    /// The number of keys of `db` in the slots of `among`.
     pub(crate) fn len_of_db(&self, db: Database, among: LaneSlots) -> usize {
         let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.keys).sum::<usize>();
         match db.account() {
@@ -90,7 +91,7 @@ impl Lane {
         }
     }
 
-    /// How many of these keys have an expiry.
+    /// The number of keys of `db` with an expiry in the slots of `among`.
     pub(crate) fn volatile_of_db(&self, db: Database, among: LaneSlots) -> usize {
         let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.volatile).sum::<usize>();
         let in_tables = || self.tables_with(db, among).map(|table| table.entries.tally as usize).sum::<usize>();
@@ -102,20 +103,22 @@ impl Lane {
         }
     }
 
-    /// The expiries of a database among the first `count` entries of its tables. They are in hash order, so these are as good as any.
+    /// A sample of a database's expiry times, from the first `count` entries of its tables. Hash order makes the sample
+    /// unbiased.
     pub(crate) fn some_expiries(&self, db: Database, among: LaneSlots, count: usize) -> impl Iterator<Item = UnixMs> {
         let tables = self.tables_with(db, among).filter(|table| table.entries.tally > 0);
         let entries = tables.flat_map(|table| table.entries.iter()).take(count);
         entries.filter(move |entry| entry.db() == db).filter_map(Entry::expires_at)
     }
 
-    /// The counts of some of the slots in the databases `from` to `to`, which share their tables with database 0.
+    /// The key counts of the databases `from` to `to` in the slots of `among`. These databases share their tables with
+    /// database 0.
     fn counts_of_others(&self, from: u8, to: u8, among: LaneSlots) -> impl Iterator<Item = &KeyCounts> {
         let counts = self.in_others.range((Database::from_byte(from), 0)..=(Database::from_byte(to), SLOTS_PER_LANE));
         counts.filter(move |((_, place), _)| among.has(*place)).map(|(_, counts)| counts)
     }
 
-    /// How many keys the tables of a database have in some of the slots.
+    /// The number of keys in the tables that `db` uses, in the slots of `among`.
     pub(super) fn len_with(&self, db: Database, among: LaneSlots) -> usize {
         if !is_bucket(db) && self.buckets.of_db.is_empty() {
             return self.len_among(among);
@@ -123,7 +126,7 @@ impl Lane {
         self.tables_with(db, among).map(|table| table.entries.len()).sum()
     }
 
-    /// Any entry of the tables of a database in some of the slots, each about as likely as any other.
+    /// A roughly uniform random entry from the tables that `db` uses, in the slots of `among`.
     pub(crate) fn sample(&self, db: Database, among: LaneSlots, rng: &mut Rng) -> Option<&Entry> {
         let mut rank = rng.below(self.len_with(db, among));
         for table in self.tables_with(db, among) {
@@ -145,7 +148,7 @@ impl Lane {
         self.tables_with(Database::ZERO, among).chain(self.buckets.among(among))
     }
 
-    /// No key of this lane expires before.
+    /// A lower bound on the expiry times in this lane, recomputed from its tables.
     pub(super) fn earliest_expiry(&self) -> UnixMs {
         let of_buckets = self.buckets.of_db.values().map(|own| own.next_expiry);
         self.slots.iter().map(|table| table.next_expiry).chain(of_buckets).min().unwrap_or(UnixMs(u64::MAX))

@@ -1,7 +1,8 @@
-//! A pointer with 16 bits of its own: addresses have 48 bits on the systems that this runs on, and a table notes in the others what it
-//! would wait for memory to find. The lowest bit is free as well, because addresses are aligned, and holds a flag.
+//! A pointer with a 16-bit tag and a flag in its unused bits. Addresses have 48 bits on the supported systems, and a
+//! table stores hash bits in the other 16 to avoid a cache miss. The flag uses the lowest bit, which is free because
+//! addresses are aligned.
 //!
-//! Nothing here reads or writes what it points to.
+//! This module never dereferences the pointer.
 
 use std::ptr::NonNull;
 
@@ -9,12 +10,13 @@ const TAG_SHIFT: u32 = 48;
 const FLAG: usize = 1;
 const ADDRESS: usize = (1 << TAG_SHIFT) - 1 - FLAG;
 
-/// The address of a `T`, never null, a tag and a flag.
+/// A non-null pointer to a `T`, with a tag and a flag.
 #[derive(Debug)]
 pub(super) struct Tagged<T>(NonNull<T>);
 
 impl<T> Tagged<T> {
-    /// With tag 0. None for an address that leaves no room for one, which Linux gives only to who asks for it.
+    /// The tag starts at 0. `None` if the address uses the spare bits. Linux returns such high addresses only on
+    /// request.
     pub(super) fn new(at: NonNull<T>, flag: bool) -> Option<Self> {
         (at.addr().get() & !ADDRESS == 0).then(|| Self(at.map_addr(|addr| addr | usize::from(flag))))
     }
@@ -27,7 +29,7 @@ impl<T> Tagged<T> {
         self.0.as_ptr().map_addr(|addr| addr & ADDRESS)
     }
 
-    /// What was noted with [`set_tag`](Self::set_tag); 0 at first.
+    /// The value last passed to [`set_tag`](Self::set_tag), initially 0.
     pub(super) fn tag(self) -> u16 {
         (self.0.addr().get() >> TAG_SHIFT) as u16
     }

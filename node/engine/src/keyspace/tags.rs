@@ -1,8 +1,9 @@
-//! Which tags were flushed, and which entries that has ended (docs/internals/adr/0015).
+//! Tracks which tags were flushed, and so which entries are invalid (docs/internals/adr/0015).
 //!
-//! One counter numbers this process's flushes and refill tokens. An entry with tags notes the counter when it is written: its *stamp*. The entry
-//! is *flushed* if one of its tags has a later number for its slot. Then it is absent for commands, records and walks alike. Replicas apply the
-//! same records in the same order, so they agree on that with numbers of their own, and each member frees such entries without a record.
+//! One counter numbers this process's flushes and refill tokens. An entry with tags stores the counter's value when it
+//! is written: its *stamp*. The entry is *flushed* if one of its tags has a flush with a later number for its slot.
+//! Commands, records and scans then all treat it as absent. Replicas apply the same records in the same order, so they
+//! reach the same result with their own numbers, and each member frees such entries without a record.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,10 +16,10 @@ use super::watches::Fate;
 use super::{Entry, Key, Lane, place_of};
 use crate::slots::LaneSlots;
 
-/// What a flush takes at most in both maps, whose nodes may be half empty.
+/// The most memory that one flush takes in both maps, whose nodes may be half empty.
 pub(crate) const FLUSH_BYTES: usize = 128;
 
-/// Shared by all lanes. Whoever notes a flush holds the lanes of its slots.
+/// Shared by all lanes. A caller that records a flush must hold the lanes of its slots.
 #[derive(Debug, Default)]
 pub(crate) struct FlushedTags {
     counter: Arc<AtomicU64>,
@@ -46,7 +47,7 @@ struct TagName {
 #[derive(Clone, Copy, Debug, Default)]
 struct OfDatabase {
     kept: usize,
-    /// The number of its last flush that is forgotten.
+    /// The number of the most recent flush that has been forgotten.
     forgotten: u64,
 }
 
@@ -55,7 +56,7 @@ impl FlushedTags {
         Arc::clone(&self.counter)
     }
 
-    /// The stamp of an entry that is written now.
+    /// The stamp for an entry that is being written now.
     pub(super) fn stamp(&self) -> u64 {
         self.counter.load(Ordering::Relaxed)
     }
@@ -75,7 +76,7 @@ impl FlushedTags {
         self.newest.store(number, Ordering::Release);
     }
 
-    /// Whether an entry is flushed. One without tags pays a look at one bit.
+    /// Whether an entry is flushed. For an entry without tags, this tests a single bit.
     #[inline]
     pub(crate) fn ends(&self, entry: &Entry) -> bool {
         entry.may_be_extended() && self.ends_extended(entry)
@@ -89,7 +90,7 @@ impl FlushedTags {
             && self.read().has_since(stamp, entry.db(), extension.tags, || entry.db().slot_of(entry.key()))
     }
 
-    /// Whether one of these tags may have been flushed after the token of this number was given for a key.
+    /// Whether one of these tags may have been flushed since the refill token `number` was issued for the key.
     pub(crate) fn voids(&self, number: u64, key: &Key<'_>, tags: &[Tag]) -> bool {
         if tags.is_empty() || number > self.newest() {
             return false;
@@ -99,7 +100,7 @@ impl FlushedTags {
             || kept.has_since(number, key.db, tags, || key.slot)
     }
 
-    /// How many flushes are kept.
+    /// How many flushes are stored.
     pub(crate) fn len(&self) -> usize {
         self.read().numbers.len()
     }
@@ -108,7 +109,7 @@ impl FlushedTags {
         self.read().of_db.get(&db.account()).map_or(0, |of| of.kept)
     }
 
-    /// Forgets at most `count` flushes up to this number. The caller has freed the entries that they ended.
+    /// Forgets at most `count` flushes up to this number. The caller must have freed the entries that they invalidated.
     pub(crate) fn forget_through(&self, number: u64, count: usize) {
         let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..count {
@@ -136,7 +137,7 @@ impl Kept {
 }
 
 impl Lane {
-    /// Tells those who watch keys with a tag that these change. To be called before the flush is noted.
+    /// Notifies the watchers of keys that have this tag. Call it before recording the flush.
     pub(crate) fn signal_flush(&mut self, db: Database, tag: Tag, slots: SlotRange) {
         if self.watches.is_empty() {
             return;
@@ -155,8 +156,8 @@ impl Lane {
         self.tagged
     }
 
-    /// Frees the flushed entries of a slot from a hash on, looking at no more than `budget`; what was not used stays there. Returns where to go
-    /// on, if entries are left.
+    /// Frees the flushed entries of a slot, starting at the hash `from`. Examines at most `budget` entries, and
+    /// subtracts them from `budget`. Returns the hash at which to resume, if entries remain.
     pub(crate) fn free_flushed(&mut self, slot: Slot, from: u64, budget: &mut usize) -> Option<u64> {
         let place = place_of(slot);
         let (mut flushed, mut has_tags, mut next) = (Vec::new(), false, None);

@@ -1,16 +1,17 @@
-//! An element of a large collection: a head and some bytes in one allocation, named by pointers of 8 bytes.
+//! An element of a large collection: a head and some bytes in one reference-counted allocation, behind a thin (8-byte)
+//! pointer.
 //!
 //! ```text
 //! head (of any type) │ handles (4) │ length (4) │ bytes
 //! ```
-//! Several handles may share one element, as a sorted set does, which finds it by its name and by its score. Each notes 16 bits for its
-//! table in its pointer (`tagged`).
+//! Several handles may share one element, as in a sorted set, which indexes it by name and by score. Each handle stores
+//! its own 16-bit table tag in its pointer (`tagged`).
 //!
-//! This is one of the modules with `unsafe` code. Its invariants:
+//! This module contains `unsafe` code. Its invariants:
 //! 1. `tagged` points to an allocation of `layout(len)`, whose `Inner` and bytes were written before the first
 //!    handle was given out. `len` never changes.
-//! 2. `handles` counts the handles. Who takes it to 0 frees the allocation, and nobody else does.
-//! 3. What is lent lives no longer than the borrow of the handle. Bytes are lent for writing only by the one handle there is.
+//! 2. `handles` counts the handles. Only the handle that decrements it to 0 frees the allocation.
+//! 3. References do not outlive the borrow of the handle. Mutable access to the bytes requires being the only handle.
 
 #![allow(unsafe_code, reason = "one allocation of a length that only it knows; the invariants stand above")]
 
@@ -37,33 +38,33 @@ struct Inner<H> {
     len: u32,
 }
 
-// SAFETY: what handles share is only read, but for the count, which is atomic (2), and by the last handle there is (3).
+// SAFETY: shared data is only read, except for the atomic count (2) and for writes through the only handle (3).
 unsafe impl<H: Copy + Send + Sync> Send for Thin<H> {}
-// SAFETY: as above.
+// SAFETY: as for `Send`.
 unsafe impl<H: Copy + Send + Sync> Sync for Thin<H> {}
 
 impl<H: Copy> Thin<H> {
-    /// An element of these bytes, one part behind another.
+    /// Creates an element whose bytes are the concatenation of `parts`.
     pub(super) fn new(head: H, parts: &[&[u8]]) -> Self {
-        // Never more: a record holds them all.
+        // The length always fits, since a single record holds all the parts.
         let len = u32::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).unwrap_or(u32::MAX);
         let layout = layout::<H>(len);
-        // SAFETY: the layout is not empty: it has the count.
+        // SAFETY: the layout's size is not zero, since it includes the count.
         let at = unsafe { slabs::take(layout) };
         let Some(tagged) = Tagged::new(at.cast::<Inner<H>>(), false) else { handle_alloc_error(layout) };
-        // SAFETY: it was just allocated for an `Inner` first, aligned for it.
+        // SAFETY: the new allocation starts with aligned space for an `Inner`.
         unsafe { tagged.at().write(Inner { head, handles: AtomicU32::new(1), len }) };
         let mut written = 0;
         for part in parts {
             let count = part.len().min(len as usize - written);
-            // SAFETY: so many bytes fit behind what was written, and nobody else knows them yet (1).
+            // SAFETY: `count` bytes fit after those already written, and the allocation is not shared yet (1).
             unsafe { at.as_ptr().add(size_of::<Inner<H>>() + written).copy_from_nonoverlapping(part.as_ptr(), count) };
             written += count;
         }
         Self { tagged, owns: PhantomData }
     }
 
-    /// What an element of so many bytes takes.
+    /// The allocated size of an element with `len` bytes.
     pub(super) fn allocated(len: usize) -> usize {
         allocated(size_of::<Inner<H>>() + len)
     }
@@ -74,21 +75,21 @@ impl<H: Copy> Thin<H> {
 
     pub(super) fn bytes(&self) -> &[u8] {
         let len = self.inner().len as usize;
-        // SAFETY: so many were written there (1), and they are borrowed from the handle (3).
+        // SAFETY: `len` bytes are initialized there (1), and the slice borrows from the handle (3).
         unsafe { std::slice::from_raw_parts(self.byte(size_of::<Inner<H>>()), len) }
     }
 
-    /// The same for writing, if this is the only handle.
+    /// The bytes for writing, if this is the only handle.
     pub(super) fn bytes_mut(&mut self) -> Option<&mut [u8]> {
         let Inner { ref handles, len, .. } = *self.inner();
         if handles.load(Ordering::Acquire) != 1 {
             return None;
         }
-        // SAFETY: as in `bytes`; there is no other handle, and this one is borrowed alone (3).
+        // SAFETY: as in `bytes`. There is no other handle, and this one is borrowed exclusively (3).
         Some(unsafe { std::slice::from_raw_parts_mut(self.byte(size_of::<Inner<H>>()), len as usize) })
     }
 
-    /// What was noted with [`set_tag`](Self::set_tag); 0 at first.
+    /// The value last passed to [`set_tag`](Self::set_tag), initially 0.
     pub(super) fn tag(&self) -> u16 {
         self.tagged.tag()
     }
@@ -97,16 +98,17 @@ impl<H: Copy> Thin<H> {
         self.tagged.set_tag(tag);
     }
 
-    /// Where it lies.
+    /// The address of the allocation.
     pub(super) fn place(&self) -> *const u8 {
         self.at().cast()
     }
 
-    /// Becomes the handle of a copy if the element lies in a sparse page, and says whether it did. Other handles keep the old element.
+    /// If the element is in a sparse page, points this handle at a new copy and returns true. Other handles keep the
+    /// old element.
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) -> bool {
         let moves = relocator.must_move(self.place(), || Self::allocated(self.bytes().len()));
         if moves {
-            // SAFETY: it was allocated with this layout, and this handle keeps it (1, 2).
+            // SAFETY: the element was allocated with this layout, and this handle keeps it alive (1, 2).
             unsafe { slabs::close_slab_of(self.at().cast::<u8>(), layout::<H>(self.inner().len)) };
             let mut moved = Self::new(self.head(), &[self.bytes()]);
             moved.set_tag(self.tag());
@@ -120,20 +122,20 @@ impl<H: Copy> Thin<H> {
     }
 
     fn inner(&self) -> &Inner<H> {
-        // SAFETY: it is there as long as a handle is (1, 2).
+        // SAFETY: the allocation lives as long as any handle (1, 2).
         unsafe { &*self.at() }
     }
 
-    /// A place in the allocation. The offset is at most its length.
+    /// A pointer into the allocation. `offset` must not exceed its size.
     fn byte(&self, offset: usize) -> *mut u8 {
-        // SAFETY: callers name offsets within the allocation (1).
+        // SAFETY: all callers pass offsets within the allocation (1).
         unsafe { self.at().cast::<u8>().add(offset) }
     }
 }
 
 impl<H: Copy> Clone for Thin<H> {
     fn clone(&self) -> Self {
-        // As `Arc` does; there are never more than a few.
+        // Relaxed, as in `Arc`. The count cannot overflow, since there are never more than a few handles.
         self.inner().handles.fetch_add(1, Ordering::Relaxed);
         Self { tagged: self.tagged, owns: PhantomData }
     }
@@ -145,9 +147,10 @@ impl<H: Copy> Drop for Thin<H> {
         if handles.fetch_sub(1, Ordering::Release) != 1 {
             return;
         }
-        // What other handles did with it comes before its end.
+        // Orders all accesses through other handles before the deallocation.
         fence(Ordering::Acquire);
-        // SAFETY: it was allocated with this layout, and this was the last handle (1, 2); a head that is `Copy` needs no drop.
+        // SAFETY: it was allocated with this layout, and this was the last handle (1, 2); a head that is `Copy` needs
+        // no drop.
         unsafe { slabs::give_back(self.at().cast::<u8>(), layout::<H>(len)) };
     }
 }

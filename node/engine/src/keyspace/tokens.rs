@@ -1,7 +1,8 @@
 //! Which refill tokens are valid for the keys of a lane.
 //!
-//! One counter numbers the tokens of all lanes, and the flushes of tags. For a key a lane keeps the first and the last number given since the key's last change, and a change removes that
-//! entry. So to forget an entry is always safe: its refills are refused. Nothing here is replicated.
+//! One counter numbers the tokens of all lanes and the tag flushes. For each key, a lane stores the first and the last
+//! number issued since the key's last change, and a change removes that entry. Forgetting an entry is therefore always
+//! safe: its refills are refused. Nothing here is replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +13,16 @@ use ringmaster_ring::{Database, Slot};
 use super::{Key, LANE_COUNT};
 use crate::time::UnixMs;
 
-/// What a key with tokens takes at most in both maps, whose nodes may be half empty.
+/// The most memory that a key with tokens takes in both maps, whose nodes may be half empty.
 pub(crate) const TOKEN_KEY_BYTES: usize = 160;
 
-/// Empty unless refills are under way: then a write pays one look at that for it.
+/// A lane's refill tokens. Empty unless refills are in progress, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     of_key: BTreeMap<Name, Given>,
     /// The same keys by their [`Database::account`] and the number of their last token.
     by_age: BTreeMap<(u8, u64), Name>,
-    /// The tenure in which these tokens were given.
+    /// The tenure (this process's time as primary in one epoch) in which these tokens were issued.
     tenure: u64,
     counter: Arc<AtomicU64>,
     counts: Arc<TokenCounts>,
@@ -62,7 +63,8 @@ impl TokenCounts {
     }
 }
 
-/// A key by its hash, so that a long name costs no more than a short one. Two keys of one hash would void each other's tokens, which is safe.
+/// Identifies a key by its hash, so that a long name costs no more than a short one. Two keys with the same hash would
+/// void each other's tokens, which is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Name {
     hash: u64,
@@ -74,7 +76,7 @@ struct Name {
 pub(crate) struct Given {
     first: u64,
     last: u64,
-    /// No other caller gets a token before.
+    /// No other caller gets a token before this time.
     held_until: UnixMs,
     /// The CAS value that the holder chose with memcached's flag `E`, or 0.
     chosen_cas: u64,
@@ -107,16 +109,17 @@ impl Tokens {
         self.of_key.get(&Name::of(key)).is_some_and(|given| now < given.held_until)
     }
 
-    /// Returns the number of a new token. All lanes together keep tokens for `keys_max` keys, and each for one of each database at least.
+    /// Issues a token and returns its number. All lanes together keep tokens for about `keys_max` keys, but each lane
+    /// can keep at least one key per database.
     pub(crate) fn give(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
         let (name, last) = (Name::of(key), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
         let first = self.remove(name).map_or(last, |before| before.first);
-        // Any lane may use one half of the room, since hash tags put many keys into one lane. The other half is divided among the lanes, so
-        // that a full one does not starve the others.
+        // Any lane may use half of the capacity, since hash tags put many keys into one lane. The other half is divided
+        // among the lanes, so that a full lane does not starve the others.
         let half = keys_max / 2;
         if self.counts.total() >= half && self.of_key.len() >= half / LANE_COUNT {
             self.push_out_for(name.db);
-            // A database that found nothing to push out has left the lane one key too many.
+            // Evict again if an earlier call found nothing to evict, and so left the lane with one key too many.
             if self.counts.total() >= keys_max {
                 self.push_out_for(name.db);
             }
@@ -125,7 +128,8 @@ impl Tokens {
         last
     }
 
-    /// Forgets the oldest key of the database that has the most tokens, but none of a database that has fewer than `db`.
+    /// Forgets the oldest key of the database that has the most tokens, but none of a database that has fewer than
+    /// `db`.
     fn push_out_for(&mut self, db: Database) {
         let own = self.counts.of(db);
         let counted = self.oldest_of_each().map(|(_, name)| (self.counts.of(name.db), name));
@@ -145,7 +149,7 @@ impl Tokens {
         !self.is_empty() && self.remove(Name::of(key)).is_some()
     }
 
-    /// Voids the tokens of keys by their database and slot.
+    /// Voids the tokens of the keys whose database and slot match the predicate.
     pub(crate) fn void_where(&mut self, is_meant: impl Fn(Database, Slot) -> bool) {
         self.by_age.retain(|_, name| !is_meant(name.db, name.slot));
         self.of_key.retain(|name, _| {
@@ -169,7 +173,7 @@ impl Tokens {
         }
     }
 
-    /// The lowest of the numbers that keys were given last.
+    /// The lowest number among the latest tokens of all keys.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
         self.oldest_of_each().map(|(number, _)| number).min()
     }
@@ -187,7 +191,7 @@ impl Tokens {
         self.of_key.get_mut(&Name::of(key)).map(|given| &mut given.chosen_cas)
     }
 
-    /// Takes a key's tokens out of the way of a change that is not to void them.
+    /// Removes a key's tokens temporarily, for a change that must not void them.
     pub(crate) fn set_aside(&mut self, key: &Key<'_>) -> Option<Given> {
         self.remove(Name::of(key))
     }

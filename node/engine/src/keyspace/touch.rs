@@ -1,4 +1,4 @@
-//! Updates the usage of a lane's keys, for reads here and at other copies.
+//! Updates the usage of a lane's keys, for local reads and for reads at other copies of the shard.
 
 use super::lane::table_of;
 use super::usage::{Usage, UsageHint, UsageKind};
@@ -15,7 +15,8 @@ impl Lane {
         self.touch(key, now, |usage| usage)
     }
 
-    /// Counts a read at a replica. The hint may stand for many reads, which only an LFU counter tells apart.
+    /// Counts a read that happened at a replica. The hint may stand for many reads, which only an LFU counter can
+    /// reflect.
     pub(crate) fn add_remote_use(&mut self, key: &Key<'_>, hint: UsageHint, now: UnixMs) {
         let kind = UsageKind::Frequency;
         let is_frequency = hint.kind == kind && self.eviction.usage_kind() == kind;
@@ -30,7 +31,7 @@ impl Lane {
         self.set_usage(key, hint.to_usage(self.eviction.usage_kind(), now));
     }
 
-    /// Changes no data, and gives no hint.
+    /// Sets a key's usage. This changes no data and produces no hint.
     pub(crate) fn set_usage(&mut self, key: &Key<'_>, usage: Usage) {
         let table = table_of(&mut self.slots, &mut self.buckets, key);
         if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.is(key.db, key.bytes))) {

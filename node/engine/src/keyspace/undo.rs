@@ -1,4 +1,4 @@
-//! The undo log: what restores keys to their state before a series of changes.
+//! The undo log, which restores keys to their state before a series of changes.
 //!
 //! In: each [`Change`], before it is applied. Its cost follows the size of the change, not that of the key: a changed
 //! element is logged as the inverse change, and a value that is replaced or deleted moves here without a copy.

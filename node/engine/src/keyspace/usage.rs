@@ -151,7 +151,7 @@ impl Usage {
                 Self::new(kind, now, counter.saturating_add(steps.into()))
             }
             UsageKind::Queue => Self(self.0 + u32::from(self.queue_uses() < QUEUE_USES_MAX)),
-            // A burst of reads is one use: it says little about later ones.
+            // A burst of reads counts as one use, since it predicts little about later reads.
             UsageKind::Density if self.idle_ms(kind, now) == 0 => self,
             UsageKind::Density => Self::new(kind, now, self.count(kind, now) + 1),
         }
@@ -188,14 +188,15 @@ impl Usage {
         count.saturating_sub(u8::try_from(minutes).unwrap_or(u8::MAX))
     }
 
-    /// The greater the result, the less a key of this size deserves its memory. It is below 2⁶².
+    /// Higher for keys that are better candidates for eviction. The result is below 2⁶².
     #[inline]
     pub(crate) fn coldness(self, kind: UsageKind, now: UnixMs, bytes: impl FnOnce() -> usize) -> u64 {
         const IDLE_BITS: u32 = 40;
         let idle_ms = self.idle_ms(kind, now);
         match kind {
             UsageKind::Recency => idle_ms,
-            // Among equal counters, only this second's keys are safe. By age, a loop over too many keys would never hit.
+            // Among equal counters, protect only keys used in this second. Ranking by age would give no hits to a loop
+            // over more keys than fit.
             UsageKind::Frequency => u64::from(u8::MAX - self.count(kind, now)) << 1 | u64::from(idle_ms > 0),
             UsageKind::Queue => u64::from(QUEUE_USES_MAX - self.queue_uses()) << IDLE_BITS | idle_ms,
             UsageKind::Density => {
@@ -224,7 +225,8 @@ impl Usage {
 }
 
 impl UsageHint {
-    /// The policies differ while a rolling update changes them, and when a member loads older files.
+    /// Converts the hint to the local policy. Policies can differ during a rolling update that changes them, and when a
+    /// member loads older files.
     pub(crate) fn to_usage(self, kind: UsageKind, now: UnixMs) -> Usage {
         let count = if self.kind == kind { self.count } else { kind.count_of(self.kind.uses_of(self.count)) };
         Usage::idle_for(kind, now, self.idle_ticks.saturating_mul(TICK_MS), count)

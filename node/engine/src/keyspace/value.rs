@@ -15,28 +15,28 @@ use super::streams::Stream;
 use super::thin::Thin;
 use crate::resp::parse_int;
 
-/// A value in more pieces, or of more bytes, than these is dropped by a thread that serves nobody.
+/// A value with more elements or more bytes than these is freed lazily, by a background thread.
 const DROP_PIECES_MAX: usize = 64;
 const DROP_BYTES_MAX: usize = 8 << 20;
 
-/// Clients know strings up to this length as `embstr`, and lists of up to so many bytes as one `listpack`.
+/// OBJECT ENCODING reports strings up to the first size as `embstr`, and lists up to the second as `listpack`.
 const EMBEDDED_BYTES_MAX: usize = 44;
 const LISTPACK_BYTES_MAX: usize = 8 << 10;
 
-/// What an entry owns beside its own allocation: everything but short strings.
+/// A value that is stored outside its entry's allocation: anything but a short string or a small hash.
 #[derive(Debug)]
 pub(crate) enum Value {
-    /// A string that is not short.
+    /// A string that is too long to store inline.
     #[allow(clippy::box_collection, reason = "every entry has room for the largest variant")]
     Bytes(Box<Vec<u8>>),
     Hash(Box<Hash>),
-    /// A hash whose fields expire.
+    /// A hash with expiring fields.
     ExpiringHash(Box<ExpiringHash>),
     List(Box<List>),
     Set(Box<Set>),
     SortedSet(Box<SortedSet>),
     Stream(Box<Stream>),
-    /// A value that lies in the disk tier.
+    /// A value that is stored in the disk tier.
     Cold(Box<Cold>),
 }
 
@@ -49,11 +49,12 @@ pub(crate) enum ValueRef<'a> {
     Set(&'a Set),
     SortedSet(&'a SortedSet),
     Stream(&'a Stream),
-    /// Tells its kind and its digest alone. No command meets it that needs more: see `engine::warm`.
+    /// Provides only its kind and its digest. The value is loaded before any command that needs more runs: see
+    /// `engine::warm`.
     Cold(&'a Cold),
 }
 
-/// The names that TYPE gives.
+/// The type of a value, as TYPE reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     String,
@@ -80,7 +81,8 @@ impl Kind {
 }
 
 impl Value {
-    /// Has the next thing come nearer on the way to its first bytes, as a table does for a lookup. Returns whether another step follows.
+    /// Prefetches the next step on the path to the value's first bytes, as a table does for a lookup. Returns whether
+    /// another step follows.
     pub(crate) fn prefetch(&self, step: u8) -> bool {
         match (self, step) {
             (Self::Bytes(bytes), 0) => prefetch(&**bytes),
@@ -117,7 +119,7 @@ impl Value {
         )
     }
 
-    /// Has a step of the way through that table come nearer: see [`HashTable::prefetch`](super::HashTable::prefetch).
+    /// Prefetches one step of a lookup in the value's table: see [`HashTable::prefetch`](super::HashTable::prefetch).
     pub(crate) fn prefetch_place(&self, hash: u64, step: u8) -> bool {
         match self.view() {
             ValueRef::Hash(HashRef::Table(fields)) => fields.prefetch(hash, step),
@@ -127,7 +129,7 @@ impl Value {
         }
     }
 
-    /// Has the element come nearer that this hash most likely is of.
+    /// Prefetches the element that most likely has this hash.
     pub(crate) fn prefetch_element(&self, hash: u64) {
         let place = match self.view() {
             ValueRef::Hash(HashRef::Table(fields)) => fields.get(hash, |_| true).map(Thin::place),
@@ -153,7 +155,7 @@ impl Value {
         }
     }
 
-    /// What the value occupies beside its entry.
+    /// The memory that the value uses outside its entry.
     pub(crate) fn heap_bytes(&self) -> usize {
         match self {
             Self::Bytes(bytes) => size_of::<Vec<u8>>() + bytes.capacity(),
@@ -167,7 +169,7 @@ impl Value {
         }
     }
 
-    /// Whether a thread that serves nobody should drop it.
+    /// Whether the value should be freed lazily, by a background thread.
     pub(crate) fn is_slow_to_drop(&self) -> bool {
         let pieces = match self {
             Self::Bytes(_) | Self::Cold(_) => 1,
@@ -181,7 +183,8 @@ impl Value {
         pieces > DROP_PIECES_MAX || self.heap_bytes() > DROP_BYTES_MAX
     }
 
-    /// Drops about so many elements of a large collection that is given up, and returns how many. What it returns 0 for is soon dropped as it is.
+    /// Drops about `count` elements of a large collection that is being freed, and returns how many. After 0, the rest
+    /// is quick to drop.
     pub(super) fn drop_some(&mut self, count: usize) -> usize {
         match self {
             Self::Hash(hash) => hash.drop_some(),
@@ -189,12 +192,12 @@ impl Value {
             Self::Set(set) => set.drop_some(),
             Self::SortedSet(set) => set.drop_some(count),
             Self::Stream(stream) => stream.drop_some(count),
-            // A block of a list has many elements.
+            // A list is quick to drop, since each block holds many elements.
             Self::Bytes(_) | Self::List(_) | Self::Cold(_) => 0,
         }
     }
 
-    /// Where its box lies.
+    /// The address of the value's box.
     pub(super) fn place(&self) -> *const u8 {
         match self {
             Self::Bytes(bytes) => from_ref::<Vec<u8>>(bytes).cast(),
@@ -208,7 +211,7 @@ impl Value {
         }
     }
 
-    /// The same in a new box.
+    /// Moves the value into a new box.
     pub(super) fn reboxed(self) -> Self {
         match self {
             Self::Bytes(bytes) => Self::Bytes(reboxed(bytes)),
@@ -239,10 +242,10 @@ impl Value {
         }
     }
 
-    /// Whether it is a collection without elements, which is not to stay.
+    /// Whether it is a collection without elements, whose key must be deleted.
     pub(crate) fn is_empty_collection(&self) -> bool {
         match self {
-            // A stream without entries still knows its last id and its groups.
+            // A stream without entries still has its last id and its groups.
             Self::Bytes(_) | Self::Stream(_) | Self::Cold(_) => false,
             Self::Hash(hash) => hash.len() == 0,
             Self::ExpiringHash(hash) => hash.fields.len() == 0,
@@ -266,7 +269,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// How it is stored, in the words of OBJECT ENCODING: those of the field for what is nearest to each form here.
+    /// The name that OBJECT ENCODING reports: the Redis encoding that is closest to how the value is stored here.
     pub(crate) fn encoding(self) -> &'static str {
         match self {
             Self::String(bytes) if is_int(bytes) => "int",
@@ -294,12 +297,12 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// The same, for who wants to do something with them.
+    /// Calls `read` with the bytes of a string. `None` for the other kinds.
     pub(crate) fn with_string<R>(self, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
         self.string().map(read)
     }
 
-    /// A digest of what the value says, the same however it is stored.
+    /// A digest of the value's contents, independent of how it is stored.
     pub(crate) fn digest(self) -> u64 {
         match self {
             Self::String(bytes) => digest_of(1, &[bytes]),
@@ -322,7 +325,7 @@ impl<'a> ValueRef<'a> {
     }
 }
 
-/// Whether a string is an integer in its canonical form. None is longer than 20 bytes.
+/// Whether a string is an integer in canonical form, which is at most 20 bytes long.
 fn is_int(bytes: &[u8]) -> bool {
     bytes.len() <= 20 && parse_int(bytes).is_some()
 }

@@ -1,4 +1,4 @@
-//! Who waits for the data of which key of a lane, in the order in which they came.
+//! The clients that are blocked on a lane's keys, queued per key in order of arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::engine::Waiter;
 /// A database and a key in it.
 type DbKey = (Database, Box<[u8]>);
 
-/// Empty nearly always: then a write pays one look at that for it.
+/// Nearly always empty, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedQueues {
     queues: BTreeMap<DbKey, VecDeque<Arc<Waiter>>>,
-    /// Keys with a queue that were changed since it was last served, in that order, each once.
+    /// Keys with a queue that have changed since the queue was last served, in order of change and without duplicates.
     touched: Vec<DbKey>,
 }
 
@@ -28,10 +28,10 @@ impl BlockedQueues {
         self.queues.values().map(VecDeque::len).sum()
     }
 
-    /// Puts a waiter at the end of a key's queue, unless it is in there.
+    /// Appends a waiter to a key's queue, unless it is already there.
     pub(crate) fn push(&mut self, key: &Key<'_>, waiter: &Arc<Waiter>) {
         let queue = self.queues.entry((key.db, key.bytes.into())).or_default();
-        // Of one request, whose keys are queued one after another.
+        // A request queues all its keys in one go, so a duplicate can only be the last waiter.
         if !queue.back().is_some_and(|last| Arc::ptr_eq(last, waiter)) {
             queue.push_back(Arc::clone(waiter));
         }
@@ -41,8 +41,8 @@ impl BlockedQueues {
         self.queues.get(&(key.db, key.bytes.into()))?.get(place).cloned()
     }
 
-    /// The place of the next waiter, from one on, that is served although its key is absent: it has to hear that its group is gone, or
-    /// it gets a token because no other caller holds the refill.
+    /// The index of the next waiter, from `index` on, that is served although its key is absent. Either it must be told
+    /// that its consumer group is gone, or it gets a token because no other caller holds the refill.
     pub(crate) fn next_without_data(&self, key: &Key<'_>, place: usize, is_held: bool) -> Option<usize> {
         let queue = self.queues.get(&(key.db, key.bytes.into()))?;
         let is_served = |waiter: &Waiter| waiter.reads_group() || !is_held && waiter.awaits_refill();
@@ -66,7 +66,7 @@ impl BlockedQueues {
         }
     }
 
-    /// A key was changed.
+    /// Marks a key as changed, so that its queue is served.
     pub(crate) fn touch(&mut self, key: &Key<'_>) {
         let name = (key.db, key.bytes.into());
         if self.queues.contains_key(&name) && !self.touched.contains(&name) {
@@ -74,7 +74,7 @@ impl BlockedQueues {
         }
     }
 
-    /// All keys of one database were changed, or of all.
+    /// Marks all keys of `db`, or of all databases, as changed.
     pub(crate) fn touch_all(&mut self, db: Option<Database>) {
         let all = self.queues.keys().filter(|(of, _)| db.is_none_or(|db| db == *of));
         let new: Vec<DbKey> = all.filter(|name| !self.touched.contains(name)).cloned().collect();
@@ -85,7 +85,7 @@ impl BlockedQueues {
         self.touched.len()
     }
 
-    /// All keys that were touched after so many others were by changes that nobody waits for.
+    /// Keeps only the first `touched` changed keys. The later ones were changed in ways that unblock no client.
     pub(crate) fn forget_after(&mut self, touched: usize) {
         self.touched.truncate(touched);
     }

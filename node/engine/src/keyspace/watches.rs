@@ -1,4 +1,4 @@
-//! Who watches which key of a lane (WATCH).
+//! The WATCH registrations on a lane's keys.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,39 +9,39 @@ use ringmaster_ring::Database;
 use super::{Entry, Key};
 use crate::time::UnixMs;
 
-/// Empty nearly always: then a write pays one look at that for it.
+/// Nearly always empty, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     of_key: BTreeMap<(Database, Box<[u8]>), Vec<Watcher>>,
-    /// What was added since those were last taken out that nobody watches any more, and what stayed then.
+    /// The bytes added since the last sweep of abandoned watches, and the bytes that remained after it.
     added_bytes: usize,
     kept_bytes: usize,
 }
 
-/// What a key costs beside its name, about.
+/// The approximate overhead of a watched key, in addition to its name.
 const WATCHED_BYTES: usize = 128;
-/// So little is not worth a look at all of them.
+/// No sweep runs until this many bytes have been added.
 const SWEPT_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
 struct Watcher {
     changed: Weak<AtomicBool>,
-    /// The key was there and had expired: to take it out changes nothing.
+    /// The key had already expired when it was watched, so removing it does not count as a change.
     found_expired: bool,
 }
 
-/// What becomes of a key that is watched.
+/// The effect of an operation on a watched key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Changes,
-    /// It had expired and is taken out.
+    /// The key had expired, and is removed.
     GoesExpired,
-    /// There is none, and none comes.
+    /// The operation does not affect the key.
     StaysAway,
 }
 
 impl Fate {
-    /// Of a key that is taken out.
+    /// The effect of removing this entry.
     pub(super) fn of_taking(entry: &Entry, now: UnixMs) -> Self {
         if entry.is_expired(now) { Self::GoesExpired } else { Self::Changes }
     }
@@ -52,7 +52,7 @@ impl Watches {
         self.of_key.is_empty()
     }
 
-    /// Raises the flag once the key changes, if anyone still holds it then.
+    /// Registers `changed` to be set when the key changes, unless the watcher has dropped it by then.
     pub(super) fn add(&mut self, key: &Key<'_>, changed: &Arc<AtomicBool>, found_expired: bool) {
         self.added_bytes += key.bytes.len() + WATCHED_BYTES;
         if self.added_bytes > self.kept_bytes.max(SWEPT_BYTES_MIN) {
@@ -63,7 +63,7 @@ impl Watches {
         watchers.push(Watcher { changed: Arc::downgrade(changed), found_expired });
     }
 
-    /// Takes out the keys that nobody watches any more: such a key may never change.
+    /// Removes the keys that are no longer watched. Otherwise a key that never changes would stay here forever.
     fn sweep(&mut self) {
         self.of_key.retain(|_, watchers| watchers.iter().any(|watcher| watcher.changed.strong_count() > 0));
         self.kept_bytes = self.of_key.keys().map(|(_, bytes)| bytes.len() + WATCHED_BYTES).sum();
@@ -77,13 +77,13 @@ impl Watches {
         }
     }
 
-    /// Tells those who watch any key what becomes of it, by its database and its bytes.
+    /// Notifies the watchers of every key of its effect, which `effect` computes from the key's database and name.
     pub(super) fn tell_all(&mut self, fate: impl Fn(Database, &[u8]) -> Fate) {
         self.of_key.retain(|(db, bytes), watchers| !tell(watchers, fate(*db, bytes)));
     }
 }
 
-/// Says whether nobody is left.
+/// Applies an effect to a key's watchers. Returns whether no watchers remain.
 fn tell(watchers: &mut Vec<Watcher>, fate: Fate) -> bool {
     if fate == Fate::StaysAway {
         return false;

@@ -1,6 +1,8 @@
-//! The recent records of a shard's log, as they are kept: runs of records that travel as they are, the newest of them still open.
+//! Stores the recent records of a shard's log as runs of consecutive records, which can be sent to replicas unchanged.
+//! The newest run is still open for appending.
 //!
-//! In: records with their numbers. Out: runs, or parts of them, without a copy where they are long enough to be worth that.
+//! In: records with their sequence numbers. Out: runs or parts of runs, without copying if they are long enough to
+//! justify that.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -11,16 +13,17 @@ use ringmaster_ring::{Position, Seq, ShardEpoch};
 use super::{Batch, HeldThrough, LONG_RECORD_BYTES};
 use crate::record;
 
-/// The size of one allocation of the log. A reader that wants much of the newest allocation gets the filled part of it without a copy.
+/// The size of one allocation of the log. A reader that wants much of the newest allocation gets the filled part of it
+/// without a copy.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
-/// A shorter run is not sealed, since that would cost more than the run holds. Its records are copied for a reader, and so are records that
-/// a replica adopts in such a short batch.
+/// A shorter run is not sealed, since that would cost more than the run holds. Its records are copied for a reader, and
+/// so are records that a replica adopts in such a short batch.
 pub(super) const RUN_BYTES_MIN: usize = 4 << 10;
 /// A longer record gets an allocation of its own, since it would leave much of the present one empty.
 pub(super) const OWN_RUN_BYTES_MIN: usize = CHUNK_BYTES / 4;
-/// About how many bytes a run costs besides its records: its place in the queue, and the overhead of its allocation.
+/// The approximate overhead of a run: its entry in the queue, and that of its allocation.
 pub(super) const RUN_OVERHEAD_BYTES: usize = size_of::<Batch>() + 64;
-/// A record that takes more than the budget divided by this is kept beside the budget, as long as a replica lacks it.
+/// A record that is longer than the budget divided by this does not count against the budget while a replica lacks it.
 pub(super) const LONG_DIVISOR: usize = 4;
 /// The smallest distance between two marks in the open run, in bytes.
 pub(super) const MARK_BYTES: usize = 1 << 10;
@@ -31,7 +34,7 @@ pub(super) struct Runs {
     pub(super) epoch: ShardEpoch,
     pub(super) end: Position,
     pub(super) kept_after: Seq,
-    /// Whether records are kept for readers.
+    /// Whether records are retained for readers.
     pub(super) keeps: bool,
     /// Sealed runs, oldest first, consecutive up to the open run.
     pub(super) sealed: VecDeque<Batch>,
@@ -48,10 +51,11 @@ pub(super) struct Runs {
     open: BytesMut,
     open_first: Seq,
     open_epoch: ShardEpoch,
-    /// The length at which the open run is full: the size of its allocation, or less if that would be much of the budget.
+    /// The length at which the open run is full: the size of its allocation, or less if that would be much of the
+    /// budget.
     chunk_bytes: usize,
-    /// Where some of the records in the open run begin, in order. A reader of the newest records then does not have to go through all of
-    /// them.
+    /// The offsets of some records in the open run, in order, so that a reader of the newest records need not scan the
+    /// whole run.
     pub(super) marks: Vec<Mark>,
 }
 
@@ -83,7 +87,7 @@ impl Runs {
         }
     }
 
-    /// Counts a record that is not kept.
+    /// Advances the log past a record that is not retained.
     pub(super) fn number(&mut self, end: Position) {
         self.end = end;
         (self.kept_after, self.open_first) = (end.seq, end.seq.next());
@@ -118,7 +122,8 @@ impl Runs {
         self.sealed.push_back(run);
     }
 
-    /// The records from `first` on, up to `through` and up to about `bytes_max` bytes, but at least one. `first` is kept.
+    /// The records from `first` on, up to `through` and up to about `bytes_max` bytes, but at least one. `first` must
+    /// still be in the log.
     pub(super) fn read(&mut self, first: Seq, through: Seq, bytes_max: usize) -> Option<Batch> {
         if first >= self.open_first {
             let from = self.mark_of(first);
@@ -138,7 +143,7 @@ impl Runs {
         mark.copied().unwrap_or(Mark { seq: self.open_first, offset: 0 })
     }
 
-    /// How many bytes follow a record, and how many the longest run among them has, which may be a single record.
+    /// The bytes that follow a record, and the length of the longest run among them, which may be a single record.
     pub(super) fn bytes_after(&self, seq: Seq) -> (usize, usize) {
         let unread = self.sealed.iter().rev().take_while(|run| run.last > seq).map(|run| run.bytes.len());
         unread.fold((self.open_bytes_after(seq), 0), |(sum, longest), bytes| (sum + bytes, longest.max(bytes)))
@@ -153,7 +158,7 @@ impl Runs {
     fn copy_open(&mut self, from: Mark, first: Seq, through: Seq, bytes_max: usize) -> Batch {
         let (last, range) = find(&self.open, from, first, through, bytes_max);
         let bytes = Bytes::copy_from_slice(self.open.get(range.clone()).unwrap_or_default());
-        // Readers of the newest records begin where they ended before.
+        // The next read of the newest records will probably start where this one ended.
         if range.end >= self.marks.last().map_or(0, |mark| mark.offset) + MARK_BYTES {
             self.marks.push(Mark { seq: last.next(), offset: range.end });
         }
@@ -199,7 +204,7 @@ impl Runs {
         }
     }
 
-    /// Forgets every record, and returns what held them.
+    /// Removes every record, and returns their buffers so that the caller can drop them outside the lock.
     pub(super) fn release(&mut self) -> impl Sized + use<> {
         let held = (std::mem::take(&mut self.sealed), std::mem::take(&mut self.open));
         self.restart(self.end);
@@ -231,8 +236,8 @@ pub(super) fn cut(run: &Batch, first: Seq, through: Seq, bytes_max: usize) -> Ba
     Batch { entry_epoch: run.entry_epoch, first, last, filtered: false, bytes: run.bytes.slice(range) }
 }
 
-/// Finds the records from `first` on, up to `through` and up to about `bytes_max` bytes. Returns the last of them, and where they all are
-/// in the run. The search begins at the mark, which is at or before `first`.
+/// Finds the records from `first` on, up to `through` and up to about `bytes_max` bytes. Returns the last of them, and
+/// where they all are in the run. The search begins at the mark, which is at or before `first`.
 fn find(run: &[u8], from: Mark, first: Seq, through: Seq, bytes_max: usize) -> (Seq, Range<usize>) {
     let Mark { mut seq, offset } = from;
     let (mut start, mut end, mut last) = (offset, offset, seq);

@@ -1,7 +1,7 @@
 //! memcached's binary protocol, as a translation to the text and meta commands.
 //!
-//! In: a [`Packet`] from the framer. Out: the [`Request`] that it makes, and the responses to it. A request about a key
-//! becomes a line for the `MC.*` commands, so primaries need not know this protocol.
+//! In: a [`Packet`] from the framer. Out: its [`Request`], and the responses to that. A request for a key is translated
+//! into a line for the `MC.*` commands, so primaries need not implement this protocol.
 
 mod response;
 
@@ -30,7 +30,7 @@ pub struct Packet<'a> {
     pub header: Header,
     pub(super) extras: &'a [u8],
     pub key: &'a [u8],
-    /// `None` if it is too large, and is dropped as it arrives.
+    /// `None` if the value is too large, and is discarded as it arrives.
     pub(super) value: Option<&'a [u8]>,
 }
 
@@ -47,17 +47,17 @@ pub enum Request<'a> {
         user: &'a [u8],
         password: &'a [u8],
     },
-    /// The response needs nothing of the server.
+    /// The response is fixed, and needs no server state.
     Answered(Response<'static>),
     TooLarge,
     FlushAll,
-    /// The key names the kind.
+    /// The packet's key selects the group of statistics.
     Stats,
     Version,
     Quit,
 }
 
-/// What an opcode asks for, whether it is quiet or not.
+/// The command of an opcode. The quiet variants map to the same command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Command {
     Get,
@@ -92,7 +92,7 @@ impl<'a> Packet<'a> {
         let extra = |at: usize, len: usize| {
             self.extras.iter().skip(at).take(len).fold(0, |number, byte| number << 8 | u64::from(*byte))
         };
-        // A key may hold any byte, so it travels beside the line, which has `-` in its place.
+        // A key may contain any byte, so it is passed separately, and the line has `-` in its place.
         let keyed = |command, line| Request::Keyed { command, line, data: None };
         let compare = if cas == 0 { String::new() } else { format!(" C{cas}") };
         let store = |mode: char| Request::Keyed {
@@ -108,7 +108,7 @@ impl<'a> Packet<'a> {
             keyed("mc.incr", format!("ma - M{mode} D{} v c{create}{compare}", extra(0, 8)))
         };
         match command {
-            // `mg` could win a refill, of which this client cannot be told.
+            // Not `mg`, which could win a refill token that this protocol cannot report to the client.
             Command::Get => keyed("mc.get", "gets".to_owned()),
             Command::GetAndTouch | Command::Touch => keyed("mc.touch", format!("gats {}", extra(0, 4))),
             Command::Add if cas == 0 => store('E'),
@@ -163,7 +163,7 @@ impl Header {
         start..start + usize::from(self.key_bytes)
     }
 
-    /// The length of the value. `None` if this is no request, or its lengths do not fit its command.
+    /// The length of the value. `None` if the magic byte is wrong, or the lengths are invalid for the command.
     pub(super) fn value_bytes(&self) -> Option<usize> {
         let (extras, key) = (usize::from(self.extras_bytes), usize::from(self.key_bytes));
         let value = usize::try_from(self.body_bytes).ok()?.checked_sub(extras + key)?;
@@ -187,7 +187,7 @@ impl Header {
         !matches!(self.command(), Command::SaslList | Command::SaslAuth | Command::Version | Command::Quit)
     }
 
-    /// Whether it stores its value whatever the key holds.
+    /// Whether it stores its value unconditionally.
     #[must_use]
     pub fn is_plain_set(&self) -> bool {
         self.command() == Command::Set && self.cas == 0

@@ -1,6 +1,7 @@
-//! Where the requests in a client's bytes begin and end.
+//! Splits a memcached client's byte stream into requests.
 //!
-//! In: the bytes that were not consumed yet, however they were cut. Out: one [`Arrival`] at a time. A data block that is too large is never held.
+//! In: the bytes not yet consumed, split at any point. Out: one [`Arrival`] at a time. An oversized data block is never
+//! buffered.
 
 use super::binary::{HEADER_BYTES, Header, Packet, REQUEST_MAGIC};
 use super::{Line, find, takes_many_keys};
@@ -17,9 +18,9 @@ pub struct FrameLimits {
 
 #[derive(Debug, Default)]
 pub struct Framer {
-    /// So many bytes are known to hold no end of a line.
+    /// How many bytes have already been searched without finding a line end.
     scanned: usize,
-    /// What is still to come of a data block that is dropped.
+    /// The remaining length of a data block that is being discarded.
     dropping: usize,
     /// The connection's first byte decides its protocol.
     is_binary: Option<bool>,
@@ -28,17 +29,17 @@ pub struct Framer {
 #[derive(Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "nearly every frame is a request, and none is kept")]
 pub enum Arrival<'a> {
-    /// More bytes have to come: at least so many.
+    /// At least this many more bytes are needed.
     Incomplete(usize),
-    /// So many bytes are to be consumed, and mean nothing.
+    /// This many bytes must be consumed and ignored.
     Dropped(usize),
-    /// A request of `len` bytes, which are to be consumed. `text` is its line without the end.
+    /// A request of `len` bytes, which must be consumed. `text` is its line without the terminator.
     Request { text: &'a [u8], line: Line<'a>, data: ValueBlock<'a>, len: usize },
-    /// The same in the binary protocol.
+    /// A binary-protocol request of `len` bytes, which must be consumed.
     Binary { packet: Packet<'a>, len: usize },
-    /// A binary header is invalid. Nothing behind it can be understood.
+    /// A binary header is invalid. The rest of the stream cannot be parsed.
     Malformed(Header),
-    /// The line is too long. Nothing behind it can be understood.
+    /// The line is too long. The rest of the stream cannot be parsed.
     Endless,
 }
 
@@ -46,14 +47,14 @@ pub enum Arrival<'a> {
 pub enum ValueBlock<'a> {
     None,
     Block(&'a [u8]),
-    /// It is dropped as it arrives: it is too large, or its line is refused.
+    /// The block is discarded as it arrives, because it is too large or its line was refused.
     Dropped,
-    /// It does not end where its line says.
+    /// The block does not end at the length that its line declared.
     BadEnd,
 }
 
 impl Framer {
-    /// The frame with which these bytes begin. They begin where the last frame ended.
+    /// Returns the frame at the start of `bytes`, which must begin where the last frame ended.
     pub fn next<'a>(&mut self, bytes: &'a [u8], limits: FrameLimits) -> Arrival<'a> {
         match bytes.first() {
             None => return Arrival::Incomplete(1),

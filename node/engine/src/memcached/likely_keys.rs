@@ -1,15 +1,15 @@
-//! The keys that the next requests are probably about, found without parsing these.
+//! Guesses the keys of the next requests without fully parsing them.
 //!
-//! Only for loading their entries early: a wrong guess costs time and nothing else.
+//! Used only to prefetch their entries, so a wrong guess costs nothing but time.
 
 use super::binary::{Header, REQUEST_MAGIC};
 use super::{Words, data_length, find};
 
 #[derive(Clone, Debug)]
 pub struct LikelyKeys<'a> {
-    /// What is left of a line with many keys.
+    /// The remaining keys of a multi-key line.
     pub keys: Words<'a>,
-    /// The requests behind it.
+    /// The requests after that line.
     pub requests: &'a [u8],
 }
 

@@ -1,8 +1,8 @@
-//! The words behind the name of a meta command: the key, the length of the data for `ms`, and flags.
+//! Parses the arguments of a meta command: the key, the data length for `ms`, and the flags.
 
 use super::{BAD_FORMAT, KEY_BYTES_MAX, Operation, StoreMode, UNKNOWN, Verb, Words, data_length, number};
 
-/// The longest flag `O`, with its letter.
+/// The maximum length of the `O` flag, including its letter.
 const OPAQUE_BYTES_MAX: usize = 32;
 
 const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
@@ -50,7 +50,7 @@ pub(super) fn parse(verb: Verb, mut words: Words<'_>) -> Result<Operation<'_>, &
     Ok(operation)
 }
 
-/// Every command takes every flag, and ignores those that mean nothing to it.
+/// Every command accepts every flag, and ignores those that do not apply to it.
 fn take_flag(operation: &mut Operation<'_>, letter: u8, token: &[u8]) -> Result<(), &'static str> {
     if operation.has(letter) {
         return Err("CLIENT_ERROR duplicate flag");

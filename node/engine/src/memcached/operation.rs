@@ -1,11 +1,12 @@
-//! What a command asks of one key. A classic command is the meta command that does the same, with other words in its reply.
+//! A memcached command's operation on one key. A classic command is represented as the equivalent meta command, and
+//! differs only in the wording of its reply.
 
 use super::Words;
 use crate::time::UnixMs;
 
 /// A larger exptime is a Unix time.
 const RELATIVE_S_MAX: u64 = 30 * 24 * 60 * 60;
-/// A later time counts as this one, so that each fits where Redis keeps an expiry.
+/// Later times are clamped to this, so that they fit in a Redis expiry.
 const UNIX_S_MAX: u64 = 1 << 36;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ pub(crate) enum StoreMode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<'a> {
     pub verb: Verb,
-    /// As the line has it, so in base64 after the flag `b`. Empty for the classic commands with many keys.
+    /// The key as written in the line, so in base64 with the flag `b`. Empty for the classic multi-key commands.
     pub key: &'a [u8],
     /// The flags of a meta command as they were written. `None` for a classic command.
     pub(crate) meta: Option<&'a [u8]>,
@@ -41,9 +42,9 @@ pub struct Operation<'a> {
     pub(crate) mode: StoreMode,
     /// `T`.
     pub(crate) exptime: Option<i64>,
-    /// `N`: the exptime of an item that is made on a miss.
+    /// `N`: the exptime of an item that is created on a miss.
     pub(crate) vivify: Option<i64>,
-    /// `R`: an item that ends before this exptime is to be refilled.
+    /// `R`: an item that expires before this exptime should be refilled.
     pub(crate) recache: Option<i64>,
     /// `F`.
     pub(crate) client_flags: u32,
@@ -76,7 +77,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The row of the table of commands that executes it. Users have their rights by these.
+    /// The name of the command that executes this operation. ACL permissions apply to these names.
     #[must_use]
     pub fn command(&self) -> &'static str {
         match self.verb {
@@ -103,7 +104,7 @@ impl<'a> Operation<'a> {
         Self { letters: self.letters & !bit(letter), ..self.clone() }
     }
 
-    /// Whether it stores its value whatever the key holds.
+    /// Whether it stores its value unconditionally.
     #[must_use]
     pub fn is_plain_set(&self) -> bool {
         self.verb == Verb::Store && self.mode == StoreMode::Set && self.compare.is_none()
@@ -115,7 +116,8 @@ impl<'a> Operation<'a> {
         (self.meta.is_some() && !self.has(b'q')).then(|| self.reply_line(b"EN", |_, _| {}))
     }
 
-    /// A code, and the flags that the request wants back in their order. `describe` writes those that tell of the item.
+    /// Builds a reply line from a code and the flags that the request asked for, in its order. `describe` writes the
+    /// flags that describe the item.
     pub(crate) fn reply_line(&self, code: &[u8], mut describe: impl FnMut(u8, &mut Vec<u8>)) -> Vec<u8> {
         let mut line = Vec::with_capacity(64);
         line.extend_from_slice(code);
@@ -133,7 +135,7 @@ impl<'a> Operation<'a> {
         line
     }
 
-    /// Whether a flag is written before `T`, and so is about the expiry that the item had.
+    /// Whether a flag comes before `T`, and so refers to the item's expiry before the update.
     pub(crate) fn precedes_touch(&self, letter: u8) -> bool {
         let mut letters = self.flags().filter_map(|flag| flag.first().copied());
         letters.find(|found| *found == letter || *found == b'T') == Some(letter)
@@ -148,7 +150,7 @@ fn bit(letter: u8) -> u64 {
     if letter.is_ascii_alphabetic() { 1 << (letter - b'A') } else { 0 }
 }
 
-/// When an item with this exptime ends: never for 0, and at once for a negative one.
+/// When an item with this exptime expires: never for 0, and immediately for a negative one.
 pub(crate) fn instant_of(exptime: i64, now: UnixMs) -> Option<UnixMs> {
     match u64::try_from(exptime) {
         Ok(0) => None,

@@ -1,4 +1,5 @@
-//! The compact forms of small collections: listpacks and what came before them. Each is one string of bytes that holds a series of items.
+//! The compact encodings of small collections: listpacks and their predecessors. Each is one byte string that holds a
+//! series of items.
 
 /// An item: bytes as they are, or an integer that stands for its text.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub(super) fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     Some(*taken)
 }
 
-/// A little-endian integer of so many bytes.
+/// Reads a little-endian signed integer of `len` bytes.
 fn take_int(rest: &mut &[u8], len: usize) -> Option<i64> {
     let bytes = take(rest, len)?;
     let raw = bytes.iter().rev().fold(0u64, |value, byte| value << 8 | u64::from(*byte));
@@ -227,14 +228,14 @@ impl ListpackWriter {
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.bytes.push(0xff);
         let total = (self.bytes.len() as u32).to_le_bytes();
-        // More items than the header can say are counted by whoever reads.
+        // If the count does not fit in the header, it saturates, and readers count the items themselves.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX).to_le_bytes();
         let header = total.into_iter().chain(count);
         self.bytes.iter_mut().zip(header).for_each(|(byte, value)| *byte = value);
         self.bytes
     }
 
-    /// Behind an item goes its length, 7 bits a byte, to be read backwards.
+    /// Appends the item's length, 7 bits per byte, encoded to be read backwards.
     fn end_item(&mut self, start: usize) {
         let len = self.bytes.len() - start;
         let bytes = back_length_bytes(len, self.pads_lengths);

@@ -1,4 +1,4 @@
-//! Why data from another server cannot be loaded, in words for the user.
+//! User-facing errors for data from another server that cannot be loaded.
 
 use std::io;
 
@@ -48,7 +48,7 @@ impl BadRdb {
         }
     }
 
-    /// Why `input` has failed, in the value of `key` or between values.
+    /// Converts the fault of `input` into an error. `key` is the key whose value was being read, if any.
     pub(super) fn of_input(input: &mut Input<'_>, key: Option<&[u8]>) -> Self {
         let offset = input.offset();
         match (std::mem::take(&mut input.fault), key.map(quoted)) {

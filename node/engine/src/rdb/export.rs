@@ -26,7 +26,7 @@ use crate::time::UnixMs;
 
 /// About how much data is read each time a lane is locked.
 const STEP_BYTES: usize = 128 << 10;
-/// Looking at a key counts as reading this many bytes.
+/// Examining a key counts as reading this many bytes.
 const KEY_COST_BYTES: usize = 64;
 /// A key that takes more memory is read in several steps.
 const LARGE_KEY_BYTES: usize = 1 << 20;
@@ -47,7 +47,8 @@ pub struct ExportRequest {
     pub bytes_max: u64,
 }
 
-/// The process around an export. No lane is locked when these methods are called, and an error ends the export.
+/// The environment in which an export runs. No lane is locked when these methods are called, and an error ends the
+/// export.
 pub trait ExportHost {
     fn now(&self) -> UnixMs;
 
@@ -61,7 +62,7 @@ pub trait ExportHost {
     fn copy_bytes_max(&self) -> usize;
 }
 
-/// Fails while the cluster's data is not yet its own.
+/// Fails while the cluster is being restored or is still following a source.
 pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
     match (&ring.settings.restoring, &ring.settings.following) {
         (None, _) => Ok(()),
@@ -71,8 +72,8 @@ pub fn check_serving(ring: &Ring) -> Result<(), ExportError> {
 }
 
 impl Engine {
-    /// Writes the keys of some slots to `host`, and returns the last slot that it has read. It blocks, and the log has
-    /// to keep records meanwhile.
+    /// Writes the keys of the requested slots to `host`, and returns the last slot that it has read. It blocks, and the
+    /// log must retain records meanwhile.
     pub fn export(&self, request: ExportRequest, host: &mut dyn ExportHost) -> Result<(Slot, Summary), ExportError> {
         let mut export = Export {
             engine: self,
@@ -120,7 +121,7 @@ struct ColdKey {
 }
 
 impl<'a> Export<'a> {
-    /// Writes keys of a slot from a hash on. Returns the hash at which to continue.
+    /// Writes keys of a slot, starting at the hash `from`. Returns the hash at which to continue.
     fn step(&mut self, slot: Slot, from: u64) -> Result<Option<u64>, ExportError> {
         let (mut cold, mut large) = (Vec::new(), Vec::new());
         let (mut bytes, mut last, mut next) = (0, None, None);
@@ -190,7 +191,7 @@ impl<'a> Export<'a> {
         next
     }
 
-    /// Writes what comes before a value.
+    /// Writes the opcodes, the type and the key that precede a value.
     fn begin_entry(&mut self, entry: &Entry, value: ValueRef<'_>, version: RdbVersion) {
         self.summary.count(entry, value);
         if self.db.replace(entry.db()) != Some(entry.db()) {

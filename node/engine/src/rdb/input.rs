@@ -1,4 +1,5 @@
-//! Numbers and strings from a file or a DUMP payload. Each function returns `None` if it fails, and `fault` says why.
+//! Reads numbers and strings from a file or a DUMP payload. Each function returns `None` on failure, with the reason in
+//! `fault`.
 
 use std::io::{self, BufRead};
 
@@ -27,7 +28,7 @@ pub(super) struct Input<'a> {
     /// How much of the reader's buffer has been parsed. It is consumed in one step, which keeps the checksum fast.
     parsed: usize,
     consumed: u64,
-    /// Of the consumed bytes of a file. A payload is checked before it is parsed.
+    /// The checksum of the bytes consumed from a file. `None` for a payload, which is verified before it is parsed.
     checksum: Option<Box<crc_fast::Digest>>,
     compressed: Vec<u8>,
     string_bytes_max: usize,
@@ -105,7 +106,7 @@ impl<'a> Input<'a> {
         Some(self.checksum.as_ref()?.finalize())
     }
 
-    /// Passes the next `len` bytes to `sink`, in one or more parts. So a damaged length reserves no memory.
+    /// Passes the next `len` bytes to `sink`, in one or more parts, so that a corrupt length causes no allocation.
     #[inline]
     fn pass(&mut self, mut len: usize, mut sink: impl FnMut(&[u8])) -> Option<()> {
         while len > 0 {

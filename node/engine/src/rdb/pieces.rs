@@ -16,7 +16,8 @@ use crate::time::UnixMs;
 const PIECE_BYTES: usize = 1 << 20;
 const OPEN_PIECES_BYTES: usize = 8 << 20;
 
-/// Each shard must get its pieces in order. Every key replaces an earlier one. After an error the pieces are void.
+/// Each shard must receive its pieces in order. Every key replaces an earlier one of the same name. After an error, the
+/// pieces must be discarded.
 #[derive(Debug)]
 pub struct Pieces {
     /// For each slot, an index into `open`. Keys of other slots are dropped.
@@ -151,7 +152,7 @@ impl Pieces {
 }
 
 impl OpenPiece {
-    /// Returns the piece if that has filled it.
+    /// Adds an effect, and returns the piece if it is now full.
     fn push(&mut self, effect: &Effect<'_>) -> Option<(ShardId, Bytes)> {
         self.writer.push(effect);
         (self.writer.len() >= self.full_bytes).then(|| {

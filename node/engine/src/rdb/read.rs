@@ -1,4 +1,4 @@
-//! Reads a value element by element: each type in all its forms becomes the changes that make it.
+//! Reads a value element by element, and translates each type and encoding into the changes that recreate it.
 
 pub(super) mod foreign;
 mod stream;
@@ -10,7 +10,7 @@ use crate::record::Change;
 use crate::resp::parse_double;
 use crate::time::UnixMs;
 
-/// Room for the strings of one element. All values of a file share it.
+/// Buffers for the strings of one element, reused for all values of a file.
 pub(super) type Buffers = [Vec<u8>; 2];
 type Visit<'a> = &'a mut dyn FnMut(Change<'_>);
 
@@ -97,7 +97,7 @@ fn set_items(mut items: Items<'_>, visit: Visit<'_>) -> Option<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FieldExpiry {
     None,
-    /// Redis writes a length before the field. 0 means no expiry, and 1 means this time.
+    /// Redis writes a length before the field. 0 means no expiry, and `n` means this base time plus `n - 1`.
     Before(u64),
     /// Valkey writes eight bytes after the value.
     After,

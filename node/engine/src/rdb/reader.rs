@@ -28,8 +28,8 @@ pub struct RdbKey<'a> {
     pub expires_at: Option<UnixMs>,
 }
 
-/// It consumes exactly the bytes of the file. What it gives is unverified until [`next_key`](Self::next_key) returns
-/// `None`, and void after any error.
+/// Consumes exactly the bytes of the file. Its output is unverified until [`next_key`](Self::next_key) returns `None`,
+/// and must be discarded after any error.
 pub struct RdbReader<'a> {
     input: Input<'a>,
     state: State,
@@ -101,7 +101,7 @@ impl<'a> RdbReader<'a> {
         self.input.offset()
     }
 
-    /// Goes to the first key that the caller has not seen, and returns the type of its value.
+    /// Advances to the first key that the caller has not seen, and returns the type of its value.
     fn advance(&mut self) -> Result<Option<u8>, BadRdb> {
         loop {
             match self.state {
@@ -172,7 +172,7 @@ impl<'a> RdbReader<'a> {
         Some(())
     }
 
-    /// The name of a migration, and its ranges of slots.
+    /// Reads the name of a slot migration and its slot ranges.
     fn read_slot_import(&mut self) -> Option<()> {
         self.input.skip_string()?;
         (0..self.input.length()?).try_for_each(|_| {

@@ -40,7 +40,7 @@ pub(super) struct Piece {
     pub(super) version: RdbVersion,
     /// See [`ExportRequest::pads_lengths`](super::export::ExportRequest::pads_lengths).
     pub(super) pads_lengths: bool,
-    /// Puts hashes and sets in hash order, in which a later piece can continue.
+    /// If set, hashes and sets are written in hash order, so that a later piece can resume.
     pub(super) seed: Option<Seed>,
     pub(super) from: Offset,
     /// The piece ends once the output is this long, but not before its first element.

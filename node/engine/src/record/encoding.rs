@@ -1,8 +1,8 @@
-//! Numbers, texts and frames as bytes.
+//! The byte encodings of numbers, strings and frames in records.
 
 use ringmaster_ring::{Database, Slot, SlotRange};
 
-/// Room in front of any content for its length.
+/// The maximum size of the length prefix before a record's content.
 pub(super) const FRAME_BYTES_MAX: usize = 10;
 
 #[cfg(test)]
@@ -10,7 +10,7 @@ pub(crate) fn write_frame(content: &[u8], out: &mut Vec<u8>) {
     write_bytes(content, out);
 }
 
-/// The content of the first record, and the bytes behind its frame. `None` at the end, or if the frame is cut off.
+/// The content of the first record, and the bytes after its frame. `None` at the end, or if the frame is truncated.
 pub(crate) fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut rest = bytes;
     let content = take_bytes(&mut rest)?;
@@ -24,7 +24,7 @@ pub(crate) fn write_varint(value: u64, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes a value as a varint into the beginning of `room`, and returns these bytes.
+/// Encodes a varint at the start of `buffer`, and returns the bytes written.
 pub(super) fn varint(mut value: u64, room: &mut [u8; FRAME_BYTES_MAX]) -> &[u8] {
     let mut len = 0;
     for place in room.iter_mut() {
@@ -62,7 +62,7 @@ pub(super) fn write_operation(op: u8, db: Database, out: &mut Vec<u8>) {
     }
 }
 
-/// `None` also for bytes that encode no database.
+/// `None` if the bytes end early or are not a valid database.
 #[inline]
 pub(super) fn take_database(rest: &mut &[u8]) -> Option<Database> {
     let first = take_u8(rest)?;

@@ -11,11 +11,11 @@ use crate::engine::Import;
 use crate::keyspace::{Extension, UsageHint};
 use crate::time::UnixMs;
 
-/// A thread keeps no longer buffer for its next record.
+/// The largest buffer that a thread keeps for its next record.
 const SPARE_BYTES_MAX: usize = 64 << 10;
 
 thread_local! {
-    /// The buffer of this thread's last record. It is still in the processor's cache, which one for each lane would not be.
+    /// The buffer of this thread's last record. It is still in the CPU cache, unlike a per-lane buffer.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -80,11 +80,11 @@ impl RecordWriter {
         self.last_key = None;
     }
 
-    /// Adds everything that another record holds. Its content has been read through before.
+    /// Appends all effects of another record, whose content must already have been validated.
     pub(crate) fn push_content(&mut self, content: &[u8]) {
         self.begin();
         self.bytes.extend_from_slice(content.get(1..).unwrap_or_default());
-        // Its first change names its key, and so does the next one that is pushed here.
+        // The appended record starts with an explicit key, and the next change pushed here must do so too.
         self.last_key = None;
     }
 

@@ -1,6 +1,6 @@
 //! Numbers as Redis reads and writes them. Clients compare these texts, so each rule here is one of Redis's own.
 
-/// The decimal text of an integer, written into the end of `room`.
+/// Writes the decimal text of an integer at the end of `buffer`, and returns it.
 pub(crate) fn write_int(value: i64, room: &mut [u8; 20]) -> &[u8] {
     let mut rest = value.unsigned_abs();
     let mut start = room.len();
@@ -49,7 +49,7 @@ pub fn parse_int(text: &[u8]) -> Option<i64> {
 
 /// A double in any form that `strtod` reads, infinities included, not-a-number excluded.
 pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
-    // Up to here a double holds every integer.
+    // A double represents every integer of this length exactly.
     if text.len() <= 15
         && let Some(integer) = parse_int(text)
     {
@@ -61,8 +61,8 @@ pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     (!value.is_nan() && (value.is_finite() || said_infinity)).then_some(value)
 }
 
-/// The shortest text that reads back as the same double, laid out as Redis does: integers without a point, and an exponent only
-/// where the plain text would be long (`fpconv_dtoa`, grisu2 with its `emit_digits`).
+/// The shortest text that reads back as the same double, laid out as Redis does: integers without a point, and an
+/// exponent only where the plain text would be long (`fpconv_dtoa`, grisu2 with its `emit_digits`).
 pub fn write_double(value: f64, out: &mut Vec<u8>) {
     if value.is_nan() {
         return out.extend_from_slice(b"nan");
@@ -120,13 +120,14 @@ pub fn write_double(value: f64, out: &mut Vec<u8>) {
     }
 }
 
-/// How many digits behind the point INCRBYFLOAT keeps (Redis prints `%.17Lf`).
+/// How many decimal places INCRBYFLOAT keeps (Redis prints `%.17Lf`).
 const FRACTION_DIGITS: usize = 17;
 
-/// The sum of two decimal texts as INCRBYFLOAT and HINCRBYFLOAT print it: no exponent, no trailing zeros, 17 digits behind the point.
+/// The sum of two decimal texts as INCRBYFLOAT and HINCRBYFLOAT print it: no exponent, no trailing zeros, at most 17
+/// decimal places.
 ///
-/// Redis adds in 80-bit long doubles, which Rust does not have. Decimal fixed point is at least as exact where both summands are below
-/// 10^20; beyond that this adds as doubles. `None`: not a number, or the sum is not finite.
+/// Redis adds in 80-bit long doubles, which Rust does not have. Decimal fixed point is at least as exact where both
+/// summands are below 10^20; beyond that this adds as doubles. `None`: not a number, or the sum is not finite.
 pub(crate) fn fixed_add(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let (exact_a, exact_b) = (parse_double(a)?, parse_double(b)?);
     if let (Some(a), Some(b)) = (parse_fixed(a), parse_fixed(b)) {
@@ -168,7 +169,7 @@ fn parse_fixed(text: &[u8]) -> Option<i128> {
     let scaled = if shift >= 0 {
         digits.checked_mul(power?)?
     } else if let Some(power) = power {
-        // Round half away from zero, as printf does to the last digit for all that matters here.
+        // Round half away from zero, which matches printf's last digit in all cases that matter here.
         let rest = digits % power;
         digits / power + i128::from(rest >= power - rest)
     } else {

@@ -1,14 +1,14 @@
-//! Replies: one buffer a connection, into which commands write.
+//! Replies: one buffer per connection, into which commands write.
 
 use super::text::push_line;
 use super::{write_double, write_int};
 
-/// Buffers of so many bytes grow slowly.
+/// Buffers of at least this size grow by a quarter instead of doubling.
 const LONG_BYTES: usize = 1 << 20;
-/// A long string is copied in pieces of this size. For longer ones glibc takes an instruction that on AMD's processors needs nearly twice the time for
-/// bytes that are in no cache.
+/// A long string is copied in pieces of this size. For longer copies glibc uses an instruction that, on AMD processors,
+/// takes nearly twice as long for uncached bytes.
 const PIECE_BYTES: usize = 2 << 10;
-/// What a bulk string has around it, at most.
+/// The maximum size of a bulk string's header and terminator.
 const FRAME_BYTES_MAX: usize = 25;
 
 /// Which version of RESP a connection has agreed on with HELLO.
@@ -21,11 +21,11 @@ pub enum Protocol {
 
 /// Encoded replies in the order in which they were written.
 ///
-/// It knows the connection's protocol, so that a command states what it means (a map, a set, a double) and the buffer chooses how
-/// RESP2 or RESP3 says it.
+/// The buffer stores the connection's protocol. A command writes a logical type (a map, a set, a double), and the
+/// buffer encodes it for RESP2 or RESP3.
 ///
-/// It may be given a limit. What is written once it is longer than that is dropped: no such reply can be given, and whoever finds it so long
-/// has to end the connection or the script that it is for.
+/// The buffer can have a size limit. Once it exceeds the limit, further writes are dropped and the reply is unusable. A
+/// caller that finds it too long must close the connection or abort the script that it is for.
 #[derive(Debug)]
 pub struct ReplyBuf {
     bytes: Vec<u8>,
@@ -87,13 +87,13 @@ impl ReplyBuf {
         self.bytes.len() > self.bytes_max
     }
 
-    /// How many bytes may still be written before it is too long.
+    /// How many more bytes may be written before the limit is exceeded.
     #[must_use]
     pub fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.bytes.len())
     }
 
-    /// What it has room for, in bytes.
+    /// The allocated capacity, in bytes.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
@@ -104,12 +104,13 @@ impl ReplyBuf {
         self.protocol
     }
 
-    /// Holds for replies written from now on (HELLO answers in the protocol it asks for).
+    /// Applies to replies written from now on (HELLO replies in the protocol that it requests).
     pub fn set_protocol(&mut self, protocol: Protocol) {
         self.protocol = protocol;
     }
 
-    /// From now on messages can be told from replies in RESP2, too. For a reader that turns them into what RESP2 has for them.
+    /// From now on, encodes push messages distinguishably from replies in RESP2 too. The reader must convert them back
+    /// to RESP2 arrays.
     pub fn mark_pushes(&mut self) {
         self.marks_pushes = true;
     }
@@ -134,12 +135,12 @@ impl ReplyBuf {
         &self.bytes
     }
 
-    /// Takes back what was written after the buffer was `len` bytes long.
+    /// Discards everything after the first `len` bytes.
     pub fn truncate(&mut self, len: usize) {
         self.bytes.truncate(len);
     }
 
-    /// Writes encoded replies before what is there from `at` on.
+    /// Inserts encoded replies at the offset `at`.
     pub fn insert(&mut self, at: usize, bytes: &[u8]) {
         if !self.is_too_long() {
             let at = at.min(self.bytes.len());
@@ -151,18 +152,18 @@ impl ReplyBuf {
         self.bytes.clear();
     }
 
-    /// Empties it, and gives its memory back.
+    /// Empties the buffer and frees its memory.
     pub fn shrink(&mut self) {
         self.bytes = Vec::new();
     }
 
-    /// Empties it, and has it go on in the memory of this buffer.
+    /// Empties the buffer, and uses the allocation of `buffer` from now on.
     pub fn reuse(&mut self, buffer: Vec<u8>) {
         self.bytes = buffer;
         self.bytes.clear();
     }
 
-    /// Takes everything out. The protocol stays.
+    /// Takes the bytes out, leaving the buffer empty. The protocol is unchanged.
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.bytes)
@@ -177,15 +178,15 @@ impl ReplyBuf {
         self.bytes.extend_from_slice(b"+OK\r\n");
     }
 
-    /// The same for a text that scripts made ([`text_of`](super::text_of)); line ends in it become spaces.
+    /// `+text`, for text produced by a script (see [`text_of`](super::text_of)). Line ends in it become spaces.
     pub fn status(&mut self, text: &str) {
         self.bytes.push(b'+');
         push_line(text, &mut self.bytes);
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// `-text`. The text begins with its code (`ERR …`, `WRONGTYPE …`); what a client sent is in it by [`text_of`](super::text_of). Line
-    /// ends become spaces; at its end there are none.
+    /// `-text`. The text begins with its code (`ERR …`, `WRONGTYPE …`), and must embed client input through
+    /// [`text_of`](super::text_of). Trailing line ends are removed, and others become spaces.
     pub fn error(&mut self, text: &str) {
         self.bytes.push(b'-');
         push_line(text.trim_end_matches(['\r', '\n']), &mut self.bytes);
@@ -216,7 +217,7 @@ impl ReplyBuf {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// One bulk string of all these bytes.
+    /// One bulk string that is the concatenation of `parts`.
     #[inline]
     pub(crate) fn bulk_of<const N: usize>(&mut self, parts: [&[u8]; N]) {
         if self.is_too_long() {
@@ -265,7 +266,7 @@ impl ReplyBuf {
         }
     }
 
-    /// A double that is written already.
+    /// A double that is already formatted as text.
     pub fn decimal(&mut self, text: &str) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
@@ -273,7 +274,8 @@ impl ReplyBuf {
         }
     }
 
-    /// Text with a format (`txt`, `mkd`) in RESP3, a bulk string in RESP2. A format has three letters: what is missing are spaces.
+    /// Text with a format (`txt`, `mkd`) in RESP3, a bulk string in RESP2. The format is padded with spaces to three
+    /// letters.
     pub fn verbatim(&mut self, format: impl AsRef<[u8]>, text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -340,7 +342,7 @@ impl ReplyBuf {
     fn number_line(&mut self, kind: u8, value: i64) {
         match value {
             _ if self.is_too_long() => {}
-            // As most are.
+            // Fast path: most numbers have one digit.
             digit @ 0..10 => self.bytes.extend_from_slice(&[kind, b'0' + digit as u8, b'\r', b'\n']),
             two @ 10..100 => {
                 let (tens, ones) = (two as u8 / 10, two as u8 % 10);
@@ -364,7 +366,8 @@ impl ReplyBuf {
     }
 }
 
-/// Makes room for so many more bytes. A long buffer grows by a quarter: doubled, it would take up to twice the memory that it needs.
+/// Reserves `more` bytes in a long buffer, growing it by a quarter. Doubling would use up to twice the memory that it
+/// needs.
 #[inline]
 pub fn reserve_for(bytes: &mut Vec<u8>, more: usize) {
     if more > bytes.capacity().saturating_sub(bytes.len()) && bytes.capacity() >= LONG_BYTES {

@@ -1,15 +1,16 @@
 //! Requests: arrays of bulk strings, and inline commands for people with a terminal.
 //!
-//! The parser looks at each byte once, however the bytes arrive in pieces, and copies none but the quoted words of an inline
-//! command. Source of the format: the RESP specification (redis.io/docs/reference/protocol-spec); error texts are those of Redis,
-//! since clients and test suites match on them.
+//! The parser looks at each byte once, however the bytes arrive in pieces, and copies none but the quoted words of an
+//! inline command. Source of the format: the RESP specification (redis.io/docs/reference/protocol-spec); error texts
+//! are those of Redis, since clients and test suites match on them.
 
 use std::ops::Range;
 
-/// For how many arguments there is room from the start.
+/// The most arguments to reserve space for before any has arrived.
 const ARGS_RESERVED: usize = 64;
 
-/// How large one request may be. Every limit refuses with a [`ProtocolError`], after which the connection must be closed.
+/// How large one request may be. Every limit refuses with a [`ProtocolError`], after which the connection must be
+/// closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParseLimits {
     /// The longest single argument.
@@ -40,12 +41,13 @@ impl Default for ParseLimits {
     }
 }
 
-/// What is known about the request at the front of a buffer.
+/// The result of parsing the request at the front of a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed {
     /// The request has not arrived in full.
     Incomplete,
-    /// The first `consumed` bytes were a request. It has no arguments if it was an empty line or an empty array: ignore it then.
+    /// The first `consumed` bytes were a request. An empty line or an empty array gives a request without arguments,
+    /// which should be ignored.
     Complete { consumed: usize },
 }
 
@@ -78,9 +80,9 @@ pub enum ProtocolError {
 
 /// Finds the arguments of one request after another in a connection's buffer.
 ///
-/// The buffer given to [`advance`](Self::advance) must always begin with the first byte of the present request; bytes may be added
-/// at its end between calls. After [`Parsed::Complete`], read [`args`](Self::args), then drop `consumed` bytes from the front of the
-/// buffer and call again: the next call begins a new request.
+/// The buffer given to [`advance`](Self::advance) must always begin with the first byte of the present request; bytes
+/// may be added at its end between calls. After [`Parsed::Complete`], read [`args`](Self::args), then drop `consumed`
+/// bytes from the front of the buffer and call again: the next call begins a new request.
 #[derive(Debug, Default)]
 pub struct RequestParser {
     state: State,
@@ -112,7 +114,7 @@ impl RequestParser {
         Self::default()
     }
 
-    /// Reads on. An error is final: the stream has lost its framing.
+    /// Continues parsing. An error is final, because the stream has lost its framing.
     pub fn advance(&mut self, buf: &[u8], limits: &ParseLimits) -> Result<Parsed, ProtocolError> {
         if self.state == State::Done {
             self.state = State::Start;
@@ -153,7 +155,8 @@ impl RequestParser {
                         Some(_) => return Err(ProtocolError::InvalidCrlf),
                     }
                     if self.args.len() == self.args.capacity() {
-                        // The number of arguments is only the peer's claim: there is room for as many again as have arrived, at most.
+                        // The peer only claims the argument count, so at most double the capacity for the arguments
+                        // that have arrived.
                         self.args.reserve_exact(missing.min(self.args.len().max(ARGS_RESERVED)));
                     }
                     self.args.push(self.at..end);
@@ -171,13 +174,14 @@ impl RequestParser {
         ranges.iter().map(move |range| source.get(range.clone()).unwrap_or_default())
     }
 
-    /// The same as ranges, and of what: not of the buffer after an inline request, whose words are not as they came.
+    /// The arguments as ranges, with the bytes that they index. These are `buf`, or the unquoted words of an inline
+    /// request.
     #[must_use]
     pub fn ranges<'a>(&'a self, buf: &'a [u8]) -> (&'a [u8], &'a [Range<usize>]) {
         (if self.inline { &self.unquoted } else { buf }, &self.args)
     }
 
-    /// Whether it has found the beginning of an array and waits for the rest.
+    /// Whether the parser is in the middle of an array.
     #[must_use]
     pub fn is_amid(&self) -> bool {
         matches!(self.state, State::Args { .. } | State::Bulk { .. })
@@ -189,8 +193,8 @@ impl RequestParser {
         self.inline
     }
 
-    /// How long the buffer must at least grow before [`advance`](Self::advance) can find more, if that is known: to reserve room
-    /// for a large argument at once.
+    /// The minimum buffer length at which [`advance`](Self::advance) can make progress, if known. Lets the caller
+    /// reserve space for a large argument in one step.
     #[must_use]
     pub fn bytes_wanted(&self) -> Option<usize> {
         match self.state {
@@ -199,7 +203,7 @@ impl RequestParser {
         }
     }
 
-    /// What it holds besides the buffer it is given, in bytes.
+    /// The parser's own memory use in bytes, excluding the caller's buffer.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.args.capacity().saturating_mul(size_of::<Range<usize>>()).saturating_add(self.unquoted.capacity())
@@ -210,7 +214,9 @@ impl RequestParser {
         Parsed::Complete { consumed: self.at }
     }
 
-    /// The rest of a `*…\r\n` or `$…\r\n` line that begins at `self.at`, without its first byte; moves behind it.
+    /// Returns the `*…\r
+    /// ` or `$…\r
+    /// ` line at `self.at` without its first byte and terminator, and advances past it.
     fn line<'a>(
         &mut self,
         buf: &'a [u8],
@@ -218,7 +224,7 @@ impl RequestParser {
         too_big: ProtocolError,
     ) -> Result<Option<&'a [u8]>, ProtocolError> {
         let rest = buf.get(self.at.saturating_add(1)..).unwrap_or_default();
-        // A length has at most 20 digits, so this looks at a few bytes again at most.
+        // A length has at most 20 digits, so a retry rescans only a few bytes.
         let Some(end) = rest.iter().take(limits.inline_bytes_max).position(|&b| b == b'\r') else {
             return if rest.len() >= limits.inline_bytes_max { Err(too_big) } else { Ok(None) };
         };
@@ -254,14 +260,16 @@ impl RequestParser {
     }
 }
 
-/// Whoever can make a browser or a server send an HTTP request to this port must not have its body executed as commands.
+/// Detects HTTP, so that an attacker who makes a browser or a server send a request to this port cannot have its body
+/// executed as commands.
 fn is_http(line: &[u8]) -> bool {
     let begins_with = |word: &[u8]| line.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
     begins_with(b"POST ") || begins_with(b"Host:")
 }
 
-/// Takes a whole request apart at once: appends the ranges of its arguments, and says how long it is. Only one of the usual form, with short
-/// arguments; of anything else it says nothing, and a [`RequestParser`] finds out what it is.
+/// Fast path that parses a whole request in one call: appends the ranges of its arguments, and returns its length. It
+/// handles only complete arrays with short arguments. For anything else it returns `None`, and the caller uses a
+/// [`RequestParser`].
 pub fn short_request(buf: &[u8], limits: &ParseLimits, ranges: &mut Vec<Range<usize>>) -> Option<usize> {
     let known = ranges.len();
     let (count, mut at) = short_length(buf, 0, b'*').filter(|(count, _)| *count <= limits.args_max)?;
@@ -279,7 +287,7 @@ pub fn short_request(buf: &[u8], limits: &ParseLimits, ranges: &mut Vec<Range<us
     Some(at)
 }
 
-/// A length of up to three digits in a whole line, and where the next line begins.
+/// Parses a complete length line of up to three digits. Returns the length, and where the next line begins.
 fn short_length(buf: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let (&first, line) = buf.get(at..)?.split_first()?;
     let digit = |byte: &u8| usize::from(byte - b'0');
@@ -314,7 +322,8 @@ fn bulk_length(line: &[u8], limits: &ParseLimits) -> Result<usize, ProtocolError
     }
 }
 
-/// Splits an inline request into words as a shell would: `"…"` with `\n \r \t \b \a \xHH` escapes, `'…'` with `\'` only.
+/// Splits an inline request into words as a shell would: `"…"` with `
+///  \r \t \b \a \xHH` escapes, `'…'` with `\'` only.
 fn split_words(line: &[u8], out: &mut Vec<u8>, words: &mut Vec<Range<usize>>) -> Result<(), ProtocolError> {
     let mut bytes = line.iter().copied().peekable();
     loop {

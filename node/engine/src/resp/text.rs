@@ -1,12 +1,12 @@
-//! Bytes of clients within texts: an error repeats what it refuses, and that need not be UTF-8.
+//! Embeds client bytes in strings: an error message quotes the input that it rejects, which need not be UTF-8.
 //!
-//! A byte that is no part of a character is kept as one of 128 characters that Unicode leaves to whoever wants them, and becomes a byte again
-//! where the text is written. Where those characters themselves come from a client, their bytes are kept like that.
+//! A byte that is not valid UTF-8 is mapped to one of 128 private-use characters, and back to the byte when the text is
+//! written. If a client sends those characters themselves, their bytes are escaped in the same way.
 
-/// The character that stands for byte 0; those of 128 to 255 are used.
+/// The private-use character that would stand for byte 0. Only those for bytes 128 to 255 are used.
 const STAND_IN: u32 = 0xf700;
 
-/// What a client sent, as a part of an error: up to the first zero, where texts end in Redis.
+/// Converts client bytes for use in an error message. Stops at the first NUL, as Redis's C strings do.
 #[must_use]
 pub fn text_of(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());

@@ -1,4 +1,4 @@
-//! Responses of the binary protocol, and how they follow from the replies of the `MC.*` commands.
+//! Responses of the binary protocol, and their translation from the replies of the `MC.*` commands.
 
 use super::{Command, HEADER_BYTES, Header};
 use crate::memcached::{Words, number};
@@ -58,7 +58,7 @@ impl From<Status> for Response<'_> {
 }
 
 impl Header {
-    /// Writes a response to this request, unless the request is quiet about that outcome.
+    /// Writes a response to this request, unless it is a quiet command that suppresses this status.
     pub fn respond(&self, Response { status, cas, extras, key, value }: Response<'_>, output: &mut Vec<u8>) {
         if self.quiet_status() == Some(status) {
             return;

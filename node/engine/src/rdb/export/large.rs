@@ -1,7 +1,7 @@
 //! Exports a key that is too large to encode while its lane stays locked.
 //!
-//! RDB puts a collection's length first, so the value has to stand still while it is written. It is therefore copied
-//! as a full sync would copy it: in pieces, with its changes from the log. Without memory for that, it is read in
+//! RDB puts a collection's length first, so the value must not change while it is written. It is therefore copied as a
+//! full sync would copy it: in pieces, with its changes from the log. If there is no memory for a copy, it is read in
 //! place, and a write to it fails the export.
 
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl Export<'_> {
                 Err(WalkError::BadRecord(_) | WalkError::Unreadable(_)) => return Err(ExportError::Unreadable),
             }
         }
-        // The slot may have left before the copy began.
+        // The slot may have migrated away before the copy began.
         drop(self.lock(key.slot)?);
         Ok(Some(copy))
     }

@@ -1,4 +1,4 @@
-//! What an export has found, what an RDB file cannot hold of that, and why an export fails.
+//! The summary of an export, including the data that an RDB file cannot represent, and the errors of an export.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub enum ExportError {
     ReaderGone,
 }
 
-/// Something that not every RDB file can hold.
+/// A kind of data that some or all RDB versions cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Loss {
     Tags,
@@ -60,7 +60,7 @@ pub struct Affected {
 pub struct ExportedLibrary {
     pub name: String,
     pub code: Vec<u8>,
-    /// Their names, in lower case.
+    /// The names of its functions, in lower case.
     pub functions: Vec<String>,
 }
 

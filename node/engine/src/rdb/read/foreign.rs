@@ -1,4 +1,4 @@
-//! Skips what has no counterpart here: the data of modules, and the arrays of Redis 8.8.
+//! Skips the data that Ringmaster does not support: module data, and the arrays of Redis 8.8.
 
 use crate::rdb::input::Input;
 use crate::rdb::kind;
@@ -7,7 +7,7 @@ pub(in crate::rdb) fn is_foreign(kind: u8, input: &Input<'_>) -> bool {
     kind == kind::MODULE_2 || kind == kind::ARRAY && input.is_redis_dialect()
 }
 
-/// Skips such a value, and describes it for a message.
+/// Skips a module value or an array, and describes it for an error message.
 pub(in crate::rdb) fn skip_value(kind: u8, input: &mut Input<'_>) -> Option<String> {
     if kind == kind::ARRAY {
         return skip_array(input).map(|()| "an array".to_owned());
@@ -17,7 +17,7 @@ pub(in crate::rdb) fn skip_value(kind: u8, input: &mut Input<'_>) -> Option<Stri
     Some(format!("a value of the module type {name}"))
 }
 
-/// Skips what modules have attached to a key.
+/// Skips the metadata that modules have attached to a key.
 pub(in crate::rdb) fn skip_key_metadata(input: &mut Input<'_>) -> Option<()> {
     for _ in 0..input.length()? {
         let _class: [u8; 4] = input.array()?;

@@ -56,7 +56,7 @@ fn read_entries(input: &mut Input<'_>, [node, fields]: &mut Buffers, visit: Visi
     for _ in 0..input.length()? {
         let first_id = raw_id(*input.string(node)?.first_chunk()?);
         read_node(first_id, Form::Listpack.open(input.string(node)?)?, fields, |id, fields| {
-            // Names that entries share are stored once, so a short payload could fill any memory.
+            // Field names that entries share are stored only once, so a short payload could expand without limit.
             bytes = bytes.saturating_add(fields.len());
             if bytes > input.bytes_max {
                 return input.fail(Fault::TooLarge);

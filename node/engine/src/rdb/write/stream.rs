@@ -66,7 +66,7 @@ fn write_node(first_id: EntryId, first: &Fields<'_>, entries: &[(EntryId, Fields
     for (id, fields) in entries {
         let same = fields.clone().step_by(2).eq(shared.iter().map(Vec::as_slice));
         node.push_int(if same { SAME_FIELDS } else { 0 });
-        // Ids are written as what they are ahead of the first one; sequences may lie before.
+        // IDs are written as differences from the first ID. The difference in sequence may be negative.
         node.push_int(id.ms.wrapping_sub(first_id.ms).cast_signed());
         node.push_int(id.seq.wrapping_sub(first_id.seq).cast_signed());
         let words = fields.clone().count();
