@@ -1,4 +1,5 @@
-//! What clients will say of the certificate that members are to have, by the same code by which members read it. Its key stays here.
+//! Validates the members' TLS certificate as clients would, using the parser that members use. The private key never
+//! leaves this module.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ pub(crate) const CERTIFICATE: &str = "tls.crt";
 pub(crate) const KEY: &str = "tls.key";
 pub(crate) const CA: &str = "ca.crt";
 
-/// Judges the Secret that `tls.secretName` of a cluster names, if it is there. `host` is the name under which clients reach members.
+/// Checks the Secret in a cluster's `tls.secretName`, which may be missing. `host` is the name at which clients reach
+/// members.
 pub(crate) fn of_secret(
     name: &str,
     secret: Option<&BTreeMap<String, ByteString>>,
@@ -44,13 +46,13 @@ pub(crate) fn of_client_ca(name: &str, secret: Option<&BTreeMap<String, ByteStri
     Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable: false })
 }
 
-/// When the certificate in such a Secret expires.
+/// When the certificate in a TLS Secret expires.
 pub(crate) fn end_of(secret: &BTreeMap<String, ByteString>) -> Option<Timestamp> {
     let certificate = Certificate::parse(&secret.get(CERTIFICATE)?.0, &secret.get(KEY)?.0).ok()?;
     Timestamp::from_second(i64::try_from(certificate.not_after_s).ok()?).ok()
 }
 
-/// Judges the files of a member that runs here.
+/// Checks the certificate files of a member that runs on this machine.
 pub(crate) fn of_files(files: &CertificateFiles, host: &str, now: Timestamp) -> Option<CertificateProblem> {
     let read = files.read().and_then(|(chain, key)| Certificate::parse(&chain, &key));
     judge(&files.certificate.display().to_string(), read, host, now)
@@ -59,7 +61,7 @@ pub(crate) fn of_files(files: &CertificateFiles, host: &str, now: Timestamp) -> 
 fn judge(place: &str, read: Result<Certificate, Found>, host: &str, now: Timestamp) -> Option<CertificateProblem> {
     let now_s = u64::try_from(now.as_second()).unwrap_or(0);
     let problem = match read {
-        // The certificate has to cover members that are still to come, whatever their numbers.
+        // The certificate must also cover future members, whatever their numbers.
         Ok(certificate) => certificate.problem(&names::with_numbers(host), now_s)?,
         Err(problem) => problem,
     };

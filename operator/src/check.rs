@@ -1,4 +1,4 @@
-//! Has every primary compare all its data with its replicas, for `ringmaster check`.
+//! `ringmaster check`: asks every primary to compare all its data with its replicas.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use ringmaster_ring::{Feature, MemberId, ShardId};
 
 use crate::members::{Cluster, Members, unexpected};
 
-/// From outside Kubernetes, each takes a `kubectl port-forward` process.
+/// Outside Kubernetes, each concurrent check needs a `kubectl port-forward` process.
 const CONCURRENT_SHARDS: usize = 16;
 /// A handover or a replacement interrupts a shard's check, which then starts again.
 const ATTEMPTS: usize = 3;

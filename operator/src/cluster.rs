@@ -1,4 +1,4 @@
-//! One `CacheCluster` on Kubernetes: observed, planned for, acted on. The whole of the operator on one screen.
+//! Reconciles one `CacheCluster` on Kubernetes: observe, plan, act. `reconcile` is the outline of the whole operator.
 
 mod act;
 mod addresses;
@@ -55,7 +55,7 @@ pub(crate) use refusals::said;
 pub(crate) use restore::bridge_report;
 pub(crate) use users::{Passwords, misfits, passwords};
 
-/// What every reconciliation needs.
+/// The state that all reconciliations share.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
@@ -68,27 +68,27 @@ pub(crate) struct Context {
     pub(crate) tokens: Tokens,
     pub(crate) clocks: Clocks,
     pub(crate) passwords: Passwords,
-    /// Where the members were in the last pass.
+    /// The members' endpoints as of the last reconciliation.
     pub(crate) endpoints: Recent<observe::Endpoints>,
     /// The clusters whose connection Secret was up to date a moment ago.
     pub(crate) connection_secrets: Recent<connection::Revision>,
-    /// A digest of the Services and budgets that were last found or made right.
+    /// A hash of each cluster's Services and PDBs as of the last time that they were successfully reconciled.
     pub(crate) rendered: Recent<u64>,
     pub(crate) buckets: KnownBuckets,
     /// The clusters that have backups.
     pub(crate) backups: NamedClusters,
     pub(crate) jobs: JobSettings,
-    /// How many clusters may be reconciled at the same time.
+    /// Limits how many clusters are reconciled at the same time.
     pub(crate) turns: Arc<Turns>,
 }
 
-/// For each cluster, by namespace and name, when its objects' times began by the clock of this machine. This is a
-/// cache: after a restart of the operator times count as they were written.
+/// For each cluster (by namespace and name), translates its objects' timestamps to this machine's clock. This is only a
+/// cache: after the operator restarts, timestamps are taken as written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clocks(Arc<Mutex<BTreeMap<(String, String), OwnClock>>>);
 
 impl Clocks {
-    /// How many clusters are looked after.
+    /// The number of managed clusters.
     pub(crate) fn clusters(&self) -> usize {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
@@ -111,7 +111,7 @@ pub(crate) enum ClusterError {
     Api(#[from] kube::Error),
     #[error("API request timed out: {0}")]
     Timeout(&'static str),
-    /// The log of the watch says why.
+    /// The watch logs the cause.
     #[error("the operator cannot watch nodes and would miss cordons: see its log, and check its ClusterRole")]
     NodesUnknown,
     #[error("the CRDs are older than the operator, so parts of the status are dropped: apply the CRDs of this version")]
@@ -132,7 +132,7 @@ pub(crate) enum ClusterError {
 }
 
 impl ClusterError {
-    /// Why the `present` object keeps the `wanted` one from being created.
+    /// The error for an existing object (`present`) that has the name of the `wanted` one.
     fn name_taken<K: Resource<DynamicType = ()>>(present: &K, wanted: &K) -> Self {
         let instance = |object: &K| object.labels().get("app.kubernetes.io/instance").cloned();
         let uid = |object: &K| object.labels().get(ringmaster_plan::names::LABEL_CLUSTER).cloned();
@@ -143,7 +143,7 @@ impl ClusterError {
         }
     }
 
-    /// The label by which metrics count it.
+    /// The error's label in metrics.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Api(_) | Self::CrdsOutdated => "api",
@@ -155,7 +155,7 @@ impl ClusterError {
     }
 }
 
-/// Reads a cluster, plans, and takes the steps that can be taken now.
+/// Observes a cluster, computes a plan, and executes the steps that are possible now.
 pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> Result<ActOutcome, ClusterError> {
     let found = get(&context.client, namespace, name).await?;
     if let Some(Watched::Unreadable(object)) = &found {
@@ -198,12 +198,12 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
         match identity::restore(context, &observed).await {
             Ok(true) => return Ok(ActOutcome { changed: true, ..ActOutcome::default() }),
             Ok(false) => {}
-            // The plan says that the Secret is missing.
+            // The plan reports the missing Secret.
             Err(error) => tracing::warn!(cluster = %name, %namespace, %error, "failed to restore the ring's Secret"),
         }
     }
     if is_going || observed.ring.is_none() {
-        // Members of a former cluster with this name may still hold the names of the new one's objects.
+        // Members of a former cluster with this name may still occupy names that the new cluster's objects need.
         disband(context, namespace, name, None).await?;
     }
     if !is_going {
@@ -215,7 +215,8 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     let plan = ringmaster_plan::plan(&observed, now);
     let mut outcome = act::act(context, &observed, &handles, &plan, now).await?;
     if outcome.namespace_ends {
-        // Kubernetes deletes the resource only once the pods of its namespace have gone, and these would wait for spares.
+        // Kubernetes deletes the resource only after the namespace's pods are gone, but those pods would wait for
+        // spares.
         disband(context, namespace, name, Some(&uid)).await?;
     }
     buckets::follow(context, &observed, &handles, &mut outcome).await;
@@ -241,7 +242,7 @@ fn decoded(cluster: Watched<CacheCluster>) -> Result<CacheCluster, ClusterError>
     }
 }
 
-/// Long enough for the next pass over a busy cluster, and short, because other pods may reuse the addresses.
+/// Long enough to reach the next reconciliation of a busy cluster, but short, because other pods may reuse the IPs.
 const ENDPOINTS_LIFETIME: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// How long one request to the API server may take.

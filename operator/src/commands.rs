@@ -1,4 +1,4 @@
-//! The commands that talk to Kubernetes. Outside of a cluster they are `kubectl ringmaster`: the same program by another name.
+//! The commands that talk to Kubernetes. The same program runs outside the cluster as the plugin `kubectl ringmaster`.
 
 mod backup;
 mod check;
@@ -83,7 +83,7 @@ pub(crate) fn crd(only: Option<ResourceKind>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether this process runs in a pod, and so reaches members at their own addresses.
+/// Whether this process runs in a pod, and can therefore reach members at their pod IPs.
 fn is_in_cluster() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }
@@ -101,9 +101,9 @@ async fn client() -> anyhow::Result<Client> {
 }
 
 fn with_patience(mut config: Config) -> Config {
-    // A failed reconciliation is repeated within two seconds: hidden retries would only delay that.
+    // A failed reconciliation is repeated within two seconds, and the client's own retries would only delay it.
     config.default_retry = false;
-    // Watches end after less than five minutes by themselves; one that is silent for longer is a dead connection.
+    // Watches end by themselves within five minutes, so a longer silence means a dead connection.
     config.read_timeout = Some(std::time::Duration::from_secs(300));
     config
 }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn a_connection_is_given_up_when_it_is_silent_for_longer_than_any_watch() {
         let config = with_patience(Config::new("https://127.0.0.1".parse().unwrap()));
-        // kube-runtime has the API server end each watch after 290 s.
+        // kube-runtime asks the API server to end each watch after 290 s.
         let patience = config.read_timeout.unwrap().as_secs();
         assert!((290..600).contains(&patience), "{patience} s");
     }

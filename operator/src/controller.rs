@@ -1,6 +1,6 @@
-//! Decides when each cluster is reconciled: when one of its objects changes, when a node changes in a way that matters,
-//! every second while something is under way, and every half minute in any case, or later where there are hundreds. What a
-//! reconciliation does stands in `cluster`.
+//! Decides when each cluster is reconciled: when one of its objects changes, when a node changes in a relevant way,
+//! every second while an operation is in progress, and otherwise every 30 seconds (less often with hundreds of
+//! clusters). The reconciliation itself is in `cluster`.
 
 mod turns;
 mod watched;
@@ -39,34 +39,35 @@ use crate::metrics::{self, Metrics};
 pub(crate) use turns::Turns;
 pub(crate) use watched::{Unreadable, Watched};
 
-/// The next reconciliation after a change: the step that follows may be possible at once.
+/// The requeue delay after a change, when the next step may be possible at once.
 const SOON: Duration = Duration::from_millis(200);
-/// The next reconciliation while something is under way.
+/// The requeue delay while an operation is in progress.
 const WHILE_BUSY: Duration = Duration::from_secs(1);
-/// The next reconciliation of a cluster in which nothing is under way.
+/// The requeue delay of an idle cluster.
 const IN_ANY_CASE: Duration = Duration::from_secs(30);
-/// The time between two such reconciliations, whichever clusters they are about, where there are many. So a thousand quiet clusters keep
-/// neither the operator nor the API server busy: each takes a dozen requests, and 1% of a core allows 5 ms for them.
+/// With many clusters, the average time between two idle reconciliations across all of them. This keeps a thousand
+/// quiet clusters from loading the operator or the API server: each takes a dozen requests, and 1% of a core allows 5
+/// ms for them.
 const APART: Duration = Duration::from_millis(500);
-/// The next reconciliation after a failure.
+/// The requeue delay after a failure.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
-/// Events that come within this time lead to one reconciliation.
+/// Events within this time are merged into one reconciliation.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// The next reconciliation where only time or a person can remove what the plan waits for.
+/// The requeue delay while the plan is blocked by something that only time or a person can resolve.
 const WHILE_STUCK: Duration = Duration::from_secs(5);
-/// How long to wait before an API server that does not answer at the start is asked again.
+/// The retry delay at startup while the API server does not respond.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// How to run.
+/// The operator's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
-    /// The namespaces to watch; every namespace if there is none here.
+    /// The namespaces to watch. Empty means all namespaces.
     pub(crate) namespaces: Vec<String>,
-    /// Where the Lease is kept.
+    /// The namespace of the leader election Lease.
     pub(crate) lease_namespace: String,
     pub(crate) lease: String,
     pub(crate) identity: String,
-    /// Where metrics and health are served; port 8080 of every address if there is none.
+    /// The address for metrics and health checks. Defaults to port 8080 on all addresses.
     pub(crate) listen: Option<SocketAddr>,
     pub(crate) defaults: Defaults,
     /// This program's image, which Jobs run.
@@ -78,7 +79,7 @@ pub(crate) struct Options {
 type Metadata<K> = Watched<PartialObjectMeta<K>>;
 type Trigger = Metadata<CacheCluster>;
 
-/// Runs until the process is asked to end. Without the Lease it waits for it.
+/// Runs the operator until the process is told to terminate. Clusters are reconciled only while it holds the Lease.
 pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> {
     let metrics = Arc::new(Metrics::new());
     let listener = metrics::listen(options.listen).await?;
@@ -99,8 +100,8 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
         metrics.leads(true);
         let result = tokio::select! {
             () = lead(&client, &options, &metrics, &tokens) => Some(Err(anyhow::anyhow!("the watches ended"))),
-            // Another operator may hold the Lease and act by now, so all that is under way here is dropped. A process that ended would be
-            // started again later and later, and an API server that is slow for a moment would cost minutes.
+            // The Lease is lost and another operator may be acting, so all work in progress is dropped. The process
+            // does not exit: with the restart back-off, a briefly slow API server would cost minutes.
             () = elector.hold() => None,
             () = &mut ended => Some(Ok(())),
             served = &mut serve => Some(Err(anyhow::anyhow!("the metrics and health server stopped: {served:?}"))),
@@ -114,8 +115,8 @@ pub(crate) async fn run(client: Client, options: Options) -> anyhow::Result<()> 
     }
 }
 
-/// Looks after all clusters. Of a time when this process led before it remembers the tokens alone: the Secrets of clusters that are being deleted
-/// may be gone.
+/// Reconciles all clusters. Only the tokens carry over from an earlier term as leader, because the Secrets of clusters
+/// that are being deleted may be gone.
 async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens: &Tokens) {
     let (nodes, nodes_writer) = reflector::store();
     let context = Arc::new(Context {
@@ -143,7 +144,7 @@ async fn lead(client: &Client, options: &Options, metrics: &Arc<Metrics>, tokens
 }
 
 impl Options {
-    /// What each watch covers: one namespace, or all of them.
+    /// The scope of each watch: one namespace, or `None` for all.
     fn scopes(&self) -> Vec<Option<&str>> {
         match self.namespaces.as_slice() {
             [] => vec![None],
@@ -152,13 +153,13 @@ impl Options {
     }
 }
 
-/// Looks after the clusters of each scope, and has all of them looked at when a node changes.
+/// Runs a controller for each scope, and reconciles all clusters when a node changes.
 async fn control(client: &Client, options: &Options, context: &Arc<Context>, nodes: Writer<Node>) {
     let (mut tell, controllers): (Vec<_>, Vec<_>) = options
         .scopes()
         .into_iter()
         .map(|scope| {
-            // One change that nobody has looked at yet is as good as several.
+            // One pending notification is as good as several.
             let (tell, changes) = mpsc::channel(1);
             (tell, control_scope(client, scope, context, changes))
         })
@@ -174,7 +175,7 @@ async fn control(client: &Client, options: &Options, context: &Arc<Context>, nod
         }
         std::future::ready(())
     });
-    // None of them ends by itself.
+    // These futures never finish by themselves.
     tokio::select! {
         () = changes => {}
         _ = futures::future::join_all(controllers) => {}
@@ -191,7 +192,7 @@ async fn control_scope(
     let (clusters_store, writer) = reflector::store();
     let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default()).default_backoff();
     let (metrics, scope) = (Arc::clone(&context.metrics), namespace.unwrap_or_default().to_owned());
-    // Every attempt begins with `Init`, also one that fails.
+    // Every attempt begins with `Init`, even one that fails.
     let clusters = clusters.inspect(move |event| match event {
         Ok(Event::Init) => {}
         event => metrics.watches(&scope, event.is_ok()),
@@ -226,10 +227,10 @@ async fn control_scope(
         .run(reconcile, after_failure, context.clone())
         .for_each_concurrent(None, async |result| {
             match result {
-                // `after_failure` has logged it.
+                // `after_failure` has logged the error.
                 Ok(_) | Err(kube::runtime::controller::Error::ReconcilerFailed(..)) => {}
-                // The members of a deleted cluster are told that they need not wait for replacements. Not by a task of its own, which would go on
-                // after the Lease is lost.
+                // Tell the members of a deleted cluster not to wait for replacements. This is not spawned as a task,
+                // which would keep running after the Lease is lost.
                 Err(kube::runtime::controller::Error::ObjectNotFound(gone)) => {
                     let namespace = gone.namespace.unwrap_or_default();
                     if let Err(error) = cluster::reconcile(context, &namespace, &gone.name).await {
@@ -242,7 +243,8 @@ async fn control_scope(
         .await;
 }
 
-/// Clusters need neither the definitions of buckets and backups nor the right to see them. Without these the watch tries on, and says so once.
+/// Watches an optional kind: clusters work without the CRDs of buckets and backups, and without permission to list
+/// them. If either is missing, the watch keeps retrying and warns once.
 fn watch_optional<K>(api: Api<K>) -> impl Stream<Item = watcher::Result<K>> + Send + use<K>
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
@@ -272,13 +274,13 @@ where
 
 async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Action, ClusterError> {
     let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-    // With the controller's own limit the same clusters would go first again and again.
+    // The controller's own concurrency limit would let the same clusters go first every time.
     let _turn = context.turns.take(&namespace).await;
-    // Boxed, or each cluster that waits for its turn would hold the room of a whole pass.
+    // Boxed, or every cluster that waits for its turn would hold the memory of a whole reconciliation's future.
     let outcome = match Box::pin(cluster::reconcile(&context, &namespace, &name)).await {
         Ok(outcome) => outcome,
         Err(error) => {
-            // The status may still say that all is well, so an event tells of the failure.
+            // The status may still show a healthy cluster, so an event reports the failure.
             Box::pin(cluster::tell_of_failure(&context, &cluster.object_ref(&()), &error)).await;
             return Err(error);
         }
@@ -286,7 +288,7 @@ async fn reconcile(cluster: Arc<Trigger>, context: Arc<Context>) -> Result<Actio
     context.metrics.reconciled(outcome.failed.unwrap_or("ok"));
     let after = match outcome {
         ActOutcome { changed: true, .. } => SOON,
-        // This comes before `failed`: a step that is refused again and again is not tried more often.
+        // Checked before `failed`, so that a step that keeps failing is retried at the slower rate.
         ActOutcome { stuck: true, .. } => WHILE_STUCK,
         ActOutcome { failed: Some(_), .. } => AFTER_FAILURE,
         ActOutcome { busy: true, .. } => WHILE_BUSY,
@@ -304,7 +306,7 @@ fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Conte
     context.metrics.reconciled(error.kind());
     tracing::warn!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), %error, "reconciliation failed, will retry");
     match error {
-        // Only a change of the resource helps, and that leads to a reconciliation.
+        // Only a change of the resource can help, and that triggers a reconciliation.
         ClusterError::Undecodable { .. } => Action::requeue(IN_ANY_CASE),
         ClusterError::Api(_)
         | ClusterError::Timeout(_)
@@ -315,7 +317,7 @@ fn after_failure(cluster: Arc<Trigger>, error: &ClusterError, context: Arc<Conte
     }
 }
 
-/// Passes on objects that are new, deleted, or changed in what `what_matters` hashes.
+/// Yields the objects that are new, deleted, or whose `fingerprint` has changed.
 fn where_it_matters<K>(
     events: impl Stream<Item = watcher::Result<Event<K>>> + Send,
     what_matters: fn(&K) -> u64,
@@ -331,12 +333,12 @@ where
                 let before = known.insert(ObjectRef::from_obj(&object), matters);
                 (before != Some(matters)).then_some(Ok(object))
             }
-            // A deletion always matters.
+            // A deletion is always relevant.
             Ok(Event::Delete(object)) => {
                 known.remove(&ObjectRef::from_obj(&object));
                 Some(Ok(object))
             }
-            // The watch begins anew, and events may have been missed.
+            // The watch has restarted, and events may have been missed.
             Ok(Event::Init) => {
                 known.clear();
                 None
@@ -348,8 +350,8 @@ where
     })
 }
 
-/// The status does not matter: the operator writes it, and each status that tells of progress would lead to the next
-/// reconciliation at once.
+/// Ignores the status: the operator writes it, and every progress update would otherwise trigger another reconciliation
+/// at once.
 fn what_matters_of_resources<K: Resource>(resource: &K) -> u64 {
     let meta = resource.meta();
     let mut hasher = DefaultHasher::new();
@@ -358,7 +360,7 @@ fn what_matters_of_resources<K: Resource>(resource: &K) -> u64 {
     hasher.finish()
 }
 
-/// Drops what no plan asks for. Most of a Node object is the list of its images.
+/// Drops the fields that the planner never reads. Most of a Node object is the list of its images.
 fn forget_what_no_plan_asks(node: &mut Node) {
     node.managed_fields_mut().clear();
     if let Some(status) = &mut node.status {
@@ -371,7 +373,7 @@ fn cluster_of(pod: &Watched<Pod>) -> Option<ObjectRef<Trigger>> {
     Some(ObjectRef::new(name).within(&pod.namespace()?))
 }
 
-/// A kubelet writes its Node every few seconds. Plans depend on what `cluster::node` reads of it: cordon, taints,
+/// A kubelet updates its Node every few seconds, but plans depend only on what `cluster::node` reads: cordon, taints,
 /// labels and readiness.
 fn what_matters_of_nodes(node: &Node) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -387,9 +389,9 @@ fn what_matters_of_pods(pod: &Watched<Pod>) -> u64 {
     hasher.finish()
 }
 
-/// Checks at the start that the API server knows `CacheCluster`s: a watch that fails would not say why. An API server
-/// that does not answer yet, or has not loaded its roles yet, is asked again, because Kubernetes restarts a process
-/// that ends later and later. One readable namespace is enough, since another may have been deleted with its Role.
+/// Checks at startup that the `CacheCluster` CRD is installed, since a failing watch would not explain why. If the API
+/// server does not respond or has not loaded its roles yet, this retries instead of exiting into a restart back-off.
+/// One readable namespace is enough, since another may have been deleted with its Role.
 async fn check_resource(client: &Client, options: &Options) -> anyhow::Result<()> {
     loop {
         for scope in options.scopes() {
@@ -419,7 +421,7 @@ mod tests {
         cluster
     }
 
-    /// How many of these events lead to a reconciliation.
+    /// How many of these events trigger a reconciliation.
     async fn looks(events: Vec<Event<Trigger>>) -> usize {
         where_it_matters(futures::stream::iter(events.into_iter().map(Ok)), what_matters_of_resources).count().await
     }

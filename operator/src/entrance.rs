@@ -1,5 +1,5 @@
-//! One address for clients on this machine, as a Service gives one: whoever connects is passed on to a
-//! member that is ready and stays.
+//! A local TCP proxy that gives clients on this machine one address, like a Service. Each connection goes to a member
+//! that is ready and not leaving.
 
 mod conversation;
 mod relay;
@@ -14,12 +14,12 @@ use tokio::task::JoinHandle;
 
 use crate::loopback::{HOST, listen};
 
-/// How long to wait when nobody can be let in, for want of file descriptors as a rule.
+/// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) struct Entrance {
     port: u16,
-    /// The port of the member that newcomers are passed on to.
+    /// The port of the member that new connections go to.
     member: watch::Sender<Option<u16>>,
     accepting: JoinHandle<()>,
 }
@@ -31,12 +31,12 @@ impl Drop for Entrance {
 }
 
 impl Entrance {
-    /// Opens at the first free port, `from` this one on.
+    /// Listens on the first free port, starting at `from`.
     pub(crate) fn open(from: u16) -> anyhow::Result<Self> {
         Self::open_with(from, pass_on)
     }
 
-    /// The same for clients of RESP, whose connections follow [`lead_to`](Self::lead_to), too.
+    /// Like [`open`](Self::open), but for RESP clients: open connections also follow [`route_to`](Self::route_to).
     pub(crate) fn open_as_relay(from: u16) -> anyhow::Result<Self> {
         Self::open_with(from, relay::relay)
     }
@@ -59,12 +59,12 @@ impl Entrance {
         Ok(Self { port, member, accepting })
     }
 
-    /// Where clients connect; none while there is nobody to serve them.
+    /// The port that clients connect to. `None` while no member can serve them.
     pub(crate) fn port(&self) -> Option<u16> {
         self.member.borrow().map(|_| self.port)
     }
 
-    /// The same, even while there is nobody to serve them.
+    /// The listening port, even while no member can serve clients.
     pub(crate) fn local_port(&self) -> u16 {
         self.port
     }
@@ -74,7 +74,8 @@ impl Entrance {
     }
 }
 
-/// Until either side closes. A client that is turned away tries again.
+/// Proxies a connection until either side closes. If no member is available, the connection is closed and the client
+/// retries.
 async fn pass_on(mut client: TcpStream, newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
     let Some(port) = *newest.borrow() else { return Ok(()) };
     let mut member = connect(port).await?;
@@ -84,7 +85,7 @@ async fn pass_on(mut client: TcpStream, newest: watch::Receiver<Option<u16>>) ->
 
 async fn connect(port: u16) -> io::Result<TcpStream> {
     let member = TcpStream::connect((HOST, port)).await?;
-    // A request is sent on as it comes, or an answer waits for the next one.
+    // Disable Nagle's algorithm, which would hold a request back and delay its reply.
     member.set_nodelay(true)?;
     Ok(member)
 }

@@ -1,8 +1,8 @@
 //! Exports a cluster as one RDB file, to standard output.
 //!
-//! It reads all slots twice. The first pass only counts: it chooses the file's version, and refuses a lossy export
-//! before anything is written. The second pass writes the keys. The end mark, without which no server loads the file,
-//! comes after the last check.
+//! The export reads all slots twice. The first pass only counts: it chooses the file's version, and rejects a lossy
+//! export before anything is written. The second pass writes the keys. The end marker, without which no server loads
+//! the file, is written only after the last check.
 
 mod dialect;
 mod pages;
@@ -90,7 +90,7 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
 }
 
 impl ExportOptions {
-    /// Database 0 of what is to be exported.
+    /// The first database to export: database 0, or the first database of the chosen bucket.
     fn database(&self, ring: &Ring) -> anyhow::Result<Database> {
         let buckets = &ring.buckets.buckets;
         let names = Vec::from_iter(buckets.keys().map(String::as_str)).join(", ");
@@ -113,7 +113,8 @@ impl ExportOptions {
         Ok(())
     }
 
-    /// A shard that has restarted empty exports its slots without an error, and so does a deleted bucket.
+    /// Fails if data was lost during the export. Reading a shard that restarted empty, or a deleted bucket, would give
+    /// no error.
     fn check_same_data(&self, first: &Ring, last: &Ring) -> anyhow::Result<()> {
         let losses_before = |id| first.shards.get(id).map_or(0, |shard| shard.losses);
         let has_lost = last.shards.iter().any(|(id, shard)| shard.losses > losses_before(id));

@@ -1,7 +1,7 @@
-//! Leader election by a Lease, for an operator that runs twice: only the holder of the Lease acts.
+//! Leader election with a Lease, for running two replicas of the operator: only the holder of the Lease acts.
 //!
-//! A Lease has expired once this process has found it unchanged for long enough: clocks of two machines are never compared. A holder that
-//! cannot renew the Lease stops leading before another process may begin.
+//! A Lease counts as expired once this process has seen it unchanged for long enough, so the clocks of two machines are
+//! never compared. A holder that cannot renew the Lease stops leading before another process can take over.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(crate) struct Elector {
     api: Api<Lease>,
     name: String,
     identity: String,
-    /// The Lease as it was read last, and since when it has not changed.
+    /// The Lease's resource version when it was last read, and when that version was first seen.
     known: Option<(String, Instant)>,
     /// The other holder that was last seen, so that each is logged once.
     other: Option<String>,
@@ -58,9 +58,9 @@ impl Elector {
         loop {
             let deadline = renewed + RENEW_DEADLINE;
             tokio::time::sleep_until((Instant::now() + RETRY).min(deadline)).await;
-            // The time counts from before the request, which may take effect at any time until it is answered.
+            // Count from before the request, which may take effect at any moment until its response arrives.
             let asked = Instant::now();
-            // A round is two requests. It ends with the deadline, not after it.
+            // An attempt takes two requests, and is cancelled at the deadline.
             match tokio::time::timeout_at(deadline, self.try_hold()).await {
                 Ok(Ok(true)) => renewed = asked,
                 Ok(Ok(false)) => {
@@ -76,7 +76,7 @@ impl Elector {
         }
     }
 
-    /// Gives the Lease back, so that the next operator does not have to wait until it expires.
+    /// Releases the Lease, so that the next operator does not have to wait until it expires.
     pub(crate) async fn release(&mut self) {
         let Ok(Some(mut lease)) = within(self.api.get_opt(&self.name)).await else { return };
         let spec = lease.spec.get_or_insert_default();
@@ -115,7 +115,7 @@ impl Elector {
             }
             Some(_) | None => self.claim(transitions.saturating_add(1)),
         };
-        // The Lease is replaced only if it still has the version that was read: of two processes that try, one is refused.
+        // The write is conditional on the version that was read, so only one of two competing processes succeeds.
         let lease = Lease { metadata: present.metadata, spec: Some(claim) };
         won(within(self.api.replace(&self.name, &params(), &lease)).await)
     }
@@ -160,7 +160,8 @@ mod tests {
     use super::*;
     use axum::routing::get;
 
-    /// An API server whose reads take long and whose writes never end. It needs no socket: the test's clock goes on while nothing else happens.
+    /// An API server whose reads are slow and whose writes never complete. It uses no socket, because the test's paused
+    /// clock advances whenever the runtime is idle.
     fn slow_api_server() -> Client {
         let held = serde_json::json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
@@ -176,7 +177,7 @@ mod tests {
         Client::new(axum::Router::new().route(path, read.put(write)), "here")
     }
 
-    /// Another operator may begin once it has found the Lease unchanged for [`LEASE`].
+    /// Another operator may take over once it has seen the Lease unchanged for [`LEASE_DURATION`].
     #[tokio::test(start_paused = true)]
     async fn a_holder_that_cannot_renew_stops_at_its_deadline() {
         let mut elector = Elector::new(slow_api_server(), "here", "lease", "me".to_owned());

@@ -1,4 +1,4 @@
-//! Ports that are open to this machine alone.
+//! Listens on loopback ports, which only this machine can reach.
 
 use anyhow::Context as _;
 use tokio::net::TcpListener;
@@ -6,7 +6,7 @@ use tokio::net::TcpListener;
 pub(crate) const HOST: &str = "127.0.0.1";
 const PORTS_TRIED: u16 = 1_000;
 
-/// At the first free port, `from` this one on.
+/// Listens on the first free port, starting at `from`.
 pub(crate) fn listen(from: u16) -> anyhow::Result<TcpListener> {
     let mut ports = from..=from.saturating_add(PORTS_TRIED);
     let listener = ports

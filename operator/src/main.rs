@@ -1,6 +1,6 @@
-//! `ringmaster`: the controller, and the commands for people.
+//! The `ringmaster` binary: the controller and the command-line tool.
 //!
-//! Without the feature `node` it is only the kubectl plugin, which needs nothing that is specific to Linux.
+//! Without the feature `node`, only the kubectl plugin is built, which needs nothing Linux-specific.
 
 #![cfg_attr(
     not(feature = "node"),
@@ -107,7 +107,7 @@ enum Command {
     },
 }
 
-/// Under this name kubectl finds the program and runs it as `kubectl ringmaster`.
+/// When the executable has this name, kubectl finds it and runs it as `kubectl ringmaster`.
 const PLUGIN: &str = "kubectl-ringmaster";
 
 fn main() -> ExitCode {

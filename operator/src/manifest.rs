@@ -1,4 +1,5 @@
-//! Reads the files that people give, as `kubectl apply -f` takes them: YAML or JSON, one document or several, in any Unicode encoding.
+//! Reads users' manifest files as `kubectl apply -f` does: YAML or JSON, with one or more documents, in UTF-8 or
+//! UTF-16.
 
 mod field_path;
 
@@ -20,11 +21,11 @@ use field_path::FieldPath;
 const GROUP: &str = "cache.ringmaster.dev/";
 const API_VERSION: &str = "cache.ringmaster.dev/v1alpha1";
 
-/// What a file says of one cluster.
+/// The objects of one cluster in a manifest file.
 #[derive(Debug)]
 pub(crate) struct Documents {
     pub(crate) cluster: CacheCluster,
-    /// The Secrets that stand beside it, by name.
+    /// The Secrets in the same file, by name.
     pub(crate) secrets: BTreeMap<String, Secret>,
     pub(crate) buckets: Vec<CacheBucket>,
 }
@@ -39,13 +40,13 @@ impl Documents {
         Some(password)
     }
 
-    /// What the Secret holds that `auth.passwordSecret` names, if both are there.
+    /// The password that `auth.passwordSecret` refers to, if the field is set and the file has the Secret.
     pub(crate) fn password(&self) -> Option<Vec<u8>> {
         let SecretKey { name, key } = self.cluster.spec.auth.password_secret.as_ref()?;
         self.held(name, key)
     }
 
-    /// What the Secrets hold that `auth.users` name, by the user's name.
+    /// The passwords in the Secrets that `auth.users` refers to, by user name.
     pub(crate) fn passwords_of_users(&self) -> BTreeMap<String, Result<PasswordDigests, PasswordProblem>> {
         let users = self.cluster.spec.auth.users.iter();
         let read = users.filter_map(|user| {
@@ -59,7 +60,7 @@ impl Documents {
         read.collect()
     }
 
-    /// What the Secret holds that `tls.secretName` names: the certificate and its key.
+    /// The certificate and key in the Secret that `tls.secretName` refers to.
     pub(crate) fn certificate(&self) -> Option<[Vec<u8>; 2]> {
         let name = &self.cluster.spec.tls.as_ref()?.secret_name;
         Some([self.held(name, CERTIFICATE)?, self.held(name, KEY)?])
@@ -74,13 +75,13 @@ impl Documents {
 
     pub(crate) fn held(&self, secret: &str, key: &str) -> Option<Vec<u8>> {
         let Secret { string_data, data, .. } = self.secrets.get(secret)?;
-        // As the API server merges them.
+        // `stringData` overrides `data`, as in the API server.
         let text = string_data.as_ref().and_then(|all| all.get(key)).map(|text| text.clone().into_bytes());
         text.or_else(|| data.as_ref()?.get(key).map(|bytes| bytes.0.clone()))
     }
 }
 
-/// Reads a file, or the standard input where it is called `-`.
+/// Reads a file, or standard input if the path is `-`.
 pub(crate) fn read(path: &Path) -> anyhow::Result<Documents> {
     let mut bytes = Vec::new();
     let name = match path.as_os_str() == "-" {
@@ -96,8 +97,8 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<Documents> {
     decode(&bytes).and_then(|text| parse(&text)).context(name)
 }
 
-/// Text begins with an ASCII character or a byte-order mark in each format that is read here. So the zeros among the first two bytes
-/// tell UTF-16.
+/// Decodes UTF-8 or UTF-16. Every supported format starts with an ASCII character or a byte-order mark, so a zero among
+/// the first two bytes indicates UTF-16.
 fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     let utf_16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units =
@@ -139,7 +140,7 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
                 secrets.insert(secret.metadata.name.clone().unwrap_or_default(), secret);
             }
             ("", _) => bail!("a document has no `kind`"),
-            // Others may stand beside it, as in a file for `kubectl apply`.
+            // Other kinds are ignored, as a file for `kubectl apply` may contain them.
             _ => {}
         }
     }
@@ -149,10 +150,11 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
     Ok(Documents { cluster, secrets, buckets })
 }
 
-/// An object of a file.
+/// One Kubernetes object in a manifest file.
 struct Object<'a> {
     value: Value,
-    /// The YAML document that is this object and nothing else: errors name their line there.
+    /// The file's text and the document's index, if the object is a whole YAML document. Used for line numbers in
+    /// errors.
     document: Option<(&'a str, usize)>,
 }
 
@@ -165,12 +167,13 @@ impl Object<'_> {
         self.value.get("apiVersion").and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// Refuses an unknown field, as kubectl does: it is misspelt as a rule, and the cluster would silently get a default.
+    /// Rejects unknown fields, as kubectl does: they are usually typos, and the cluster would silently get a default.
     fn read<T: DeserializeOwned>(self) -> anyhow::Result<T> {
         let mut unknown = None;
         let mut note = |path: serde_ignored::Path<'_>| {
             let path = FieldPath::from(&path);
-            // Our types have no fields for the first two. An object that `kubectl get` printed may have the status of a later version.
+            // Our types have no `apiVersion` or `kind` field. An object that `kubectl get` printed may have the
+            // `status` of a later version.
             if unknown.is_none() && !["apiVersion", "kind", "status"].into_iter().any(|key| path.begins_with(key)) {
                 unknown = Some(path);
             }
@@ -188,10 +191,10 @@ impl Object<'_> {
 
 fn objects(text: &str) -> anyhow::Result<Vec<Object<'_>>> {
     let mut objects = Vec::new();
-    // JSON knows escapes that YAML does not. YAML may begin with a brace, too.
+    // Try JSON first, because it has escapes that YAML lacks. YAML may also begin with a brace.
     let json: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text).into_iter().collect();
     if let Some(values) = json.ok().filter(|_| text.trim_start().starts_with('{')) {
-        // The YAML parser finds the lines of most JSON, too.
+        // The YAML parser can find line numbers in most JSON too.
         let document = (values.len() == 1).then_some((text, 0));
         values.into_iter().for_each(|value| unpack(value, document, &mut objects));
         return Ok(objects);
@@ -207,7 +210,8 @@ fn objects(text: &str) -> anyhow::Result<Vec<Object<'_>>> {
     Ok(objects)
 }
 
-/// A list, as `kubectl get -o yaml` writes it, stands for its items. An empty document stands for nothing.
+/// Adds a document's objects. A list, as `kubectl get -o yaml` writes it, adds its items. An empty document adds
+/// nothing.
 fn unpack<'a>(mut value: Value, document: Option<(&'a str, usize)>, objects: &mut Vec<Object<'a>>) {
     match value.get_mut("items").map(Value::take) {
         Some(Value::Array(items)) => items.into_iter().for_each(|item| unpack(item, None, objects)),

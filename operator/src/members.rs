@@ -1,6 +1,6 @@
-//! Talks to members over HTTP: reads their status and the ring that they know, and sends proposals to the ring.
+//! The HTTP client for members: reads their status and their view of the ring, and sends proposals to the ring.
 //!
-//! In: an endpoint. Out: an answer within a named time, or an error that says what did and did not happen.
+//! Every request has a timeout. Errors say whether the request may have taken effect.
 
 mod body;
 mod cluster;
@@ -41,18 +41,18 @@ pub(crate) use tls::has_certificate;
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a proposal may take: its member may have to find the ring's leader.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How much longer an answer may take that comes through the API server.
+/// The extra time allowed for a request through the API server's proxy.
 const THROUGH_API: Duration = Duration::from_secs(4);
 const STATUS_PATH: &str = "/v1/status";
-/// How many members are asked at a time.
+/// How many members are queried concurrently.
 const ASKED_AT_A_TIME: usize = 32;
 
-/// Where a member answers HTTP.
+/// A member's HTTP endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Endpoint {
-    /// `host:port` or, through the API server, the path to its pod.
+    /// `host:port`, or the pod's proxy path if requests go through the API server.
     address: String,
-    /// Requests with the ring's token go over TLS.
+    /// Whether requests that carry the ring's token use TLS.
     has_tls: bool,
 }
 
@@ -67,7 +67,7 @@ impl Endpoint {
     }
 }
 
-/// After each of these errors, the member may have done what it was asked, or not.
+/// After any of these errors, the member may or may not have executed the request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MemberError {
     #[error("{0} did not respond in time")]
@@ -82,10 +82,10 @@ pub(crate) enum MemberError {
     BrokeOff { endpoint: String, why: String },
 }
 
-/// Why a proposal is not known to be applied.
+/// Why a proposal is not known to have been applied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProposeError {
-    /// The ring refused it: nothing was changed.
+    /// The ring rejected the proposal, so nothing was changed.
     #[error("the ring rejected the change: {0}")]
     Rejected(Rejection),
     /// The change may have been applied, or may still be applied.
@@ -96,16 +96,18 @@ pub(crate) enum ProposeError {
 #[derive(Clone)]
 pub(crate) struct Members {
     client: Client<HttpConnector, Full<Bytes>>,
-    /// Passes requests on to pods whose addresses cannot be reached from here. It keeps tokens for itself, so members only answer questions.
+    /// If set, requests go through the API server's proxy, because pod IPs are unreachable from here. The proxy strips
+    /// tokens, so only read-only requests work.
     api: Option<kube::Client>,
     with_tls: RingsWithTls,
     budget: BodyBudget,
 }
 
-/// The member to send a proposal to: the ring's leader if it answers, otherwise a member that knows the ring and passes the proposal on.
+/// The member to send a proposal to: the ring's leader if it responds, otherwise any member that knows the ring, which
+/// forwards the proposal.
 ///
-/// The member that most others name as the leader counts as the leader. A leader that has lost its peers goes on believing that it leads,
-/// and would keep every proposal from the ring.
+/// The leader is the member that most members report as leader. A leader that has lost its peers still believes that it
+/// leads, and no proposal sent to it would reach the ring.
 pub(crate) fn way_to_ring<'a>(
     statuses: &BTreeMap<MemberId, MemberStatus>,
     endpoints: &'a BTreeMap<MemberId, Endpoint>,
@@ -129,7 +131,8 @@ impl Members {
         connector.set_connect_timeout(Some(READ_TIMEOUT));
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
-            // Connections outlast the pause between two looks at a cluster in which something is under way. Without a timer nothing closes them.
+            // Idle connections outlast the pause between two reconciliations of a busy cluster. Without a timer they
+            // would never be closed.
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(3))
             .pool_max_idle_per_host(8)
@@ -137,17 +140,17 @@ impl Members {
         Self { client, api: None, with_tls: RingsWithTls::default(), budget: BodyBudget::new() }
     }
 
-    /// Asks members through the API server, as whoever may edit their namespace is allowed to.
+    /// Queries members through the API server's proxy, which any user with the edit role in their namespace may use.
     pub(crate) fn through(api: kube::Client) -> Self {
         Self { api: Some(api), ..Self::new() }
     }
 
-    /// Whether members can be shown a token.
+    /// Whether requests can carry a token.
     pub(crate) fn takes_tokens(&self) -> bool {
         self.api.is_none()
     }
 
-    /// Where the member in this pod answers; none before it has an address.
+    /// The endpoint of the member in this pod. `None` until the pod has an IP.
     pub(crate) fn endpoint_of(&self, pod: &Pod) -> Option<Endpoint> {
         let address = pod.status.as_ref()?.pod_ip.as_deref()?;
         Some(match &self.api {
@@ -160,9 +163,9 @@ impl Members {
         })
     }
 
-    /// Asks all members at once. Those that do not answer are missing from the result.
+    /// Queries all members concurrently. Members that do not respond are missing from the result.
     pub(crate) async fn statuses(&self, endpoints: &BTreeMap<MemberId, Endpoint>) -> BTreeMap<MemberId, MemberStatus> {
-        // Each request owns its arguments: the compiler cannot see that borrowed ones outlive the stream.
+        // Each request owns its arguments, because the compiler cannot prove that borrowed ones outlive the stream.
         let asked: Vec<(MemberId, Endpoint)> = endpoints.iter().map(|(id, at)| (*id, at.clone())).collect();
         let answers = futures::stream::iter(asked).map(|(id, endpoint)| self.status(id, endpoint));
         answers.buffer_unordered(ASKED_AT_A_TIME).filter_map(std::future::ready).collect().await
@@ -171,7 +174,7 @@ impl Members {
     async fn status(&self, id: MemberId, endpoint: Endpoint) -> Option<(MemberId, MemberStatus)> {
         match self.read::<MemberStatus>(&endpoint, STATUS_PATH, None).await {
             Ok(Some(status)) if status.member == id => Some((id, status)),
-            // Another member has the address by now.
+            // Another member has reused the address.
             Ok(_) => None,
             Err(error) => {
                 tracing::debug!(member = %id, %error, "failed to read a member's status");
@@ -180,7 +183,8 @@ impl Members {
         }
     }
 
-    /// The newest ring of the newest generation, read from a member that knows it. Without the ring's token it lacks its users.
+    /// The newest ring of the newest generation, read from a member that has it. Without the token, the ring's users
+    /// are omitted.
     pub(crate) async fn newest_ring(
         &self,
         endpoints: &BTreeMap<MemberId, Endpoint>,
@@ -203,7 +207,7 @@ impl Members {
         None
     }
 
-    /// What the bridge has told this primary in the last seconds.
+    /// The report that the bridge sent to this primary in the last few seconds.
     pub(crate) async fn read_bridge_report(
         &self,
         endpoint: &Endpoint,
@@ -212,14 +216,16 @@ impl Members {
         self.read(endpoint, "/v1/bridge", Some(token)).await
     }
 
-    /// The last ring in the log of a voter that was started after the ring had lost its majority. None from any other member.
+    /// The last ring in the Raft log of a voter that started after the ring had lost its quorum. Any other member
+    /// returns `None`.
     pub(crate) async fn logged_ring(&self, endpoint: &Endpoint, token: &str) -> Result<Option<Ring>, MemberError> {
         self.read(endpoint, "/v1/logged-ring", Some(token)).await
     }
 
     pub(crate) async fn ring(&self, endpoint: &Endpoint, token: Option<&str>) -> Result<Option<Ring>, MemberError> {
         let ring = match self.read::<Ring>(endpoint, "/v1/ring", token).await {
-            // A member of another generation tells what everybody may see, as it does without TLS.
+            // A member of another generation has another token. Read the public part of its ring, as would happen
+            // without TLS.
             Err(MemberError::OtherToken(_)) => return self.read(endpoint, "/v1/ring", None).await,
             read => read?,
         };
@@ -229,8 +235,8 @@ impl Members {
         Ok(ring)
     }
 
-    /// Notes which level the ring of this token has reached. Once no member can be too old for TLS, one that has a certificate and answers in plain
-    /// is not shown the token.
+    /// Records the feature level of this token's ring. Once all its members support TLS, the token is never sent to one
+    /// that has a certificate but answers in plain text.
     pub(crate) fn note_level(&self, token: &str, level: FeatureLevel) {
         if level.has(Feature::MemberTls) {
             self.with_tls.note(token);
@@ -247,7 +253,7 @@ impl Members {
         self.ask_for_change(endpoint, "/v1/propose", token, command).await
     }
 
-    /// Asks the founder to form the ring. Asking twice is harmless.
+    /// Asks the founder (the bootstrap member) to form the ring. Idempotent.
     pub(crate) async fn form(
         &self,
         endpoint: &Endpoint,
@@ -257,7 +263,7 @@ impl Members {
         self.ask_for_change(endpoint, "/v1/form", token, formation).await
     }
 
-    /// Asks the founder to form a generation that goes on from an earlier one. Asking twice is harmless.
+    /// Asks the founder to form a generation that succeeds an earlier one. Idempotent.
     pub(crate) async fn succeed(
         &self,
         endpoint: &Endpoint,
@@ -267,8 +273,8 @@ impl Members {
         self.ask_for_change(endpoint, "/v1/succeed", token, succession).await
     }
 
-    /// Makes a process begin anew, with its data, as a member of a generation that is to be formed. A process that already belongs to this
-    /// generation stays as it is.
+    /// Restarts a member, with its data, in a generation that is about to be formed. A member that already belongs to
+    /// this generation is unaffected.
     pub(crate) async fn begin_anew(
         &self,
         endpoint: &Endpoint,
@@ -280,7 +286,7 @@ impl Members {
         if status.is_success() { Ok(()) } else { Err(unexpected(endpoint, status, &body)) }
     }
 
-    /// Tells a member that its cluster was deleted: it need not wait for a replacement when it is asked to end.
+    /// Tells a member that its cluster was deleted, so that it exits on termination without waiting for a replacement.
     pub(crate) async fn disband(&self, endpoint: &Endpoint, token: &str) -> Result<(), MemberError> {
         let path = "/v1/disband";
         let (status, body) = self.send(endpoint, Method::POST, path, Some(token), Bytes::new(), READ_TIMEOUT).await?;
@@ -308,7 +314,7 @@ impl Members {
         }
     }
 
-    /// A page for people or for other programs, such as `/metrics`.
+    /// Fetches a path as text, such as `/metrics`.
     pub(crate) async fn text(&self, endpoint: &Endpoint, path: &str) -> Result<String, MemberError> {
         let (status, body) = self.send(endpoint, Method::GET, path, None, Bytes::new(), READ_TIMEOUT).await?;
         match status {
@@ -389,7 +395,8 @@ impl Members {
         if let Some(token) = token.filter(|_| endpoint.has_tls) {
             match tls::send(&endpoint.address, token, request.clone()).await {
                 Ok(response) => return Ok(response),
-                // Otherwise such a member could never be replaced by a newer one.
+                // Fall back to plain HTTP. Otherwise a member that is too old for TLS could never be replaced by a
+                // newer one.
                 Err(TlsFailure::Plain) if !self.with_tls.has(token) => {
                     tracing::warn!(
                         member = endpoint.address,
@@ -434,7 +441,8 @@ mod tests {
         let way = |statuses: [(MemberId, MemberStatus); 3]| way_to_ring(&BTreeMap::from(statuses), &endpoints).cloned();
         let third = Some(Endpoint::new("member", 3, false));
         assert_eq!(way([says(1, Some(1), 7), says(2, Some(3), 7), says(3, Some(3), 7)]), third);
-        // Each of the two leaders is named once. The one with the newer ring has heard from the others later.
+        // Each of the two leaders has one vote. The one with the newer ring was in contact with the others more
+        // recently.
         assert_eq!(way([says(1, Some(1), 7), says(2, None, 8), says(3, Some(3), 8)]), third);
     }
 

@@ -1,4 +1,4 @@
-//! What the operator counts, and where it can be asked: `/metrics`, `/livez`, `/readyz`.
+//! The operator's metrics, and the server for `/metrics`, `/livez` and `/readyz`.
 
 mod clusters;
 
@@ -22,7 +22,8 @@ use tokio::net::TcpListener;
 
 pub(crate) use clusters::Clusters;
 
-/// A broken watch fails again within this time. One that resumes sends no event until a resource changes.
+/// A broken watch fails again within this time, so silence for longer means that it has recovered. A recovered watch
+/// sends no event until a resource changes.
 const WATCH_RETRY_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -30,7 +31,7 @@ struct Kind {
     kind: String,
 }
 
-/// Prometheus would rename a label `namespace`.
+/// The label is not called `namespace`, which Prometheus would rename.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Scope {
     watched_namespace: String,
@@ -39,7 +40,7 @@ struct Scope {
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    /// What is told about each `CacheCluster`.
+    /// The metrics of each `CacheCluster`.
     pub(crate) clusters: Arc<Clusters>,
     reconciliations: Family<Kind, Counter>,
     steps: Family<Kind, Counter>,
@@ -99,10 +100,10 @@ impl Metrics {
     }
 }
 
-/// Where nobody says otherwise.
+/// The default port.
 const PORT: u16 = 8080;
 
-/// Where metrics and health are asked for. The first address takes both kinds, where the machine has IPv6.
+/// Binds the address for metrics and health checks. The default is dual-stack, or IPv4 only if the machine has no IPv6.
 pub(crate) async fn listen(address: Option<SocketAddr>) -> std::io::Result<TcpListener> {
     match address {
         Some(address) => TcpListener::bind(address).await,
@@ -113,7 +114,7 @@ pub(crate) async fn listen(address: Option<SocketAddr>) -> std::io::Result<TcpLi
     }
 }
 
-/// Serves until the process ends. An operator that waits for the Lease is ready, too.
+/// Serves until the process exits. An operator that is waiting for the Lease also reports ready.
 pub(crate) async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> std::io::Result<()> {
     let router = Router::new()
         .route("/livez", get(|| async { "ok\n" }))

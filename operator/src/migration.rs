@@ -1,4 +1,5 @@
-//! `verify`, `copy-again` and `cut-over`, on Kubernetes and in the playground. They only edit the resource and watch its status.
+//! The commands `verify`, `copy-again` and `cut-over`, for both Kubernetes and the playground. They only edit the
+//! resource and poll its status.
 
 #[cfg(test)]
 mod tests;
@@ -18,12 +19,12 @@ use tokio::time::{Instant, sleep, timeout};
 const POLL: Duration = Duration::from_millis(200);
 pub(crate) const CLIENTS_AT_SOURCE: &str = "ClientsAtSource";
 pub(crate) const CANNOT_FENCE: &str = "CannotFence";
-/// The bridge tries again by itself after a problem with a cut-over that is none of these, and no [`Loss`].
+/// Cut-over problems that need the user, as does any [`Loss`]. After other problems the bridge retries by itself.
 const NEED_THE_USER: [&str; 4] = [CLIENTS_AT_SOURCE, "VerifyFailed", CANNOT_FENCE, "CopyIncomplete"];
 const TOO_LATE: &str = "the cluster has cut over, so its data is no longer a copy of the source";
 /// For this long, the status may still show why an earlier cut-over failed.
 const STALE_FOR: Duration = Duration::from_secs(10);
-/// How long to wait for a problem to pass, for a withdrawal, and for the fence.
+/// How long to wait for a problem to clear, for a cut-over to be withdrawn, and for the source to be fenced.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
@@ -74,7 +75,7 @@ fn loss_named(name: &str) -> Option<Loss> {
 }
 
 impl CutOverOptions {
-    /// The spec's `follow` with these flags.
+    /// Returns the spec's `follow` with these flags added.
     fn added_to(&self, follow: &Follow) -> Follow {
         let source_lost = self.source_lost.then_some(&Loss::SourceLost);
         let accept: BTreeSet<&Loss> = follow.accept.iter().chain(&self.accept).chain(source_lost).collect();
@@ -87,7 +88,7 @@ impl CutOverOptions {
     }
 }
 
-/// A change of a `CacheCluster` that follows.
+/// A change to a `CacheCluster` that follows a source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Edit {
     /// Without a value, the annotation is removed.
@@ -108,7 +109,7 @@ impl Edit {
         Self::Serve { serve, unfenced, ignore_clients, accept }
     }
 
-    /// Does what the API server would do.
+    /// Applies the edit locally, as the API server would.
     pub(crate) fn apply(self, cluster: &mut CacheCluster) {
         match (self, &mut cluster.spec.follow) {
             (Self::Annotate { key, value }, _) => {
@@ -164,7 +165,7 @@ async fn dry_run(store: &impl ClusterStore, follow: &Follow, wait: &WaitOptions)
     Ok(())
 }
 
-/// Asks for a verification whose request begins with `kind`, and waits for its result.
+/// Requests a verification, with a request ID that begins with `kind`, and waits for its result.
 async fn compare(store: &impl ClusterStore, wait: &WaitOptions, kind: &str) -> anyhow::Result<VerificationStatus> {
     ensure!(Migration::read(store).await?.status.stage != Stage::Serving, TOO_LATE);
     let request = format!("{kind} {}", Timestamp::now()).trim().to_owned();
@@ -180,14 +181,14 @@ async fn compare(store: &impl ClusterStore, wait: &WaitOptions, kind: &str) -> a
         result = result => result,
         () = interrupted => Err(anyhow!("interrupted")),
     };
-    // Otherwise each new bridge would read the whole source again.
+    // Remove the request, or every new bridge would read the whole source again.
     if Migration::read(store).await.is_ok_and(|now| now.verify_request == request) {
         drop(annotate(None).await);
     }
     result
 }
 
-/// If this fails, the request is withdrawn, or the error says that it could not be.
+/// Requests the cut-over and waits for it. On failure the request is withdrawn, or the error says that it could not be.
 pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions) -> anyhow::Result<()> {
     let before = Migration::read(store).await?;
     let follow = options.added_to(&before.follow);
@@ -204,7 +205,7 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
     }
     let request = Edit::serve(Serve::Here, follow);
     let interrupted = crate::signals::interruption()?;
-    // Not interrupted, or the request could overtake its withdrawal.
+    // This edit is not interruptible, or it could arrive after its own withdrawal.
     let outcome = match store.edit(request.clone()).await {
         Err(error) => Err(error),
         Ok(()) => tokio::select! {
@@ -215,7 +216,8 @@ pub(crate) async fn cut_over(store: &impl ClusterStore, options: &CutOverOptions
     if let Err(error) = outcome {
         note("withdrawing the cut-over");
         match timeout(PATIENCE, withdraw(store, &before.follow)).await {
-            // The status says what to do if this edit fails.
+            // The cut-over won the race, so restore the request. If this edit fails, the status tells the user what to
+            // do.
             Ok(Stage::Serving) => drop(store.edit(request).await),
             Ok(_) => bail!("{error:#}\nThe cut-over was withdrawn. Requests still go to the source."),
             Err(_) => bail!(
@@ -250,7 +252,7 @@ async fn wait_until_serving(
     watch(store, wait, outcome).await
 }
 
-/// Returns the stage once it can no longer change: the cut-over may have been faster.
+/// Withdraws the request, and returns the stage once it is final: the cut-over may have completed first.
 async fn withdraw(store: &impl ClusterStore, before: &Follow) -> Stage {
     let edit = Edit::serve(Serve::Source, before.clone());
     loop {
@@ -267,7 +269,7 @@ async fn withdraw(store: &impl ClusterStore, before: &Follow) -> Stage {
     }
 }
 
-/// Returns the last status that it could read.
+/// Waits for the source to be fenced. Returns the last status that could be read.
 async fn wait_for_fence(store: &impl ClusterStore, unfenced: bool) -> FollowStatus {
     let (began, mut status) = (Instant::now(), FollowStatus::default());
     loop {
@@ -296,7 +298,7 @@ fn summary(status: &FollowStatus) -> String {
     format!("The cluster has cut over, and serves its own data.{held}{busy}\n{fence}{problem}")
 }
 
-/// Shows the progress until there is an outcome, the time is up, or a problem has lasted too long.
+/// Shows progress until there is an outcome, the timeout expires, or a problem has lasted too long.
 async fn watch<T>(
     store: &impl ClusterStore,
     &WaitOptions { timeout_seconds }: &WaitOptions,
@@ -325,11 +327,11 @@ async fn watch<T>(
     }
 }
 
-/// What the resource says of its migration.
+/// The state of a migration, as read from the resource.
 struct Migration {
     follow: Follow,
     status: FollowStatus,
-    /// Whether the operator has seen the present spec.
+    /// Whether the operator has seen the current spec.
     is_status_current: bool,
     verify_request: String,
     /// Why the copy has not caught up.
@@ -364,7 +366,7 @@ impl Migration {
     }
 }
 
-/// The lines that the `status` commands show of a migration or an import.
+/// The lines about a migration or an import in the output of the `status` commands.
 pub(crate) fn describe(cluster: &CacheCluster) -> String {
     let Some(status) = &cluster.status else { return String::new() };
     let (mut lines, mut warnings) = (Vec::new(), &status.import_warnings);
@@ -389,7 +391,8 @@ pub(crate) fn describe(cluster: &CacheCluster) -> String {
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-/// Unlike `eprintln!`, this does not panic on a closed terminal, which would skip the withdrawal.
+/// Prints to standard error. Unlike `eprintln!`, this does not panic on a closed terminal, which would skip the
+/// withdrawal.
 fn note(text: &str) {
     drop(writeln!(std::io::stderr(), "{text}"));
 }

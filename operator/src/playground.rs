@@ -1,8 +1,8 @@
-//! `ringmaster playground`: the same planner and the same node, with processes on loopback instead of pods.
+//! `ringmaster playground`: runs the real planner and cache node locally, with processes on loopback instead of pods.
 //!
-//! In: a `CacheCluster`. Out: a cache at `127.0.0.1:PORT`, and a live table of its members. Another `ringmaster
-//! playground` command cordons a pretend node, and its members are replaced before they go.
-//! It leaves nothing behind: processes end with it, and so does its folder.
+//! In: a `CacheCluster`. Out: a cache at `127.0.0.1:PORT`, and a live table of its members. A second `ringmaster
+//! playground` command can cordon a simulated node, whose members are then replaced before they exit. The playground
+//! leaves nothing behind: on exit its processes are killed and its folder is removed.
 
 mod backups;
 mod buckets;
@@ -40,7 +40,7 @@ use crate::recovery::Consent;
 use crate::top::{KeyNames, TopOptions};
 use crate::view::LivePage;
 
-/// What runs without a file: small, and soon done with members that were retired.
+/// The cluster that runs if no file is given. It is small, and its retired members linger only briefly.
 const DEFAULT_CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
@@ -52,17 +52,19 @@ spec:
   maintenance: {lingerSeconds: 2, repairAfterSeconds: 10}
 ";
 
-/// How often the world is looked at while something is under way, and otherwise.
+/// The reconciliation intervals while an operation is in progress, and otherwise.
 const WHILE_BUSY: Duration = Duration::from_millis(100);
 const SETTLED: Duration = Duration::from_millis(500);
-/// Each look asks every member, so the pauses are multiplied by one for so many members, up to a limit.
+/// Each reconciliation queries every member, so the pause is one interval for every this many members, up to
+/// `PAUSES_MAX`.
 const MEMBERS_PER_PAUSE: usize = 20;
 const PAUSES_MAX: usize = 4;
 
-/// Names a `ringmaster-node` that members run in place of the one in this program. `bench/run` measures the program of pods so.
+/// The environment variable for a `ringmaster-node` binary that members run instead of the built-in one. `bench/run`
+/// uses it to measure the binary that pods run.
 const NODE_VARIABLE: &str = "RINGMASTER_PLAYGROUND_NODE";
 
-/// How far behind the playground's port its page is: members have those between.
+/// The offset of the live page's port from the playground's port. Members use the ports in between.
 const PAGE_AFTER: u16 = 3_000;
 
 #[derive(Debug, Args)]
@@ -135,7 +137,7 @@ enum Command {
 }
 
 pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
-    // One thread: the members' processes are bound to the life of the thread that starts them.
+    // Single-threaded, because a member's process is killed when the thread that spawned it exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let order = match options.order {
         None => return runtime.block_on(play(options)),
@@ -162,13 +164,13 @@ pub(crate) fn run(options: Playground) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A member's process: the node itself, ending when its playground does.
+/// The entry point of a member's process: runs the cache node, which is killed when its playground exits.
 pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
     if !bind_to_parent() {
         return ExitCode::FAILURE;
     }
     if let Some(program) = std::env::var_os(NODE_VARIABLE) {
-        // The process stays bound to its playground.
+        // The parent-death signal survives `exec`.
         let error = std::process::Command::new(&program).args(args).exec();
         eprintln!("error: {NODE_VARIABLE}={}: {error}", program.display());
         return ExitCode::FAILURE;
@@ -176,7 +178,7 @@ pub(crate) fn node(args: Vec<OsString>) -> ExitCode {
     ringmaster_node::run(std::iter::once(OsString::from("ringmaster-node")).chain(args))
 }
 
-/// Has this process killed when its parent ends. Returns false if that has happened already.
+/// Arranges for this process to be killed when its parent exits. Returns false if the parent has already exited.
 pub(crate) fn bind_to_parent() -> bool {
     use rustix::process::{Signal, getppid, set_parent_process_death_signal};
     let bound = set_parent_process_death_signal(Some(Signal::KILL));

@@ -1,7 +1,7 @@
-//! `ringmaster recover`: takes the steps by which a cluster goes on that lost the majority of its voters for good.
+//! `ringmaster recover`: executes the steps that bring back a cluster that has permanently lost its quorum.
 //!
-//! In: a [`Site`], which is where the cluster runs, and what people said. Out: what will come of it or, once they have said yes, what came of it.
-//! `ringmaster_plan::recover` decides; each step is taken on a new look at everything.
+//! In: a [`Site`] (where the cluster runs) and the user's choices. Out: the predicted outcome or, with `--yes`, the
+//! actual one. `ringmaster_plan::recover` decides the steps, and the cluster is observed again before each of them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use ringmaster_ring::{Generation, Member, MemberId};
 
 use crate::members::{Endpoint, MemberError, Members};
 
-/// How long processes may take to begin anew.
+/// How long members may take to restart in the new generation.
 const ANEW_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -46,24 +46,24 @@ impl From<Stale> for StaleCopies {
     }
 }
 
-/// One look at a cluster that is to be recovered.
+/// One observation of the cluster that is being recovered.
 pub(crate) struct Survey {
     pub(crate) observed: Observed,
     pub(crate) endpoints: BTreeMap<MemberId, Endpoint>,
-    /// The secret of the ring's generation.
+    /// The token of the ring's generation.
     pub(crate) token: String,
-    /// Of the generations after that of the ring's Secret, in order.
+    /// The bootstrap records of the generations after the one in the ring's Secret, in order.
     pub(crate) births: Vec<Birth>,
 }
 
-/// Where a cluster runs. What is written down is written once: a second attempt changes nothing.
+/// The environment in which a cluster runs. Each record is written only once: a second attempt changes nothing.
 pub(crate) trait Site {
     async fn look(&mut self) -> anyhow::Result<Survey>;
     async fn record_birth(&mut self, birth: Birth) -> anyhow::Result<()>;
     async fn write_identity(&mut self, identity: Identity, token: &str) -> anyhow::Result<()>;
 }
 
-/// Recovers a cluster, or says what that would bring. `tell` gets text for people, as it comes.
+/// Recovers a cluster or, without consent, predicts the outcome. `report` receives messages for the user as they arise.
 pub(crate) async fn carry_out(
     site: &mut impl Site,
     members: &Members,
@@ -71,7 +71,7 @@ pub(crate) async fn carry_out(
     mut tell: impl FnMut(&str),
 ) -> anyhow::Result<()> {
     let mut begun: Option<Instant> = None;
-    // Since when no survivor takes part in the former ring.
+    // The time since which no survivor has been in the former ring.
     let mut all_anew: Option<Instant> = None;
     loop {
         let mut look = site.look().await?;
@@ -79,7 +79,7 @@ pub(crate) async fn carry_out(
         let stale = consent.stale_copies.map(StaleCopies::from);
         let Recovery { next, outcome } = match recover(&look.observed, &look.births, stale, Timestamp::now()) {
             Ok(recovery) => recovery,
-            // A pod that was made anew meanwhile takes a moment to answer.
+            // A pod that was recreated in the meantime needs a moment to respond.
             Err(_) if begun.is_some_and(|begun| begun.elapsed() < ANEW_WITHIN) => {
                 tokio::time::sleep(LOOK_EVERY * 5).await;
                 continue;
@@ -106,7 +106,8 @@ pub(crate) async fn carry_out(
                 all_anew = None;
                 for member in &survivors {
                     match members.begin_anew(endpoint(member)?, &token, generation).await {
-                        // Whether it has heard it shows below: it may have ended its connections before the answer left.
+                        // The wait below shows whether the member got the request: it may have closed its connections
+                        // before responding.
                         Ok(())
                         | Err(
                             MemberError::Timeout(_) | MemberError::Unreachable { .. } | MemberError::BrokeOff { .. },
@@ -132,7 +133,7 @@ pub(crate) async fn carry_out(
                 members.succeed(endpoint(&founder)?, &token, &succession).await?;
             }
             RecoveryStep::CreateIdentity(identity) => {
-                // Whether the members obey this token is sure only once one has.
+                // Confirm that a member accepts this token before writing it to the Secret.
                 let knowing = identity.recovered.iter().find(|member| endpoints.contains_key(member));
                 let knowing = knowing.context("no member of the new generation responds: repeat the command")?;
                 members.begin_anew(endpoint(knowing)?, &token, identity.generation).await?;
@@ -146,7 +147,8 @@ pub(crate) async fn carry_out(
     }
 }
 
-/// After a power cut no process has been told of the ring, unless that has a majority. Where members have disks, the voters' logs stand in.
+/// After a power cut, no member learns the ring unless there is a quorum. If members have disks, the ring is read from
+/// the voters' Raft logs instead.
 async fn read_logs(look: &mut Survey, members: &Members) -> anyhow::Result<()> {
     let Observed { statuses, ring: newest, .. } = &mut look.observed;
     if statuses.values().all(|status| status.storage.is_none()) {
@@ -155,7 +157,7 @@ async fn read_logs(look: &mut Survey, members: &Members) -> anyhow::Result<()> {
     for (id, endpoint) in look.endpoints.iter().filter(|(id, _)| statuses.contains_key(id)) {
         let logged = match members.logged_ring(endpoint, &look.token).await {
             Ok(logged) => logged,
-            // It is of another generation.
+            // The member belongs to another generation.
             Err(MemberError::OtherToken(_)) => None,
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot read the log of member {id}: repeat the command"));

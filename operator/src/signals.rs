@@ -5,13 +5,13 @@ use std::io;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Ends at Ctrl-C or SIGTERM.
+/// Resolves on Ctrl-C or SIGTERM.
 #[cfg(unix)]
 pub(crate) fn termination() -> io::Result<impl Future<Output = ()>> {
     any_of(vec![SignalKind::interrupt(), SignalKind::terminate()])
 }
 
-/// Also ends when the terminal closes.
+/// Like [`termination`], but also resolves when the terminal closes.
 #[cfg(unix)]
 pub(crate) fn interruption() -> io::Result<impl Future<Output = ()>> {
     any_of(vec![SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])
@@ -23,7 +23,7 @@ fn any_of(kinds: Vec<SignalKind>) -> io::Result<impl Future<Output = ()>> {
     Ok(async move { drop(futures::future::select_all(signals.iter_mut().map(|it| Box::pin(it.recv()))).await) })
 }
 
-/// Ends at Ctrl-C, or when the console closes.
+/// Resolves on Ctrl-C, or when the console closes.
 #[cfg(windows)]
 pub(crate) fn termination() -> io::Result<impl Future<Output = ()>> {
     let (mut interrupt, mut close) = (tokio::signal::windows::ctrl_c()?, tokio::signal::windows::ctrl_close()?);

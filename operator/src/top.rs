@@ -16,9 +16,9 @@ pub(crate) use tables::KeyNames;
 use crate::members::Cluster;
 use crate::members::{Members, unexpected};
 
-/// From outside Kubernetes, each takes a `kubectl port-forward` process.
+/// Outside Kubernetes, each concurrent request needs a `kubectl port-forward` process.
 const ASKED_AT_A_TIME: usize = 16;
-/// How long a member may take beyond its measurement.
+/// The time that a member may take in addition to the duration of the measurement.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -48,7 +48,8 @@ pub(crate) struct Measurement {
     failures: Vec<String>,
 }
 
-/// Calls `connect` once for each member, because a [`Cluster`] reaches one at a time. Fails if no member reports.
+/// Measures the cluster. Calls `connect` once per member, because a [`Cluster`] reaches one member at a time. Fails if
+/// no member reports.
 pub(crate) async fn measure<C: Cluster>(connect: impl Fn() -> C, options: TopOptions) -> anyhow::Result<Measurement> {
     let TopOptions { seconds, count, shard: only } = options;
     let (ring, mut requests) = (connect().newest_ring().await?, Vec::new());

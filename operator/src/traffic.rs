@@ -1,4 +1,4 @@
-//! Sums up what the members report of their traffic: the request rate, and the hit ratio with other amounts of memory.
+//! Sums up the traffic that members report: the request rate, and the estimated hit ratio with other amounts of memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,9 +8,9 @@ use serde::Serialize;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Traffic {
-    /// `None` if no member reports any.
+    /// `None` if no member reports rates.
     rates: Option<RequestRates>,
-    /// By the bucket's name, and under the empty name for the keys outside buckets.
+    /// Keyed by bucket name. The empty name is for the keys outside buckets.
     curves: BTreeMap<String, HitCurve>,
 }
 

@@ -1,7 +1,8 @@
-//! A page that shows a cluster live: its members by zone and node, who has which slots, what is being replaced or moved, and why.
+//! A web page that shows a cluster live: its members by zone and node, the owners of its slots, and the replacements
+//! and slot migrations in progress, with their reasons.
 //!
-//! In: what was observed, again and again. Out: a page at a local address, and the same as JSON at `/picture.json`. It changes nothing.
-//! The playground and `ringmaster view` show it.
+//! In: repeated observations. Out: a read-only page at a local address, and the same data as JSON at `/picture.json`.
+//! The playground and `ringmaster view` serve it.
 
 mod top;
 
@@ -25,7 +26,7 @@ use top::{Measure, TopSource};
 
 use crate::traffic::Traffic;
 
-/// Everything is in it: it asks no other server for anything.
+/// The page is self-contained: it loads nothing from other servers.
 const PAGE: &str = concat!(
     include_str!("view/page.html"),
     "<style>\n",
@@ -38,12 +39,12 @@ const PAGE: &str = concat!(
     "</script>\n"
 );
 
-/// The page may run and show what stands in it, and ask this server. Nobody may frame it.
+/// The Content-Security-Policy: only inline scripts, styles and images, requests only to this server, and no framing.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data:; connect-src 'self'; frame-ancestors 'none'";
 
-/// A page asks twice a second. If none has asked for so long, nobody looks.
+/// An open page polls twice a second. After this long without a request, there is no viewer.
 const LOOKED_AT_WITHIN: Duration = Duration::from_secs(5);
-/// For how long the longest write of a member is shown that has gone since.
+/// How long a member's longest write is still shown after the member is gone.
 const LONGEST_WRITE_S: i64 = 60;
 
 /// A cluster at one moment, as the page shows it.
@@ -51,9 +52,9 @@ const LONGEST_WRITE_S: i64 = 60;
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Picture {
     pub(crate) name: String,
-    /// Where clients connect; empty while there is no such address.
+    /// The address that clients connect to. Empty while there is none.
     pub(crate) address: String,
-    /// How many bytes of data a member may hold; 0 if that is not known.
+    /// How many bytes of data a member may hold, or 0 if unknown.
     pub(crate) memory_max: u64,
     pub(crate) nodes: Vec<NodeSeen>,
     pub(crate) status: CacheClusterStatus,
@@ -62,15 +63,15 @@ pub(crate) struct Picture {
     pub(crate) members: BTreeMap<String, MemberSeen>,
     pub(crate) buckets: Vec<BucketSeen>,
     pub(crate) traffic: Traffic,
-    /// Of the last minute, by the member's name.
+    /// The longest write of the last minute, by member name.
     pub(crate) longest_writes: BTreeMap<String, LongestWrite>,
-    /// What was done last, the newest at the end.
+    /// Recent events, newest last.
     pub(crate) notes: Vec<Note>,
-    /// What cannot be shown, and why.
+    /// Messages about data that cannot be shown, with the reason.
     pub(crate) missing: Vec<String>,
 }
 
-/// A bucket, and what the primaries hold of it.
+/// A bucket and its usage, summed over the primaries.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct BucketSeen {
@@ -80,7 +81,7 @@ pub(crate) struct BucketSeen {
     pub(crate) memory_bytes: u64,
 }
 
-/// Something that was done.
+/// An event in the page's log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Note {
     #[serde(serialize_with = "to_text")]
@@ -93,7 +94,7 @@ pub(crate) struct Note {
 pub(crate) struct LongestWrite {
     shard: u16,
     took_us: u64,
-    /// When it ended.
+    /// When the write finished.
     #[serde(serialize_with = "to_text")]
     at: Timestamp,
 }
@@ -116,7 +117,7 @@ pub(crate) struct OwnedSlots {
     last: u16,
 }
 
-/// What a member says of itself, as far as people want to see it.
+/// The parts of a member's status that the page shows.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MemberSeen {
@@ -125,7 +126,7 @@ pub(crate) struct MemberSeen {
     used_bytes: u64,
     clients: u64,
     sync: Option<SyncProgress>,
-    /// Its part in the consensus that holds the ring.
+    /// The member's Raft role.
     part: PartInRing,
 }
 
@@ -138,7 +139,7 @@ pub(crate) enum PartInRing {
 }
 
 impl PartInRing {
-    /// The part of the member with these names in the ring, by what the members say who leads.
+    /// The role of the member with these IDs. The leader is the one reported by the member with the newest ring.
     pub(crate) fn of(
         member: MemberId,
         voter: VoterId,
@@ -155,7 +156,7 @@ impl PartInRing {
 }
 
 impl Picture {
-    /// Adds what the ring and the members say. Users, passwords and settings are left out.
+    /// Adds the data from the ring and the members' statuses. Users, passwords and settings are left out.
     pub(crate) fn with_members(mut self, ring: Option<&Ring>, statuses: &BTreeMap<MemberId, MemberStatus>) -> Self {
         self.memory_max = Bytes::parse(&self.status.memory).map_or(0, |bytes| bytes.0);
         let shards = ring.into_iter().flat_map(|ring| &ring.shards);
@@ -192,7 +193,8 @@ impl Picture {
         self
     }
 
-    /// Adds what the members have said that have gone since: clients wait longest at a member that hands over, and it may be gone soon after.
+    /// Carries over the longest writes of members that are gone. Clients wait longest at a member that hands over, and
+    /// that member may exit soon after.
     fn after(mut self, before: &Self) -> Self {
         let now = Timestamp::now();
         let is_of_last_minute = |write: &LongestWrite| now.as_second() - write.at.as_second() < LONGEST_WRITE_S;
@@ -203,7 +205,7 @@ impl Picture {
     }
 }
 
-/// Shows the newest picture at the page, for as long as this lives.
+/// Serves the newest picture on the page, until it is dropped.
 pub(crate) struct LivePage {
     address: SocketAddr,
     secret: u128,
@@ -213,7 +215,7 @@ pub(crate) struct LivePage {
 
 struct Shown {
     newest: watch::Sender<Picture>,
-    /// When a page last asked for it.
+    /// When a browser last requested the picture.
     asked: watch::Sender<Option<Instant>>,
 }
 
@@ -238,7 +240,7 @@ impl LivePage {
         Ok(Self { address, secret, shown, serving })
     }
 
-    /// Whoever has it sees the names of keys.
+    /// The page's URL. It contains the secret that reveals key names.
     pub(crate) fn url(&self) -> String {
         format!("http://{}/#{:032x}", self.address, self.secret)
     }
@@ -247,10 +249,10 @@ impl LivePage {
         self.shown.newest.send_modify(|shown| *shown = picture.after(shown));
     }
 
-    /// Waits while nobody looks at the page.
+    /// Waits until someone is viewing the page.
     pub(crate) async fn is_looked_at(&self) {
         let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < LOOKED_AT_WITHIN);
-        // It fails only once there is no page any more.
+        // This fails only once the page has been dropped.
         drop(self.shown.asked.subscribe().wait_for(is_recent).await);
     }
 }
@@ -276,7 +278,8 @@ async fn picture(State(shown): State<Arc<Shown>>, headers: HeaderMap) -> impl In
     }
 }
 
-/// A page of somebody else could have its own name lead to this machine, and would then be allowed to read the answer.
+/// Guards against DNS rebinding: another site could point its own name at this machine, and would then be allowed to
+/// read the response.
 fn names_this_machine(headers: &HeaderMap) -> bool {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);

@@ -1,8 +1,9 @@
-//! Many clusters, and nothing happens: the operator writes nothing, and takes little memory and time.
+//! Tests that with many idle clusters the operator writes nothing, and uses little memory and CPU.
 //!
-//! The operator runs as it is, beside an API server and members that are made up here (`members`): these follow the ring's rules and answer as real
-//! ones do. Alone, with 20 clusters, this takes some seconds; `RINGMASTER_CLUSTERS=1000` measures, best of a `dist` build that `RINGMASTER` names. Then the clusters
-//! rest for as long as the operator takes to look at each of them once, unless `RINGMASTER_QUIET_S` says otherwise.
+//! The real operator runs against a fake API server and fake members (`members`), which follow the ring's rules and
+//! respond like real ones. With the default of 20 clusters the test takes a few seconds. For a measurement, set
+//! `RINGMASTER_CLUSTERS=1000`, preferably with a `dist` build in `RINGMASTER`. The clusters then idle until the
+//! operator has reconciled each of them once, or for `RINGMASTER_QUIET_S` seconds.
 
 #[path = "../src/cluster/tests/api.rs"]
 #[allow(dead_code, reason = "the operator's own tests use the rest")]
@@ -17,14 +18,15 @@ use api::FakeApi;
 use members::Kubelet;
 use serde_json::{Value, json};
 
-/// For all clusters together: 60 MB.
+/// The operator's memory limit for all clusters together: 60 MB.
 const MEMORY_KB_MAX: u64 = 60_000;
-/// Of one core. It is printed and not asserted: a busy machine takes more.
+/// A percentage of one core. It is printed but not asserted, because a busy machine needs more.
 const CPU_PERCENT_GOAL: u32 = 1;
-/// The operator looks at one quiet cluster in so many ms (`APART` in controller.rs), and at each one at most every 30 s.
+/// The operator reconciles one quiet cluster in this many ms (`IDLE_SPACING` in controller.rs), and each at most every
+/// 30 s.
 const APART_MS: usize = 500;
 const IN_A_NAMESPACE: usize = 10;
-/// Nobody makes all of them in one second.
+/// Clusters are created in batches, since real users do not create them all at once.
 const MADE_AT_A_TIME: usize = 50;
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -59,7 +61,7 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     println!("{count} clusters are made and settled after {} s", began.elapsed().as_secs());
     let free_place = api.object("/api/v1/namespaces/team0/services/cache0-shard-0-2");
     assert!(free_place["spec"]["clusterIP"].is_string(), "clusters have the Services of their places");
-    // What is under way when the last one settles ends.
+    // Let any work finish that is still in progress when the last cluster settles.
     let take_writes = || api.take_writes().into_iter().filter(|write| !write.contains("/leases/")).collect::<Vec<_>>();
     let began = Instant::now();
     while !take_writes().is_empty() {
@@ -71,7 +73,7 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     tokio::time::sleep(Duration::from_secs(quiet_s as u64)).await;
     let (requests, cpu_ms) = (api.requests() - requests, operator.cpu_ms() - cpu_ms);
     let writes = take_writes();
-    // The size of the program's code depends on how it was built, so the bound is for the rest.
+    // The size of the program's code depends on the build, so the limit excludes it.
     let (memory_kb, with_code_kb) = (operator.memory_kb("RssAnon:"), operator.memory_kb("VmRSS:"));
     println!(
         "{count} clusters at rest for {quiet_s} s (a round takes {round_s} s): {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core, goal {CPU_PERCENT_GOAL}%), {:.1} MB, {:.1} MB with the code (goal {} MB)",
@@ -91,7 +93,7 @@ async fn an_operator_that_loses_its_lease_waits_for_it() {
     let mut operator = Operator::start(&format!("http://{}", api.serve().await));
     let own =
         |lease: &Value| lease["spec"]["holderIdentity"].as_str().is_some_and(|name| name.starts_with("ringmaster-"));
-    // For as long as the other may lead: a Lease is valid for 15 s.
+    // The operator must wait while the other holder may still lead: a Lease is valid for 15 s.
     for (is_taken, at_least) in [(true, Duration::ZERO), (false, Duration::from_secs(14))] {
         let began = Instant::now();
         while !own(&api.object(path)) {
@@ -112,7 +114,7 @@ fn number(name: &str, otherwise: usize) -> usize {
     std::env::var(name).map_or(otherwise, |text| text.parse().unwrap())
 }
 
-/// Gives its path.
+/// Creates a `CacheCluster`, and returns its path.
 fn make_cluster(api: &FakeApi, number: usize) -> String {
     let (namespace, name) = (format!("team{}", number / IN_A_NAMESPACE), format!("cache{number}"));
     let path = format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{namespace}/cacheclusters/{name}");
@@ -155,7 +157,7 @@ impl Operator {
 
     fn cpu_ms(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap();
-        // Behind the name in brackets: its times are the 12th and 13th field, in hundredths of a second.
+        // User and system time are the 12th and 13th fields after the name in parentheses, in hundredths of a second.
         let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
         fields[11..13].iter().map(|ticks| ticks.parse::<u64>().unwrap() * 10).sum()
     }

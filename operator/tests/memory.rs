@@ -1,9 +1,10 @@
-//! What the operator gives a pod and what the node in it uses are reckoned apart: here they are held together.
+//! The operator's memory sizing for a pod and the node's own limits are computed separately. This test checks that they
+//! agree.
 
 use ringmaster_node::serve::ClientLimits;
 use ringmaster_plan::{Bytes, build::MemberMemory};
 
-/// A node that is told nothing may have been started by an older operator, which gave its pods less.
+/// A node without an explicit limit may have been started by an older operator, which gave its pods less memory.
 #[test]
 fn a_pod_has_the_memory_that_its_node_lets_clients_hold() {
     for data in [64 << 20, 512 << 20, 1 << 30, 100 << 30] {

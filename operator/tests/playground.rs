@@ -1,5 +1,5 @@
-//! The playground as a user runs it: real processes, an ordinary cluster client, and what people and kernels do to it.
-//! Each claim is checked on acknowledged writes: what a client was told is kept is there in the end.
+//! System tests of the playground as a user runs it: real processes, an ordinary cluster client, user commands and
+//! signals. Each test checks that every acknowledged write is still there at the end.
 
 mod backups;
 mod copy_checks;
@@ -25,13 +25,14 @@ use rustix::process::Signal;
 
 use crate::support::playground::{Member, PATIENCE, PATIENT_CLUSTER, Playground, command, file_with, signal};
 
-/// Writes until it is stopped: keys that are set once, so that a client's own repetition does no harm.
+/// A background writer that remembers acknowledged writes. It sets each key only once, so the client's own retries are
+/// harmless.
 ///
-/// By redis-rs's asynchronous client: the blocking one may ask a connection for the topology that was closed since, and then fails
-/// again and again.
+/// It uses the asynchronous client of redis-rs: the blocking one may request the topology on a closed connection, and
+/// then fails repeatedly.
 struct Ledger {
     stop: Arc<AtomicBool>,
-    /// How many writes were acknowledged since the last error, or since this was set to 0.
+    /// How many writes were acknowledged since the last error or reset.
     in_a_row: Arc<AtomicUsize>,
     writer: thread::JoinHandle<(BTreeMap<String, u64>, Vec<String>)>,
 }
@@ -66,7 +67,7 @@ impl Ledger {
                         println!("{key}: {error}");
                         errors.push(error.to_string());
                         row.store(0, Ordering::Relaxed);
-                        // After it has lost all its connections at once, this client may never make another.
+                        // After losing all its connections at once, this client may never reconnect.
                         if error.is_timeout() {
                             client = runtime.block_on(cluster.get_async_connection()).unwrap_or(client);
                         }
@@ -79,8 +80,8 @@ impl Ledger {
         Self { stop, in_a_row, writer }
     }
 
-    /// A failure may cost errors that the client cannot hide, but they come to an end: from now on writes are acknowledged, one
-    /// after the other.
+    /// Waits for 300 consecutive acknowledged writes. A failure may cause errors that the client cannot hide, but they
+    /// must stop.
     fn goes_on(&self) {
         self.in_a_row.store(0, Ordering::Relaxed);
         let begin = Instant::now();
@@ -90,7 +91,8 @@ impl Ledger {
         }
     }
 
-    /// Everything that was acknowledged is there. Returns how much that was, and the errors that the client could not hide.
+    /// Checks that every acknowledged write is present. Returns their number, and the errors that the client could not
+    /// hide.
     fn verify(self, playground: &Playground) -> (usize, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         let (acknowledged, errors) = self.writer.join().unwrap();
@@ -115,7 +117,7 @@ fn members_of_a_cordoned_node_are_replaced_under_writes_without_an_error() {
     playground.wait_for_every_copy();
     assert!(playground.members().iter().all(|member| member.node != "(cordoned)"));
     ledger.goes_on();
-    // The address that people were told is good for as long as it runs, whoever left.
+    // The printed address keeps working for as long as the playground runs, even after members have left.
     let newcomer = ClusterClient::new([format!("redis://127.0.0.1:{}", playground.port)]).unwrap();
     newcomer.get_connection().unwrap().set::<_, _, ()>("newcomer", 1).unwrap();
     let (count, errors) = ledger.verify(&playground);
@@ -163,7 +165,7 @@ fn a_stopped_ring_leader_is_replaced() {
     stop(|members| members.iter().find(|member| member.leads));
 }
 
-/// kill -9 in the middle of writes.
+/// Kills the chosen member with SIGKILL in the middle of writes.
 fn kill(victim: impl Fn(&[Member]) -> Option<&Member>) {
     let playground = Playground::start();
     let members = playground.wait("a victim", |members| victim(members).is_some());
@@ -178,7 +180,8 @@ fn kill(victim: impl Fn(&[Member]) -> Option<&Member>) {
     playground.ends_without_a_trace();
 }
 
-/// SIGSTOP for longer than any lease, then SIGCONT: others take its roles meanwhile, and it must not act on what it believed before.
+/// Stops the chosen member with SIGSTOP for longer than any lease, then resumes it. Others take over its roles
+/// meanwhile, and it must not act on its stale state.
 fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     let playground = Playground::start_from(PATIENT_CLUSTER);
     let members = playground.wait("a victim", |members| choose(members).is_some());
@@ -196,7 +199,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
             members.iter().any(|m| m.shard == victim.shard && m.role == "Primary" && is_other(m))
         });
     } else {
-        // Some of these lie in its shard, whose writes go on without it.
+        // Some of these keys are in the victim's shard, which keeps accepting writes without it.
         (0..30).for_each(|number| client.set(format!("without-it-{number}"), number).unwrap());
     }
     if victim.leads {
@@ -213,7 +216,7 @@ fn stop(choose: impl Fn(&[Member]) -> Option<&Member>) {
     playground.ends_without_a_trace();
 }
 
-/// As docs/operate/security.md has it, and somebody who may do everything.
+/// The example from docs/operate/security.md, plus a user with all permissions.
 const USERS: &str = "
 apiVersion: v1
 kind: Secret
@@ -256,7 +259,7 @@ fn users_and_settings_of_a_file_hold_at_every_member() {
     playground.ends_without_a_trace();
 }
 
-/// How long after a change of users some member may not know it yet.
+/// How long a change of users may take to reach every member.
 const KNOWN_WITHIN: Duration = Duration::from_secs(2);
 
 #[test]
@@ -278,16 +281,16 @@ fn buckets_of_a_file_have_keys_and_limits_of_their_own_through_a_replacement() {
     assert!((3_200..=3_600).contains(&shop.ttl::<_, i64>(0).unwrap()));
     let node = playground.members().into_iter().find(|member| member.role == "Primary").unwrap().node;
     playground.order(&["cordon", &node]);
-    // The table names a cordoned node `node1 (cordoned)`, of which `members` takes the last word.
+    // The table shows a cordoned node as `node1 (cordoned)`, and `members` takes the last word.
     let is_elsewhere = |member: &Member| member.node != node && member.node != "(cordoned)";
     playground.wait("the node to be empty", |members| members.len() == 4 && members.iter().all(is_elsewhere));
-    // The blocking client of redis-rs fails on a connection whose member has ended.
+    // The blocking client of redis-rs fails on a connection whose member has exited.
     let [mut shop, mut blog] = connect();
     redis::cmd("FLUSHTAG").arg(1).exec(&mut shop).unwrap();
     for key in 0..200 {
         assert_eq!(shop.get::<_, Option<String>>(key).unwrap().as_deref(), (key % 2 == 0).then_some("shop"));
     }
-    // Its mebibyte has room for 51 of these values, and each shard may hold one more.
+    // The blog bucket's 1 MiB has room for 51 of these values, and each shard may hold one more.
     let kept = (0..200).filter(|key| blog.exists(key).unwrap()).count();
     assert!((40..=54).contains(&kept), "{kept}");
 }
@@ -310,7 +313,7 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
     let everybody = Ledger::begin(&playground);
     let members = playground.wait("every node to have a member", |members| members.iter().any(|m| m.node == "node1"));
     let on_node1: Vec<&String> = members.iter().filter(|m| m.node == "node1").map(|m| &m.name).collect();
-    // The members of the other nodes are there to the end.
+    // The members on the other nodes stay until the end of the test.
     let stays = members.iter().find(|member| member.node != "node1").unwrap().port;
     let change = |words: &str| {
         let told = answers(stays, &[words]).unwrap();
@@ -325,7 +328,7 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
     all_say("+OK", "AUTH shop old");
     let with_old = Ledger::begin_as(&playground.cluster_for("shop:old@"), "shop:old");
     let mut rounds = 0;
-    // More users come, change and go for as long as members do.
+    // Keep creating, changing and deleting a user for as long as members are being replaced.
     while rounds == 0 || playground.members().iter().any(|member| on_node1.contains(&&member.name)) {
         rounds += 1;
         change("ACL SETUSER job on >one +@all");
@@ -359,13 +362,13 @@ fn users_change_at_all_members_at_once_while_members_are_replaced_and_others_wri
 }
 
 impl Playground {
-    /// Until every member's answer begins so.
+    /// Waits until every member's reply to `request` starts with `expected`.
     fn wait_until_all_say(&self, answer: &str, question: &str) {
         self.all_say_within(PATIENCE, answer, question);
     }
 
-    /// Returns how long that took. Fails if a member that is asked after `limit` says anything else: the time that the asking itself takes is not
-    /// the member's.
+    /// Like `wait_until_all_reply`, but returns how long it took. Fails if a request sent after `limit` gets another
+    /// reply. The time that the requests themselves take does not count against a member.
     fn all_say_within(&self, limit: Duration, answer: &str, question: &str) -> Duration {
         let (begin, mut late_rounds) = (Instant::now(), 0);
         loop {
@@ -380,7 +383,7 @@ impl Playground {
                 told
             };
             let told: Vec<Option<String>> = members.iter().map(ask).collect();
-            // Others have just come, or are going.
+            // A member that is not in sync may be joining or leaving, so it need not respond.
             let is_right = |(member, told): (&Member, &Option<String>)| match told {
                 Some(told) => told.starts_with(answer),
                 None => member.state != "InSync",
@@ -388,7 +391,7 @@ impl Playground {
             if !members.is_empty() && members.iter().zip(&told).all(is_right) {
                 return begin.elapsed();
             }
-            // A member may be silent once, because the machine is.
+            // A member may miss one round because the machine stalls.
             assert!(late_rounds < 2, "{question} is not answered by {answer}, but {told:?}");
         }
     }
@@ -398,7 +401,7 @@ fn answers(port: u16, lines: &[&str]) -> Option<String> {
     answers_within(PATIENCE, port, lines)
 }
 
-/// What a member answers on one connection to these lines, as it is written.
+/// Sends these lines to a member on one connection, and returns its raw replies.
 fn answers_within(limit: Duration, port: u16, lines: &[&str]) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_read_timeout(Some(limit)).unwrap();

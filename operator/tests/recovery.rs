@@ -1,5 +1,5 @@
-//! `ringmaster playground recover`, as a user runs it after the majority of the ring was lost: kill -9 of the primary and the witness, and their disks
-//! with them. Every acknowledged write is read back.
+//! Tests of `ringmaster playground recover` after the ring has lost its quorum: the primary and the witness are killed,
+//! and their disks deleted. Every acknowledged write is read back.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -74,7 +74,7 @@ impl Playground {
         let members = rows.filter(|words| words.len() >= 7 && words[0].starts_with("sessions-"));
         members
             .map(|words| {
-                // A witness has no shard; the part in the ring is told where there is one.
+                // Columns shift: a witness has no shard, and only voters have a Raft role.
                 let numbers: Vec<u32> = words[3..].iter().filter_map(|word| word.parse().ok()).collect();
                 let role = ["Primary", "Copy", "Witness", "Spare", "Retired", "Founder"];
                 let at = words.iter().position(|word| role.contains(word)).unwrap();
@@ -103,7 +103,7 @@ impl Playground {
         }
     }
 
-    /// kill -9, and its disk is gone before anybody starts it again.
+    /// Kills a member with SIGKILL, and deletes its disk before it is restarted.
     fn lose(&self, member: &Member) {
         signal(member, Signal::KILL);
         let folder = self.scratch.join(format!("ringmaster-playground-{}", self.process.id()));
@@ -115,7 +115,8 @@ impl Playground {
         }
     }
 
-    /// What `recover` would do. Processes on other disks take the places of lost ones: until they answer, the former ones might live.
+    /// The output of a `recover` dry run. Retries until the lost members' new processes respond from fresh disks: until
+    /// then, the former ones might still be alive.
     fn outlook(&self) -> String {
         let begin = Instant::now();
         loop {
@@ -157,7 +158,8 @@ fn are_two_in_sync(members: &[Member]) -> bool {
     copies.filter(|member| member.state == "InSync").count() == 2
 }
 
-/// A new cluster serves before its founder has handed out the votes, and only voters keep the ring's log.
+/// Whether both copies are in sync and all three members vote. A new cluster serves before its founder has handed out
+/// the votes, and only voters keep the ring's log.
 fn is_whole(members: &[Member]) -> bool {
     are_two_in_sync(members) && members.iter().filter(|member| member.votes).count() == 3
 }
@@ -199,7 +201,7 @@ fn every_acknowledged_write_outlives_all_processes_on_the_one_volume_that_is_lef
     let mut before = client(&members);
     (0..200).for_each(|number| before.set(format!("key-{number}"), number).unwrap());
     drop(before);
-    // None of them may see the others end.
+    // Stop all members first, so that none of them sees the others exit.
     members.iter().for_each(|member| signal(member, Signal::STOP));
     for member in &members {
         if member.role == "Copy" { signal(member, Signal::KILL) } else { playground.lose(member) }

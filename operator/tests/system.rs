@@ -1,4 +1,5 @@
-//! The second tier: playgrounds under load and faults, and backups in a real S3 server. `just system` runs it.
+//! The second tier of tests: playgrounds under load and faults, and backups in a real S3 server. Run it with `just
+//! system`.
 
 #![allow(
     clippy::expect_used,

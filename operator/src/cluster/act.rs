@@ -1,5 +1,5 @@
-//! Takes the steps of a plan. A step may fail, be taken twice, or come too late: the next reconciliation plans anew
-//! from what is there then.
+//! Executes the steps of a plan. A step may fail, run twice, or come too late: the next reconciliation plans again from
+//! the current state.
 
 mod network_policy;
 mod services;
@@ -28,7 +28,7 @@ use super::{ClusterError, Context, guards, reference, restore, volumes, within};
 use crate::controller::Unreadable;
 use crate::members::{ProposeError, way_to_ring};
 
-/// The reason of an event about an object that somebody else has changed or deleted.
+/// The event reason for restoring an object that someone else changed or deleted.
 pub(super) const RESTORED: &str = "ObjectRestored";
 
 /// The outcome of the steps of a plan.
@@ -36,21 +36,21 @@ pub(super) const RESTORED: &str = "ObjectRestored";
 pub(crate) struct ActOutcome {
     /// Something was changed, so the next step may be possible at once.
     pub(crate) changed: bool,
-    /// Something is under way.
+    /// An operation is in progress.
     pub(crate) busy: bool,
-    /// The plan cannot go on, and nothing has changed since the last reconciliation.
+    /// The plan is blocked, and nothing has changed since the last reconciliation.
     pub(crate) stuck: bool,
-    /// Nothing is wrong, and the last reconciliation found the same.
+    /// The cluster is healthy, and its status is unchanged since the last reconciliation.
     pub(crate) quiet: bool,
-    /// Something was refused and is tried again. This is the kind of error.
+    /// The kind of error, if a request failed and will be retried.
     pub(crate) failed: Option<&'static str>,
     /// The cluster's namespace is being deleted.
     pub(crate) namespace_ends: bool,
-    /// The next reconciliation has to come within this time, whatever else is said here.
+    /// The longest delay until the next reconciliation, regardless of the other fields.
     pub(crate) due_in: Option<std::time::Duration>,
 }
 
-/// Takes the steps and writes the status. A step that is refused keeps no other step from being taken.
+/// Executes the steps and writes the status. A rejected step does not block the other steps.
 pub(super) async fn act(
     context: &Context,
     observed: &Observed,
@@ -62,7 +62,7 @@ pub(super) async fn act(
     let cluster = &observed.cluster;
     let mut outcome = ActOutcome { busy: plan.busy, ..ActOutcome::default() };
     if cluster.metadata.deletion_timestamp.is_none() {
-        // Disruption budgets come before members, so that no member can be evicted freely at any moment.
+        // PDBs are applied before members are created, so that no member is ever unprotected from eviction.
         outcome.changed |= services::keep(context, (observed, handles), plan, &mut refusals).await;
         let actor = Actor { context, observed, handles, spec: plan.spec() };
         let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
@@ -83,7 +83,7 @@ pub(super) async fn act(
                 Ok(Taken::Refused(why)) => {
                     tracing::info!(cluster = %name, step = %note.why, %why, "step rejected")
                 }
-                // Each further proposal would wait until its timeout, while the status and other clusters wait.
+                // Each further proposal would also time out, delaying the status and other clusters.
                 Ok(Taken::Unanswered(why)) => {
                     ring_answers = false;
                     tracing::warn!(cluster = %name, step = %note.why, %why, "the ring does not respond");
@@ -91,7 +91,7 @@ pub(super) async fn act(
                 Err(error) => refusals.note(&note.why, error),
             }
         }
-        // Events are written last and for a limited time, because no member waits for them.
+        // Events are written last and under a timeout, because no member depends on them.
         let told = async {
             for note in taken {
                 actor.tell(note).await;
@@ -107,15 +107,15 @@ pub(super) async fn act(
     let blockers = refusals.blockers();
     let mut status = match blockers.is_empty() {
         true => plan.status.clone(),
-        // The plan is made once more with what was refused, so that the status tells it.
+        // Plan again with the failed requests as blockers, so that the status reports them.
         false => plan_refused(observed, blockers, now).status,
     };
-    // Events come before the status: once the status tells the same, no later reconciliation writes them.
+    // Events are written before the status: once the status is updated, later reconciliations see no change to report.
     warn(context, cluster, &status).await;
     tell_of_canary(context, cluster, &status).await;
     restore::tell_of_milestone(context, cluster, &status).await;
     context.metrics.clusters.note_look(observed, &status, now);
-    // Buckets and backups are looked after even if the status cannot be written.
+    // Buckets and backups are reconciled even if the status cannot be written.
     if let Err(error) = apply_status(&context.client, cluster, &status).await {
         let is_outdated = matches!(error, ClusterError::CrdsOutdated);
         tell_of_failure(context, &reference(cluster), &error).await;
@@ -126,7 +126,7 @@ pub(super) async fn act(
         }
     }
     let is_kept = |condition: &Condition| {
-        // Only a change of the resource ends an abort, and that leads to a reconciliation by itself.
+        // An aborted rolling update resumes only when the resource changes, which triggers a reconciliation anyway.
         let rests = RESTING.contains(&condition.reason.as_str()) || condition.reason == ROLL_ABORTED;
         condition.type_ == "Progressing" && condition.status == "False" && !rests
     };
@@ -143,7 +143,7 @@ pub(super) enum Taken {
     Done,
     Already,
     Refused(String),
-    /// The ring may have taken the step or not.
+    /// The ring may or may not have applied the step.
     Unanswered(String),
 }
 
@@ -187,7 +187,7 @@ impl Actor<'_> {
         }
     }
 
-    /// Proposes a change to the ring's leader or, where that is not known, to a member that passes it on.
+    /// Proposes a change to the ring's leader or, if the leader is unknown, to a member that forwards it.
     async fn propose(&self, command: &Command) -> Taken {
         let Some(token) = &self.handles.token else {
             return Taken::Refused("the Secret with the ring's token is missing".to_owned());
@@ -198,8 +198,8 @@ impl Actor<'_> {
         }
     }
 
-    /// Creates an object unless one with its name exists; nothing is overwritten. If the present one belongs to
-    /// somebody else, that is an error.
+    /// Creates an object unless one with its name exists; nothing is overwritten. Fails if the existing object does not
+    /// belong to this cluster.
     async fn create<K>(&self, spec: &Spec, object: K) -> Result<Taken, ClusterError>
     where
         K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
@@ -216,7 +216,7 @@ impl Actor<'_> {
                     Some(present) if !guards::belongs_to(&present, &spec.uid) => {
                         Err(ClusterError::name_taken(&present, &object))
                     }
-                    // If it has gone since, the next reconciliation creates it.
+                    // If the object was deleted in the meantime, the next reconciliation creates it.
                     Some(_) | None => Ok(Taken::Already),
                 }
             }
@@ -224,11 +224,10 @@ impl Actor<'_> {
         }
     }
 
-    /// Writes an event for a step. A lost event changes nothing.
+    /// Writes an event for a step. Losing the event is harmless.
     async fn tell(&self, note: &Note) {
         let cluster = &self.observed.cluster;
-        // Kubernetes counts events with the same action as one, whatever their notes say. So the action names the
-        // member.
+        // Kubernetes merges events with the same action, even if their notes differ, so the action names the member.
         let action = about(&note.step);
         let (type_, reason) = match &note.step {
             Step::CreateMember(new) if self.observed.workloads.contains_key(&new.member) => {
@@ -249,14 +248,14 @@ pub(super) fn own_patch() -> PatchParams {
     PatchParams { field_manager: Some(names::MANAGER.to_owned()), ..PatchParams::default() }
 }
 
-/// Writes an event where a reconciliation failed before it could write the status.
+/// Writes an event for a reconciliation that failed before it could write the status.
 pub(crate) async fn tell_of_failure(context: &Context, about: &ObjectReference, error: &ClusterError) {
     let (note, action) = (format!("Reconciliation failed: {error}"), "Look".to_owned());
     publish(context, about, EventType::Warning, "LookFailed", &note, action).await;
 }
 
-/// Tells of the failure in the status as well, which would otherwise go on saying that all is well. A timeout is not told, since an API
-/// server may be slow for a moment.
+/// Reports a failed reconciliation in the status too, which would otherwise keep showing a healthy cluster. Timeouts
+/// are not reported, since an API server may be slow for a moment.
 pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, error: &ClusterError) {
     if matches!(error, ClusterError::Timeout(_)) {
         return;
@@ -265,7 +264,7 @@ pub(super) async fn tell_standstill(context: &Context, cluster: &CacheCluster, e
     write_standstill(context, cluster, "LookFailed", message).await;
 }
 
-/// Says in the status of a resource which field cannot be decoded. The rest of the status stays.
+/// Reports in a resource's status which field cannot be decoded. The rest of the status is kept.
 pub(super) async fn tell_of_undecodable(context: &Context, object: &Unreadable) {
     // Only the metadata and the status are used, so any spec will do.
     let Ok(spec) = serde_json::from_value(serde_json::json!({"shards": 1, "copies": 1})) else { return };
@@ -300,7 +299,7 @@ pub(super) async fn publish(
     }
 }
 
-/// Writes an event for data that were lost, and for another problem than there was before.
+/// Writes warning events for a new OOM kill, a new data loss, or a different problem than before.
 pub(super) async fn warn(context: &Context, cluster: &CacheCluster, status: &CacheClusterStatus) {
     let former = cluster.status.as_ref();
     if let Some(kill) = oom_report(status).filter(|kill| former.and_then(oom_report) != Some(kill)) {
@@ -314,7 +313,8 @@ pub(super) async fn warn(context: &Context, cluster: &CacheCluster, status: &Cac
     }
 }
 
-/// Kubernetes merges events with the same action, whatever their notes say.
+/// Derives an event's action from its note, because Kubernetes merges events with the same action even if their notes
+/// differ.
 fn action_for(prefix: &str, note: &str) -> String {
     let mut hasher = DefaultHasher::new();
     note.hash(&mut hasher);
@@ -335,7 +335,7 @@ async fn tell_of_canary(context: &Context, cluster: &CacheCluster, status: &Cach
 /// The API server refuses events with longer notes.
 const NOTE_BYTES_MAX: usize = 1_024;
 
-/// Type and reason of the event for a verdict or a setback that the former status did not tell.
+/// The event type and reason for a canary verdict or setback that the previous status did not report.
 fn news_of_canary(former: Option<&CanaryReport>, now: &CanaryReport) -> Option<(EventType, &'static str)> {
     let is_new = !now.message.is_empty() && former.is_none_or(|former| former.message != now.message);
     is_new.then_some(match now.phase {
@@ -345,18 +345,18 @@ fn news_of_canary(former: Option<&CanaryReport>, now: &CanaryReport) -> Option<(
     })
 }
 
-/// The condition `Degraded`, if the former status named no problem or another one.
+/// The `Degraded` condition, if the previous status reported no problem or a different one.
 fn new_problem<'a>(former: Option<&CacheClusterStatus>, now: &'a CacheClusterStatus) -> Option<&'a Condition> {
     let is_problem = |condition: &&Condition| condition.type_ == "Degraded" && condition.status == "True";
     let known = former.and_then(|former| former.conditions.iter().find(is_problem));
-    // An abort and an OOM kill have their own events, which no other problem hides.
+    // Aborts and OOM kills have their own events, so that other problems cannot mask them.
     let has_own_event = |problem: &Condition| [ROLL_ABORTED, OOM_KILLED].contains(&problem.reason.as_str());
     let problem = now.conditions.iter().find(is_problem).filter(|problem| !has_own_event(problem))?;
     known.is_none_or(|known| known.reason != problem.reason).then_some(problem)
 }
 
-/// The condition that tells of lost data, if the former status did not tell the same. The condition stays for as long
-/// as the cluster lives; each loss leads to one event.
+/// The `DataLost` condition, unless the previous status reported the same loss. The condition stays for the cluster's
+/// lifetime, but each loss causes only one event.
 pub(crate) fn new_loss<'a>(former: Option<&CacheClusterStatus>, now: &'a CacheClusterStatus) -> Option<&'a Condition> {
     let is_loss = |condition: &&Condition| condition.type_ == "DataLost" && condition.status == "True";
     let known = former.and_then(|former| former.conditions.iter().find(is_loss));
@@ -372,7 +372,7 @@ fn taken<T>(result: Result<T, ProposeError>) -> Taken {
     }
 }
 
-/// The reason of a step's event: its kind, unless it retires a spare whose member stays.
+/// The reason of a step's event: the step's kind, unless it retires a spare because the replacement was abandoned.
 pub(super) fn reason(step: &Step, ring: Option<&Ring>) -> &'static str {
     let (Step::Propose(Command::Retire { member, .. }), Some(ring)) = (step, ring) else { return kind(step) };
     let replaces = ring.members.get(member).and_then(|spare| spare.replaces.as_ref());
@@ -436,7 +436,7 @@ fn about(step: &Step) -> String {
         Step::Form { formation, .. } => format!("Generation{}", formation.generation),
         Step::CreateMember(new) | Step::CheckRoom { like: new, .. } => format!("Member{}", new.member),
         Step::Volume(step) => format!("Member{}", step.member),
-        // It shares its reason with the recreation of a StatefulSet.
+        // This step has the same event reason as the recreation of a StatefulSet, so it needs a different action.
         Step::ResetReplicas { member, .. } => format!("Member{member}Replicas"),
         Step::DeleteMember { member, .. }
         | Step::KillPod { member, .. }

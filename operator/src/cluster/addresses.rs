@@ -1,4 +1,5 @@
-//! The Services that give the places of shards their addresses: what they say, and which of them go. `guards` keeps the others as they are rendered.
+//! Reads, recreates and deletes the Services that provide the shards' stable addresses. `guards` reconciles their
+//! contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, Pla
     services.iter().filter_map(address).collect()
 }
 
-/// A Service without an address yet is not there yet.
+/// A Service that has no IP yet counts as missing.
 fn address(service: &Service) -> Option<((ShardId, Place), PlaceAddress)> {
     let (shard, place) = place_of(service)?;
     let spec = service.spec.as_ref()?;
@@ -36,8 +37,8 @@ fn place_of(service: &Service) -> Option<(ShardId, Place)> {
     number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_PLACE).map(Place))
 }
 
-/// Recreates deleted Services with the IP that clients were told, and returns their kinds and names. If that IP is taken,
-/// the Service is left to get another one.
+/// Recreates deleted Services with the IP that was advertised to clients, and returns their kinds and names. If that IP
+/// is taken, the Service is later created with another one.
 pub(super) async fn reclaim(client: &Client, owner_uid: &str, wanted: &[Service], observed: &Observed) -> Vec<String> {
     let with_former_ip = |service: &Service| {
         let (shard, place) = place_of(service).filter(|place| !observed.addresses.contains_key(place))?;
@@ -50,7 +51,7 @@ pub(super) async fn reclaim(client: &Client, owner_uid: &str, wanted: &[Service]
     guards::keep(client, owner_uid, &missing, &[], &mut Refusals::default()).await
 }
 
-/// Deletes the Services of places that are wanted no more. Returns whether there were any.
+/// Deletes the Services of stable addresses that are no longer wanted. Returns whether it deleted any.
 pub(super) async fn drop_others(
     client: &Client,
     owner_uid: &str,
@@ -79,7 +80,7 @@ async fn delete(client: &Client, service: &Service) -> Result<(), ClusterError> 
     let params = DeleteParams { preconditions, ..DeleteParams::default() };
     match within("delete service", api.delete(&service.name_any(), &params)).await {
         Ok(_) => Ok(()),
-        // It has gone, or another one has its name by now.
+        // The Service was deleted, or was replaced by another with the same name.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
         Err(error) => Err(error),
     }

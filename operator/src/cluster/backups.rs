@@ -1,7 +1,7 @@
 //! The backups of a cluster on Kubernetes: their resources, Jobs and statuses.
 //!
-//! They are looked after in their cluster's reconciliation, whose plan has to know of them. What fails here holds up nothing else of the
-//! cluster. A cluster without backups costs no request.
+//! Backups are reconciled together with their cluster, because the cluster's plan depends on them. A failure here does
+//! not block the rest of the reconciliation. A cluster without backups costs no API request.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -26,10 +26,11 @@ use super::refusals::{reason, said};
 use super::status::write_status;
 use super::{ActOutcome, ClusterError, Context, objects, restore, within};
 
-/// How often a Job is looked at. No watch tells of it.
+/// How often a running Job is polled. Jobs are not watched.
 const WHILE_UNDER_WAY: Duration = Duration::from_secs(2);
 
-/// What the plan of a cluster has to know of its backups. The Job of a restore is kept here, too, so that the plan can tell of a refusal.
+/// Adds the state of a cluster's backups to `observed`. Also reconciles the restore Job, so that the plan can report a
+/// failure to create it.
 pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Result<Vec<CacheBackup>, ClusterError> {
     if needs_restore_job(observed) {
         observed.surroundings.restore_problem = restore::keep_job(context, observed).await;
@@ -42,7 +43,7 @@ pub(super) async fn observe(context: &Context, observed: &mut Observed) -> Resul
     Ok(present)
 }
 
-/// Looks after the backups that [`observe`] has found, and adds what came of it to the cluster's outcome.
+/// Reconciles the backups that [`observe`] found, and merges the result into the cluster's outcome.
 pub(super) async fn follow(
     context: &Context,
     (observed, plan): (&Observed, &Plan),
@@ -60,7 +61,7 @@ pub(super) async fn follow(
     }
 }
 
-/// Tells the backups of a cluster that it is not there.
+/// Updates the status of backups whose cluster does not exist.
 pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster: &str) -> Result<(), ClusterError> {
     for mut backup in list(context, namespace, cluster, false).await? {
         advance(context, None, &mut backup).await?;
@@ -79,9 +80,9 @@ async fn try_to_follow(
         return Ok(());
     }
     let api: Api<CacheBackup> = Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());
-    // One refusal must not keep a backup that runs from ending: no slots move until it has.
+    // One failed request must not keep a running backup from finishing, because slot migrations wait for it.
     let mut result = Ok(());
-    // The cluster's status tells of a schedule that cannot be read.
+    // The cluster's status reports an invalid schedule.
     if let Ok(Some(schedule)) = Schedule::of(cluster, now) {
         outcome.due_in = schedule.next(now).and_then(|next| next.duration_since(now).try_into().ok());
         if let Some(due) = schedule.due(cluster, &present, now) {
@@ -101,13 +102,14 @@ async fn try_to_follow(
     result
 }
 
-/// Takes the next step of a backup that has not ended, and writes its status.
+/// Executes the next step of an unfinished backup, and writes its status.
 async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut CacheBackup) -> Result<(), ClusterError> {
     if phase_of(backup).is_final() {
         return Ok(());
     }
     let jobs: Api<Job> = Api::namespaced(context.client.clone(), &backup.namespace().unwrap_or_default());
-    // Only a missing right on Jobs ends a backup: any other error passes, and may hide a Job that has succeeded.
+    // Only missing permission to read Jobs fails a backup. Other errors are transient, and may hide a Job that has
+    // succeeded.
     let state = match within("get job", jobs.get_opt(&job_name(backup))).await {
         Ok(Some(job)) => Some(state_of(context, &job).await?),
         Ok(None) => None,
@@ -122,7 +124,7 @@ async fn advance(context: &Context, ground: Option<Ground<'_>>, backup: &mut Cac
     if let Some(job) = job
         && let Err(error) = create_job(context, &jobs, job).await
     {
-        // The Job may be there although the answer is not. So the status says where it would write.
+        // The Job may have been created even though the request failed, so the status keeps the backup's URL.
         status = CacheBackupStatus {
             url: status.url,
             ..backups::status(backup, BackupPhase::Pending, refusal(&error), now)
@@ -147,7 +149,7 @@ pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, C
     let stuck = pods.iter().filter(|pod| !has_failed(pod)).find_map(|pod| objects::job_pod(pod).problem);
     let stuck = stuck.map(|PodProblem { reason, message }| Blocker { reason, message });
     let state = JobState::of(job, &pods, stuck, Timestamp::now());
-    // A Job with a failure policy replaces a pod only once that has ended, and a lost node never reports the end.
+    // A Job with a failure policy replaces a pod only after the pod has terminated, which a lost node never reports.
     let waits_for_end = job.spec.as_ref().is_some_and(|spec| spec.pod_failure_policy.is_some());
     let lost = pods.iter().filter(|pod| waits_for_end && !has_failed(pod)).find_map(|pod| lost_node(context, pod));
     Ok(match (state, lost) {
@@ -159,7 +161,7 @@ pub(super) async fn state_of(context: &Context, job: &Job) -> Result<JobState, C
     })
 }
 
-/// The node of a pod that should have ended by now, if that node is not ready.
+/// The node of a pod that should have terminated by now, if that node is not ready.
 fn lost_node(context: &Context, pod: &Pod) -> Option<String> {
     let pod = objects::job_pod(pod);
     let name = pod.node.filter(|_| pod.killed_at.is_some_and(|at| at < Timestamp::now()))?;
@@ -167,7 +169,7 @@ fn lost_node(context: &Context, pod: &Pod) -> Option<String> {
     (!objects::node(&node).ready).then_some(name)
 }
 
-/// The backups that name a cluster and stay.
+/// The backups of a cluster, except those that are being deleted.
 async fn list(
     context: &Context,
     namespace: &str,
@@ -183,7 +185,7 @@ async fn list(
     context.backups.list(namespace, cluster, in_any_case, request).await
 }
 
-/// None if there is one of that name already.
+/// Returns `None` if an object with that name already exists.
 async fn create<K: Clone + Debug + Serialize + DeserializeOwned>(
     api: &Api<K>,
     object: &K,
@@ -199,7 +201,7 @@ pub(super) async fn create_job(context: &Context, api: &Api<Job>, mut job: Job) 
     create(api, &job).await.map(drop)
 }
 
-/// Deletes this very object, and what it owns.
+/// Deletes the object with this UID, and its dependents.
 pub(super) async fn delete<K: Resource + Clone + Debug + DeserializeOwned>(
     api: &Api<K>,
     object: &K,

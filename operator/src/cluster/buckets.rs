@@ -1,7 +1,8 @@
-//! The buckets of a cluster on Kubernetes: their Secrets and Services, the change of the ring, and their statuses.
+//! Reconciles a cluster's buckets on Kubernetes: their Secrets, Services, entries in the ring, and statuses.
 //!
-//! They are looked after in their cluster's reconciliation, which has read the ring. So they need no finalizer: a bucket of the ring whose resource
-//! is gone is found also if nobody saw it go. A cluster without buckets costs no request.
+//! Buckets are reconciled together with their cluster, after its ring has been read. They therefore need no finalizer:
+//! a bucket in the ring whose resource is gone is noticed even if the deletion event was missed. A cluster without
+//! buckets costs no API request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,26 +27,26 @@ use super::users::{BELIEVED, READ_AT_A_TIME};
 use super::{ActOutcome, ClusterError, Context, within};
 use crate::members::way_to_ring;
 
-/// In letters and digits: 190 bits.
+/// 32 alphanumeric characters give 190 bits.
 const PASSWORD_LENGTH: usize = 32;
 
-/// What spares requests. None of it decides anything.
+/// Caches that only save API requests. Correctness does not depend on them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownBuckets {
     pub(crate) named: NamedClusters,
-    /// By the bucket's UID. A cluster in which something is under way is looked at every second.
+    /// Keyed by the bucket's UID. Needed because a busy cluster is reconciled every second.
     looks: Arc<Mutex<BTreeMap<String, LastRead>>>,
 }
 
-/// The last look at a bucket's Secret and Service.
+/// The result of the last read of a bucket's Secret and Service.
 #[derive(Clone, Debug)]
 struct LastRead {
     at: Instant,
-    /// Of the resource. People who cannot wait annotate it.
+    /// The generation and annotations of the `CacheBucket`. Users can annotate it to force an immediate reread.
     generation: Option<i64>,
     annotations: BTreeMap<String, String>,
     password: BucketPassword,
-    /// The Service that was kept since.
+    /// The Service that has been applied since this read.
     service: Option<Service>,
 }
 
@@ -67,7 +68,8 @@ pub(crate) fn new_password() -> String {
     Alphanumeric.sample_string(&mut rand::thread_rng(), PASSWORD_LENGTH)
 }
 
-/// Looks after the buckets of a cluster, and adds what came of it to the cluster's outcome. What fails here holds up nothing of the cluster.
+/// Reconciles a cluster's buckets, and merges the result into the cluster's outcome. A failure here does not block the
+/// cluster.
 pub(super) async fn follow(context: &Context, observed: &Observed, handles: &Handles, outcome: &mut ActOutcome) {
     if let Err(error) = try_to_follow(context, observed, handles, outcome).await {
         tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile buckets, will retry");
@@ -75,7 +77,7 @@ pub(super) async fn follow(context: &Context, observed: &Observed, handles: &Han
     }
 }
 
-/// Tells the buckets of a cluster that it is not there.
+/// Updates the status of buckets whose cluster does not exist.
 pub(super) async fn tell_of_absence(context: &Context, namespace: &str, cluster: &str) -> Result<(), ClusterError> {
     for bucket in list(context, namespace, cluster, false).await? {
         let status = buckets::status(
@@ -96,7 +98,7 @@ async fn try_to_follow(
     outcome: &mut ActOutcome,
 ) -> Result<(), ClusterError> {
     let cluster = &observed.cluster;
-    // Whoever has no token has read a ring without its buckets.
+    // A ring that was read without the token omits its buckets.
     if handles.token.is_none() && observed.ring.is_some() || cluster.metadata.deletion_timestamp.is_some() {
         return Ok(());
     }
@@ -112,7 +114,7 @@ async fn try_to_follow(
         match context.members.propose(endpoint, token, &change).await {
             Ok(_) => {
                 tracing::info!(cluster = %cluster.name_any(), namespace = ?cluster.namespace(), "Updating the buckets from their resources.");
-                // The statuses are written in a moment, by the ring that has the change.
+                // The next reconciliation follows at once, and writes the statuses from the updated ring.
                 outcome.changed = true;
                 return Ok(());
             }
@@ -123,14 +125,16 @@ async fn try_to_follow(
         }
     }
     outcome.busy |= verdicts.iter().any(BucketVerdict::is_pending);
-    // Passwords and counts are read twice a minute, however many clusters there are.
+    // A cluster with buckets is never quiet, so that passwords and usage are read twice a minute, however many clusters
+    // there are.
     outcome.quiet &= wanted.is_empty();
     let shown = futures::stream::iter(wanted.into_iter().zip(verdicts));
     let shown = shown.map(|(bucket, verdict)| show(context, observed, bucket.resource, verdict));
     shown.buffer_unordered(READ_AT_A_TIME).collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// The buckets that name a cluster and stay. They are listed, since the ring loses each one that is missing here and a watch may be behind.
+/// The buckets of a cluster, except those that are being deleted. They are listed from the API server, because a watch
+/// may lag, and any bucket missing from this list is removed from the ring.
 async fn list(
     context: &Context,
     namespace: &str,
@@ -147,7 +151,7 @@ async fn list(
     context.buckets.named.list(namespace, cluster, in_any_case, request).await
 }
 
-/// The Services of the buckets in the namespace, if a bucket may be given a database.
+/// The namespace's bucket Services. They are only listed if some bucket still needs a database number.
 async fn services(client: &Client, observed: &Observed, wanted: &[WantedBucket]) -> Result<Vec<Service>, ClusterError> {
     let Some(ring) = &observed.ring else { return Ok(Vec::new()) };
     let is_in_ring = |bucket: &WantedBucket| {
@@ -174,11 +178,11 @@ async fn with_password(context: &Context, cluster: &CacheCluster, resource: Cach
     WantedBucket { resource, password }
 }
 
-/// The password in a bucket's Secret, which is made if it is missing.
+/// Reads the password from a bucket's Secret, creating the Secret if it is missing.
 async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket) -> Result<BucketPassword, Blocker> {
     let api: Api<Secret> = Api::namespaced(client.clone(), &bucket.namespace().unwrap_or_default());
     let name = bucket.name_any();
-    // Deleting the Secret of a bucket that is in use withdraws its password, which no pause holds up.
+    // Deleting the Secret of a bucket in use revokes its password, even while maintenance is paused.
     let is_in_use = bucket.status.as_ref().is_some_and(|status| status.binding.is_some());
     let secret = match within("get secret", api.get_opt(&name)).await.map_err(|error| refusal(&error))? {
         Some(secret) => secret,
@@ -193,7 +197,7 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
             within("create secret", api.create(&PostParams::default(), &new)).await.map_err(|error| refusal(&error))?
         }
     };
-    // The password of a deleted namesake, whose Secret is about to go, must not open this bucket.
+    // The Secret may be left over from a deleted bucket with the same name. Its password must not open this bucket.
     if !belongs_to(&secret, &bucket.uid().unwrap_or_default()) {
         return Err(refusal(&ClusterError::name_taken(&secret, &secret)));
     }
@@ -203,7 +207,7 @@ async fn password(client: &Client, cluster: &CacheCluster, bucket: &CacheBucket)
     password.ok_or(Blocker { reason: "PasswordMissing".to_owned(), message })
 }
 
-/// Keeps a bucket's Service, and writes its status.
+/// Reconciles a bucket's Service, and writes its status.
 async fn show(
     context: &Context,
     observed: &Observed,
@@ -214,7 +218,7 @@ async fn show(
     if let Some(in_force) = &verdict.in_force {
         let service = buckets::service(&bucket, &observed.cluster, in_force);
         if context.buckets.look_at(&bucket).and_then(|look| look.service).as_ref() != Some(&service) {
-            // The counts change all the time. They are written as seldom as the Service is looked at.
+            // Usage changes constantly, so it is only written when the Service is checked.
             used = buckets::usage(observed, in_force);
             let is_paused = observed.cluster.spec.maintenance.paused;
             match if is_paused { Ok(false) } else { keep_one(&context.client, &uid, &service, &[]).await } {

@@ -1,6 +1,6 @@
 //! Creates a cluster's generated password, and keeps its connection Secret up to date.
 //!
-//! A failure here is reported in the status and holds up no maintenance.
+//! A failure here is reported in the status and does not block maintenance.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use super::{ClusterError, Context, new_password, within};
 /// The generation and annotations of a resource. Changing either makes the operator read its Secrets at once.
 pub(super) type Revision = (Option<i64>, BTreeMap<String, String>);
 
-/// Returns whether the connection Secret is up to date, or none if that cannot be decided now.
+/// Returns whether the connection Secret is up to date, or `None` if that cannot be determined now.
 pub(super) async fn reconcile(context: &Context, observed: &Observed) -> Option<Result<(), Blocker>> {
     let cluster = &observed.cluster;
     let (uid, revision) = (cluster.uid()?, (cluster.metadata.generation, cluster.annotations().clone()));
@@ -34,7 +34,7 @@ pub(super) async fn reconcile(context: &Context, observed: &Observed) -> Option<
             Some(Ok(()))
         }
         Ok(false) | Err(ClusterError::Timeout(_)) => None,
-        // Somebody else wrote the Secret after it was read. The next pass reads it again.
+        // Someone else wrote the Secret after it was read. The next reconciliation reads it again.
         Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 409 => None,
         Err(error) => {
             let message = format!("the connection Secret cannot be written: {}", said(&error));
@@ -43,11 +43,11 @@ pub(super) async fn reconcile(context: &Context, observed: &Observed) -> Option<
     }
 }
 
-/// Returns false if it has to wait for a password, or for the end of a pause.
+/// Returns false if the update must wait for a password, or for maintenance to be unpaused.
 async fn update(api: &Api<Secret>, observed: &Observed) -> Result<bool, ClusterError> {
     let cluster = &observed.cluster;
     let present = within("get secret", api.get_opt(&secret_name(&cluster.name_any()))).await?;
-    // A pause does not hold up the rotation of a password that is in use.
+    // A pause does not block the rotation of a password that is in use.
     let is_in_use = present.is_some() || cluster.status.as_ref().is_some_and(|status| status.binding.is_some());
     if cluster.spec.maintenance.paused && !is_in_use {
         return Ok(false);
@@ -67,7 +67,7 @@ async fn update(api: &Api<Secret>, observed: &Observed) -> Result<bool, ClusterE
     if !belongs_to(&present, &cluster.uid().unwrap_or_default()) {
         return Err(ClusterError::NameTaken { kind: "Secret".to_owned(), name: present.name_any() });
     }
-    // What others have added stays. The resource version keeps this from overwriting a newer Secret of the same name.
+    // Keys that others added are kept. The resource version prevents overwriting a newer Secret with the same name.
     let mut updated = present.clone();
     let data = updated.data.get_or_insert_default();
     data.retain(|key, _| !LOGIN_KEYS.contains(&key.as_str()));

@@ -1,4 +1,4 @@
-//! A cluster that is deleted need not wait for replacements: its members are told that they may leave at once.
+//! Handles a deleted cluster: its members are told to exit at once, instead of waiting for replacements.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,9 +13,9 @@ use ringmaster_ring::Generation;
 
 use super::{ClusterError, Context, guards, within};
 
-/// The tokens of the clusters that were seen last. They are kept because Kubernetes deletes a cluster's Secrets at the same time as its
-/// members. Without its token, a deleted cluster ends only after the grace period of its members. They also restore a
-/// Secret that somebody has deleted.
+/// The tokens of recently seen clusters. They are cached because Kubernetes deletes a cluster's Secrets together with
+/// its members, and without the token those members exit only after their grace period. The cache is also used to
+/// restore a deleted Secret.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tokens(Arc<Mutex<BTreeMap<Origin, (Identity, String)>>>);
 
@@ -49,7 +49,7 @@ impl Tokens {
         self.tokens().range(generations).next_back().map(|(_, known)| known.clone())
     }
 
-    /// Forgets the clusters that had this name and of which no pod is left.
+    /// Forgets the tokens of clusters with this name, except those whose UID satisfies `is_alive`.
     fn forget(&self, namespace: &str, name: &str, is_left: impl Fn(&str) -> bool) {
         self.tokens().retain(|origin, _| origin.namespace != namespace || origin.name != name || is_left(&origin.uid));
     }
@@ -59,8 +59,8 @@ impl Tokens {
     }
 }
 
-/// Tells the terminating pods of deleted clusters with this name that they may exit at once. A pod that is not terminating may be
-/// an orphan that still serves. The pods of the cluster that has the name now are left out, unless its UID is `doomed`.
+/// Tells the terminating pods of deleted clusters with this name to exit at once. A pod that is not terminating may be
+/// an orphan that still serves. Pods of the current cluster with this name are skipped, unless its UID is `doomed`.
 pub(crate) async fn disband(
     context: &Context,
     namespace: &str,
@@ -73,7 +73,8 @@ pub(crate) async fn disband(
     );
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
     let pods = within("list pods", pods.list(&ListParams::default().labels(&selector))).await?;
-    // The cluster is read after the pods. So if the list has pods of a new cluster with this name, that cluster is found here.
+    // The cluster is read after the pods, so if the list includes pods of a new cluster with this name, this read finds
+    // that cluster.
     let cluster = super::read(&context.client, namespace, name).await?;
     let cluster = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none());
     let living = cluster.and_then(|cluster| cluster.metadata.uid);
@@ -84,7 +85,8 @@ pub(crate) async fn disband(
     context.tokens.forget(namespace, name, is_left);
     for pod in &pods {
         let Some(uid) = pod.labels().get(names::LABEL_CLUSTER).filter(|uid| living != Some(uid)) else { continue };
-        // A member passes the order on to its whole ring, and a copied pod may have joined the original's.
+        // A member forwards the request to its whole ring, and a copied pod may have joined the original cluster's
+        // ring.
         let is_copy = pod.spec.as_ref().is_some_and(|spec| build::has_foreign_seeds(spec, namespace));
         if is_copy || pod.metadata.deletion_timestamp.is_none() && doomed != Some(uid) {
             continue;
@@ -117,7 +119,8 @@ pub(crate) async fn disband(
     Ok(())
 }
 
-/// None also for a Secret that the cluster does not own. That may be a copy, whose token the original's members obey.
+/// Also returns `None` for a Secret that the cluster does not own: it may be a copy, whose token the original cluster's
+/// members accept.
 pub(super) async fn read_token(context: &Context, origin: &Origin) -> Result<Option<String>, ClusterError> {
     let Origin { namespace, name, uid, generation } = origin;
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);

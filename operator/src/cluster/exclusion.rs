@@ -1,5 +1,5 @@
-//! Excludes StatefulSets and PVCs that an earlier release created from Velero backups. Only their metadata changes, so
-//! no pod restarts. Pods and Secrets stay as they are, because the operator has no right to patch them.
+//! Excludes from Velero backups the StatefulSets and PVCs that an earlier release created. Only their metadata changes,
+//! so no pod restarts. Pods and Secrets are left unchanged, because the operator has no permission to patch them.
 
 use std::fmt::Debug;
 
@@ -15,10 +15,11 @@ use serde_json::json;
 use super::act::own_patch;
 use super::within;
 
-/// How many objects of a kind one reconciliation patches, so that a large cluster's next steps do not wait for all.
+/// The most objects of one kind that a reconciliation patches, so that labelling does not delay a large cluster's next
+/// steps.
 const AT_ONCE_MAX: usize = 16;
 
-/// A cluster's objects that lack the label.
+/// A cluster's objects that lack the Velero exclusion label.
 #[derive(Debug)]
 pub(crate) struct Unexcluded {
     pub(super) sets: Vec<StatefulSet>,

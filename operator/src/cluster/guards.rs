@@ -1,5 +1,6 @@
-//! Keeps Services, disruption budgets and NetworkPolicies as they are rendered. They are compared first, so that a settled cluster costs no writing request.
-//! An object that has the name of one of them and belongs to somebody else is left alone. Those that are wanted no more are deleted.
+//! Reconciles Services, PDBs and NetworkPolicies with their rendered form, and deletes those that are no longer wanted.
+//! Objects are compared first, so a settled cluster causes no write requests. An object with the same name but another
+//! owner is left alone.
 
 use std::fmt::Debug;
 
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use super::refusals::Refusals;
 use super::{ClusterError, within};
 
-/// Applies those objects that differ from the present ones. Returns the kind and name of each that it changed.
+/// Applies the `wanted` objects that differ from the `present` ones. Returns the kind and name of each changed object.
 pub(super) async fn keep<K>(
     client: &Client,
     owner_uid: &str,
@@ -47,7 +48,7 @@ where
 {
     let name = wanted.name_any();
     let api: Api<K> = Api::namespaced(client.clone(), &wanted.namespace().unwrap_or_default());
-    // The list holds only objects with our labels. An object without them may have the name, too.
+    // The list contains only objects with our labels, but an object without them may have this name.
     let present = match listed.iter().find(|present| present.name_any() == name) {
         Some(present) => Some(present.clone()),
         None => within("get", api.get_opt(&name)).await?,
@@ -56,15 +57,16 @@ where
         Some(present) if !belongs_to(present, owner_uid) => return Err(ClusterError::name_taken(present, wanted)),
         Some(present) if covers(present, wanted) => return Ok(false),
         Some(_) => PatchParams::apply(names::MANAGER).force(),
-        // This is not done by force, since somebody else may be creating an object of this name at this moment.
+        // Not forced, since someone else may be creating an object with this name right now.
         None => PatchParams::apply(names::MANAGER),
     };
     let after = match (within("apply", api.patch(&name, &params, &Patch::Apply(wanted))).await, &present) {
-        // Somebody has set a field that excludes one of ours, such as a budget's `maxUnavailable`.
+        // Someone has set a field that conflicts with one of ours, such as a PDB's `maxUnavailable`.
         (Err(ClusterError::Api(kube::Error::Api(status))), Some(present)) if status.code == 422 => {
             let [present, wanted] = [present, wanted].map(|object| json!({"spec": json!(object).get("spec")}));
             let patch = Patch::Merge(replacement(&present, &wanted));
-            // The next pass applies the metadata. If that is what is invalid, the first error stands.
+            // The next reconciliation applies the metadata. If the metadata was the invalid part, the first error is
+            // returned.
             let replaced = within("patch", api.patch(&name, &super::act::own_patch(), &patch)).await;
             let is_changed = |after: &K| json!(after).get("spec") != present.get("spec");
             replaced.ok().filter(is_changed).ok_or(kube::Error::Api(status))?
@@ -83,7 +85,7 @@ pub(super) fn replacement(present: &Value, wanted: &Value) -> Value {
     Value::Object(removed.chain(set).collect())
 }
 
-/// Deletes an object that is wanted no more, if it is there and belongs to the cluster. Returns whether it did.
+/// Deletes an object that is no longer wanted, if it exists and belongs to the cluster. Returns whether it was deleted.
 pub(super) async fn remove<K>(
     client: &Client,
     owner_uid: &str,
@@ -100,7 +102,7 @@ where
     let preconditions = Some(Preconditions { uid: present.uid(), resource_version: None });
     match within("delete", api.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() })).await {
         Ok(_) => true,
-        // It has gone, or another one has its name by now.
+        // The object was deleted, or was replaced by another with the same name.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => false,
         Err(error) => {
             refusals.note(&format!("Deleting {} {name}.", K::kind(&())), error);
@@ -109,13 +111,14 @@ where
     }
 }
 
-/// Whether this cluster is the controller of an object. An object that only names the cluster, or has its labels, belongs to somebody else.
+/// Whether the cluster is the object's controlling owner. A mere owner reference, or the cluster's labels, are not
+/// enough.
 pub(super) fn belongs_to(object: &impl Resource, owner_uid: &str) -> bool {
     object.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.uid == owner_uid)
 }
 
-/// Whether the present object has everything that is wanted. What others have added to it, as the API server adds defaults, is no
-/// difference.
+/// Whether the present object contains everything in the wanted one. Additions by others, such as the API server's
+/// defaults, are ignored.
 fn covers<K: Resource + Serialize>(present: &K, wanted: &K) -> bool {
     if present.annotations().get(names::ANNOTATION_KEYS) != wanted.annotations().get(names::ANNOTATION_KEYS) {
         return false;
@@ -135,7 +138,8 @@ fn contains(present: &Value, wanted: &Value) -> bool {
             let is_covered = |present: &Value| if is_atomic { present == wanted } else { contains(present, wanted) };
             present.get(key).is_some_and(is_covered)
         }),
-        // The API server merges lists entry by entry. An entry that somebody else added stays, however often ours are applied.
+        // The API server merges lists entry by entry, so applying our entries never removes one that someone else
+        // added.
         (Value::Array(present), Value::Array(wanted)) => {
             wanted.iter().all(|wanted| present.iter().any(|present| contains(present, wanted)))
         }

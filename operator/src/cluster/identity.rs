@@ -1,4 +1,4 @@
-//! The Secrets with a ring's identity and its birth record: read, written, and restored after a deletion.
+//! Reads, writes and restores the Secrets that hold a ring's identity and its bootstrap record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -16,13 +16,13 @@ use ringmaster_ring::{Generation, MemberId};
 use super::act::{RESTORED, own_post, publish};
 use super::{ClusterError, Context, reference, within};
 
-/// The token that members of the newest generation obey.
+/// The token that members of the newest generation accept.
 pub(crate) async fn token(client: &Client, cluster: &CacheCluster) -> Result<Option<String>, ClusterError> {
     Ok(newest(client, cluster).await?.map(|(_, token)| token))
 }
 
-/// The operator may read Secrets by name only. It begins with the generation in the status, and tries the later ones,
-/// or else the earlier ones.
+/// Finds the newest identity and its token. The operator can only read Secrets by name, so this starts at the
+/// generation in the status and tries later ones. If that generation is missing, it tries earlier ones.
 pub(super) async fn newest(
     client: &Client,
     cluster: &CacheCluster,
@@ -53,8 +53,8 @@ async fn read(
     identity_of(&secret).map(Some).ok_or_else(undecodable)
 }
 
-/// Writes the Secrets again that somebody has deleted: the newest one from memory, and those of earlier generations that
-/// members still mount. Returns whether it wrote one.
+/// Recreates deleted identity Secrets: the newest one from memory, and those of earlier generations that members still
+/// mount. Returns whether it created any.
 pub(super) async fn restore(context: &Context, observed: &Observed) -> Result<bool, ClusterError> {
     let cluster = &observed.cluster;
     let Some((newest, token)) = context.tokens.newest(cluster) else { return Ok(false) };
@@ -92,7 +92,7 @@ fn identity_of(secret: &Secret) -> Option<(Identity, String)> {
     Some((identity, field(data, "token")?))
 }
 
-/// `None` if the list cannot be read: without it, those members would be taken for lost.
+/// `None` if the list is invalid: without it, the recovered members would be considered lost.
 fn recovered(data: &BTreeMap<String, ByteString>) -> Option<BTreeSet<MemberId>> {
     match data.contains_key("recovered") {
         true => field::<String>(data, "recovered")?.split(',').map(|id| id.parse().ok()).collect(),
@@ -117,7 +117,7 @@ pub(super) async fn birth(
             voter: field(data, "voter")?,
         })
     });
-    // A record that cannot be read exists all the same, so this is an error.
+    // An unreadable record still exists, so this is an error rather than `None`.
     birth
         .map(Some)
         .ok_or(ClusterError::Undecodable { name: secret_name, why: "a key is missing or invalid".to_owned() })

@@ -1,21 +1,22 @@
-//! Which clusters the resources of one kind name, so that a cluster without any costs no request. This decides nothing.
+//! Tracks which clusters are referenced by resources of one kind, so that a cluster without any costs no API request.
+//! This is only an optimization.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::ClusterError;
 
-/// The clusters that a resource may name, by namespace and name.
+/// The clusters that may be referenced by a resource, by namespace and name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NamedClusters(Arc<Mutex<BTreeSet<(String, String)>>>);
 
 impl NamedClusters {
-    /// Notes that a resource names a cluster.
+    /// Records that a resource references a cluster.
     pub(crate) fn note(&self, namespace: &str, cluster: &str) {
         self.lock().insert((namespace.to_owned(), cluster.to_owned()));
     }
 
-    /// The resources that `request` finds for a cluster. It is made only `in_any_case`, or if there may be some.
+    /// Lists a cluster's resources with `request`. The request is only sent if there may be some, or if `force` is set.
     pub(super) async fn list<K>(
         &self,
         namespace: &str,
@@ -23,7 +24,7 @@ impl NamedClusters {
         in_any_case: bool,
         request: impl Future<Output = Result<Vec<K>, ClusterError>>,
     ) -> Result<Vec<K>, ClusterError> {
-        // The note is taken first: one that comes during the request stays.
+        // The entry is removed first, so that one recorded during the request is not lost.
         let is_named = self.lock().remove(&(namespace.to_owned(), cluster.to_owned()));
         if !is_named && !in_any_case {
             return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! Takes from each Kubernetes object what matters to a plan.
+//! Converts Kubernetes objects to the summaries that the planner uses.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use ringmaster_plan::crd::CacheClusterSpec;
 use ringmaster_plan::{Bytes, OOM_KILLED, Timestamp, build, names, observed};
 use ringmaster_ring::Generation;
 
-/// The reasons for which a container waits without being stuck, unless it waits for too long.
+/// Waiting reasons that do not mean that a container is stuck, unless it waits too long.
 const HARMLESS_WAITS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 pub(super) fn labelled(workload: &mut observed::Workload, labels: &BTreeMap<String, String>) {
@@ -32,10 +32,10 @@ pub(super) fn stateful_set(set: &StatefulSet) -> observed::StatefulSet {
     }
 }
 
-/// What `kubectl rollout restart` writes.
+/// The annotation that `kubectl rollout restart` writes.
 const ANNOTATION_RESTART: &str = "kubectl.kubernetes.io/restartedAt";
 
-/// A value from `spec.pod.annotations` asks for nothing: the member was created with it.
+/// A value from `spec.pod.annotations` does not request a restart: the member was created with it.
 fn is_restart_asked(set: &StatefulSet) -> bool {
     let of_pods = set.spec.as_ref().and_then(|spec| spec.template.metadata.as_ref()?.annotations.as_ref());
     let Some(present) = of_pods.and_then(|annotations| annotations.get(ANNOTATION_RESTART)) else { return false };
@@ -53,7 +53,7 @@ pub(crate) fn job_pod(pod: &Pod) -> observed::Pod {
     pod_running(&JOB_CONTAINERS, pod)
 }
 
-/// Containers with other names than these are sidecars.
+/// Containers whose names are not in `own_names` are sidecars.
 fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.unwrap_or_default();
@@ -64,7 +64,7 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let is_blocked = sidecar.as_ref().is_some_and(|problem| problem.reason == names::SIDECAR_NOT_STARTED);
     let ready = conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status == "True");
     let scheduled = conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status == "True");
-    // A node that has not seen the pod yet says nothing of its containers.
+    // There is no container status until the kubelet has seen the pod.
     let is_made = own.is_some_and(|own| !is_being_made(own));
     let of_container = own.and_then(stuck_container).map(|problem| lowered_limit(pod).unwrap_or(problem));
     observed::Pod {
@@ -79,7 +79,7 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
             .and_then(|scheduled| scheduled.last_transition_time.as_ref())
             .map(|time| time.0),
         problem: of_container.or(sidecar).or_else(|| unscheduled(&conditions)).or_else(|| {
-            // An evicted or rejected pod says so in its status.
+            // An evicted or rejected pod has the reason in its status.
             let failed = status.phase.as_deref() == Some("Failed");
             failed.then(|| observed::PodProblem {
                 reason: status.reason.clone().unwrap_or_else(|| "PodFailed".to_owned()),
@@ -94,8 +94,8 @@ fn pod_running(own_names: &[&str], pod: &Pod) -> observed::Pod {
     }
 }
 
-/// How another container, from the spec or injected, keeps the member from starting or its pod from being ready. It has
-/// reasons of its own, so that the member's image is not blamed.
+/// The problem of a sidecar (from the spec, or injected) that keeps the member from starting or its pod from becoming
+/// ready. Such problems have separate reasons, so that the member's image is not blamed.
 fn sidecar_problem(
     member: &ContainerStatus,
     inits: &[ContainerStatus],
@@ -146,8 +146,8 @@ fn lowered_limit(pod: &Pod) -> Option<observed::PodProblem> {
     })
 }
 
-/// Whether a container was refused, for its image or the like, and never ran. As long as its node has not said so, the container may have
-/// been started already.
+/// Whether a container could not be started, for example because of its image, and never ran. Until the kubelet reports
+/// this, the container may already have started.
 fn was_never_started(container: &ContainerStatus, is_blocked: bool) -> bool {
     let has_ended = container.last_state.as_ref().is_some_and(|last| last.terminated.is_some());
     (is_blocked || stuck_container(container).is_some()) && container.restart_count == 0 && !has_ended

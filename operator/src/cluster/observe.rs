@@ -1,5 +1,5 @@
-//! Reads everything that a plan is made from. The order matters: first the members and their ring, then the objects of
-//! Kubernetes. So an object that is missing was there when the ring was read, or has gone since.
+//! Reads all inputs of a plan. The order matters: first the members and their ring, then the Kubernetes objects. So if
+//! the ring refers to an object that is missing, that object has really been deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use crate::members::{Endpoint, Members};
 
 pub(super) type Endpoints = BTreeMap<MemberId, Endpoint>;
 
-/// What taking the steps of a plan needs beside the plan.
+/// Everything besides the plan that is needed to execute its steps.
 pub(crate) struct Handles {
     pub(crate) endpoints: BTreeMap<MemberId, Endpoint>,
-    /// The token that members of the newest generation obey.
+    /// The token that members of the newest generation accept.
     pub(crate) token: Option<String>,
     pub(crate) services: Vec<Service>,
     pub(crate) budgets: Vec<PodDisruptionBudget>,
@@ -81,7 +81,7 @@ pub(super) async fn observe_at(
     let (statuses, ring, pods) = loop {
         let statuses = statuses_of(members, &endpoints, &cluster).await;
         let ring = members.newest_ring(&endpoints, &statuses, token.as_deref()).await;
-        // Pods are listed after the ring is read. A process that the ring knows had its pod by then, so a pod that is
+        // Pods are listed after the ring is read. Every process in the ring had its pod by then, so a pod that is
         // missing from this list is gone.
         let pods = within("list pods", pods.list(&mine)).await?;
         let current = endpoints_of(members, &pods);
@@ -104,7 +104,7 @@ pub(super) async fn observe_at(
     let workloads = workloads(&pods, &sets);
     let passwords = passwords.of_users(client, &cluster);
     let (surroundings, passwords) = tokio::join!(surroundings(client, &cluster, &pods, &workloads), passwords);
-    // Whoever cannot show a token has read a ring without its users.
+    // A ring that was read without the token omits its users.
     let passwords_of_users = (members.takes_tokens() && token.is_some()).then_some(passwords);
     let surroundings = Surroundings { passwords_of_users, volumes_of_namesakes: volumes.of_namesakes, ..surroundings };
     let mut observed = Observed {
@@ -128,7 +128,7 @@ pub(super) async fn observe_at(
     Ok((observed, Handles { endpoints, token, services: services.items, budgets: budgets.items, unexcluded }))
 }
 
-/// Where each member answers, and what it says.
+/// Returns each member's endpoint and status.
 pub(crate) async fn ask_members(
     client: &Client,
     members: &Members,
@@ -147,7 +147,7 @@ async fn statuses_of(
     cluster: &CacheCluster,
 ) -> BTreeMap<MemberId, MemberStatus> {
     let mut statuses = members.statuses(endpoints).await;
-    // Another cluster's member may have the address of a pod on a lost node by now.
+    // A member of another cluster may have reused the IP of a pod on a lost node.
     let uuid = parse_uid(cluster.ring_uid());
     statuses.retain(|_, status| Some(status.cluster) == uuid);
     statuses
@@ -159,14 +159,14 @@ pub(crate) fn of_cluster(uid: &str) -> ListParams {
     ListParams::default().labels(&selector.join(","))
 }
 
-/// Every node. The watch may be behind the list of pods, so a node that a pod names and the watch does not have yet is asked for. A node
-/// that is missing here does not exist.
+/// All nodes. The watch may lag behind the pod list, so any node that a pod refers to but the watch lacks is fetched
+/// directly. A node that is missing from the result does not exist.
 async fn every_node(
     client: &Client,
     watched: &Store<Node>,
     pods: &ObjectList<Pod>,
 ) -> Result<Vec<Arc<Node>>, ClusterError> {
-    // Before the watch has begun its store is empty, which does not mean that there are no nodes.
+    // The store is empty until the watch has synced, which does not mean that there are no nodes.
     let Ok(Ok(())) = tokio::time::timeout(REQUEST_TIMEOUT, watched.wait_until_ready()).await else {
         return Err(ClusterError::NodesUnknown);
     };
@@ -216,7 +216,7 @@ fn workloads(pods: &ObjectList<Pod>, sets: &ObjectList<StatefulSet>) -> BTreeMap
     workloads
 }
 
-/// Only the first pod of a StatefulSet is the member. There are others while somebody has scaled it.
+/// Only the first pod of a StatefulSet is the member. Other pods exist only if someone has scaled it up.
 fn member_in(pod: &Pod) -> Option<MemberId> {
     member_of(pod.labels()).filter(|_| pod.name_any().ends_with(&names::pod_of("")))
 }

@@ -1,4 +1,4 @@
-//! A cluster on Kubernetes, as the recovery from a lost majority sees and changes it.
+//! Implements `Site` on Kubernetes, for the recovery from a lost quorum.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
@@ -18,7 +18,7 @@ pub(crate) struct KubernetesSite {
     members: Members,
     namespace: String,
     name: String,
-    /// What Secrets are made from. It is known from the first look on.
+    /// The owner of the Secrets that are created. Set by the first survey.
     cluster: Option<CacheCluster>,
 }
 

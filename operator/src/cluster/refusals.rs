@@ -1,11 +1,11 @@
-//! What could not be done in one reconciliation. A step that is refused keeps no other step from being taken, and the status tells of the
-//! refusal.
+//! Collects the failed requests of one reconciliation. A failed step does not block other steps, and is reported in the
+//! status.
 
 use ringmaster_plan::{Blocker, counted};
 
 use super::ClusterError;
 
-/// Further refusals are counted and not told, because they have the same reason as a rule.
+/// Further failures are only counted, because they usually have the same cause.
 const TOLD_MAX: usize = 3;
 
 #[derive(Debug, Default)]
@@ -17,11 +17,11 @@ pub(super) struct Refusals {
 }
 
 impl Refusals {
-    /// Notes that `what`, a whole sentence, was not done.
+    /// Records a failed step. `what` describes the step in a full sentence.
     pub(super) fn note(&mut self, what: &str, error: ClusterError) {
         tracing::warn!(%what, %error, "step failed, will retry");
         let message = match error {
-            // One cause for many steps.
+            // Many steps fail with this one cause, so the step is not named.
             ClusterError::Orphaned { .. } => said(&error),
             _ => format!("{} failed: {}", what.trim_end_matches('.'), said(&error)),
         };
@@ -38,12 +38,12 @@ impl Refusals {
         self.first.get_or_insert(error);
     }
 
-    /// Whether something was refused because its namespace is being deleted. That cannot be taken back.
+    /// Whether a request was rejected because the namespace is being deleted, which is irreversible.
     pub(super) fn namespace_ends(&self) -> bool {
         self.namespace_ends
     }
 
-    /// The refusals for the status. The same refusals have the same text each time.
+    /// The failures as blockers for the status. The same failures always produce the same text.
     pub(super) fn blockers(&self) -> Vec<Blocker> {
         let more = (self.untold > 0).then(|| Blocker {
             reason: "StepsRefused".to_owned(),
@@ -52,7 +52,7 @@ impl Refusals {
         self.told.iter().cloned().chain(more).collect()
     }
 
-    /// The first refusal, for the metrics.
+    /// The first failure, for the metrics.
     pub(super) fn first(&self) -> Option<&ClusterError> {
         self.first.as_ref()
     }
@@ -63,7 +63,7 @@ fn is_for_end_of_namespace(error: &ClusterError) -> bool {
     status.details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == "NamespaceTerminating")
 }
 
-/// As people are told of it.
+/// Describes an error for users.
 pub(crate) fn said(error: &ClusterError) -> String {
     match error {
         ClusterError::Api(kube::Error::Api(status)) => {
@@ -73,7 +73,7 @@ pub(crate) fn said(error: &ClusterError) -> String {
     }
 }
 
-/// The reason in one CamelCase word: the API server's own word, if it has one.
+/// A CamelCase reason for an error: the API server's own, if it gave one.
 pub(super) fn reason(error: &ClusterError) -> String {
     match error {
         ClusterError::NameTaken { .. } | ClusterError::Orphaned { .. } => "NameTaken".to_owned(),
@@ -103,7 +103,7 @@ mod tests {
         refusals.namespace_ends()
     }
 
-    /// Members that are told so leave without a spare.
+    /// This matters because members of a terminating namespace exit without a spare.
     #[test]
     fn only_the_api_servers_own_word_says_that_a_namespace_ends() {
         assert!(ends_namespace(&json!([{"reason": "NamespaceTerminating", "field": "metadata.namespace"}])));

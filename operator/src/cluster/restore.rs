@@ -1,4 +1,4 @@
-//! Keeps the Job running that fills a cluster, and reads what it reports.
+//! Reconciles the Job that fills a cluster from a backup or a source, and reads the Job's reports.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ use super::backups::{create_job, delete, refusal, state_of};
 use super::{ClusterError, Context, reference, within};
 use crate::members::{Endpoint, Members};
 
-/// Every primary gets the report, but a new one has none yet.
+/// How many primaries to query. Every primary receives the report, but a new primary has none yet.
 const PRIMARIES_ASKED: usize = 3;
-/// A bridge's Job is created anew at most this often.
+/// The minimum age at which a bridge's Job is recreated.
 const RENEWED_AFTER_S: i64 = 10;
 
-/// What the bridge has reported. Its last report, with an import's warnings, is read after the ring has begun to serve.
+/// Reads the bridge's report. The final report, with an import's warnings, is read after the ring has started serving.
 pub(crate) async fn bridge_report(
     members: &Members,
     endpoints: &BTreeMap<MemberId, Endpoint>,
@@ -43,7 +43,7 @@ pub(crate) async fn bridge_report(
     None
 }
 
-/// Runs exactly the Job that the resource asks for. Returns what is wrong with it.
+/// Ensures that only the Job that the spec asks for exists. Returns the Job's problem, if any.
 pub(super) async fn keep_job(context: &Context, observed: &Observed) -> Option<Blocker> {
     let problem = try_to_keep_job(context, observed).await.unwrap_or_else(|error| Some(refusal(&error)));
     missing_secret(context, observed).await.or(problem)
@@ -66,7 +66,7 @@ async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Optio
         delete(&api, other).await?;
     }
     match (kept.first(), &wanted) {
-        // A bridge that reports has got past whatever ended its former container.
+        // A bridge that is reporting has recovered from whatever stopped its previous container.
         (Some(_), _) if follows && observed.surroundings.bridge.is_some() => Ok(None),
         (Some(job), _) => Ok(match state_of(context, job).await? {
             JobState::Stuck(why) | JobState::Hidden(why) | JobState::Failed(why) => Some(why),
@@ -77,8 +77,8 @@ async fn try_to_keep_job(context: &Context, observed: &Observed) -> Result<Optio
     }
 }
 
-/// After each eviction, Kubernetes waits twice as long with the next pod, up to minutes. Meanwhile the source's backlog
-/// would overflow. A new Job gets its pod at once.
+/// Whether a Job should be recreated. After each eviction, Kubernetes doubles the delay before the next pod, up to
+/// minutes, and the source's backlog would overflow meanwhile. A new Job gets its pod at once.
 fn has_lost_its_pod(job: &Job) -> bool {
     let age_s = job.creation_timestamp().map_or(0, |created| Timestamp::now().as_second() - created.0.as_second());
     job.status
@@ -87,7 +87,8 @@ fn has_lost_its_pod(job: &Job) -> bool {
         .is_some_and(|status| status.active.unwrap_or(0) == 0 && status.failed.max(status.succeeded) > Some(0))
 }
 
-/// Pods start without a server's Secret, so the bridge can only say that its login failed.
+/// Reports a missing Secret with the source's credentials. The pod starts without it, so the bridge itself can only
+/// report a failed login.
 async fn missing_secret(context: &Context, observed: &Observed) -> Option<Blocker> {
     let RestoreTask { origin, secret_name, .. } = RestoreTask::of(observed).ok()??;
     let is_healthy = observed.surroundings.bridge.as_ref().is_some_and(|report| report.problem.is_none());

@@ -13,7 +13,7 @@ use super::observe::member_of;
 use super::surroundings::events_about;
 use super::{ClusterError, within};
 
-/// Costs a request only while a member waits for its StatefulSet.
+/// Reads the room checks. Sends a request only while some member has no StatefulSet yet.
 pub(super) async fn observe(
     client: &Client,
     observed: &Observed,
@@ -28,7 +28,7 @@ pub(super) async fn observe(
     let selector = format!("app.kubernetes.io/component={component},{}={uid}", names::LABEL_CLUSTER);
     for job in within("list jobs", api.list(&ListParams::default().labels(&selector))).await? {
         let (Some(id), Some(created_at)) = (member_of(job.labels()), job.creation_timestamp()) else { continue };
-        // However its pod has ended, it had a node.
+        // A pod that has terminated was scheduled, whether it succeeded or failed.
         let has_passed = job.status.as_ref().is_some_and(|status| status.succeeded.max(status.failed) > Some(0));
         let has_pod = has_passed || job.status.as_ref().is_some_and(|status| status.active > Some(0));
         let lacks_class = !has_pod && lacks_class(client, &job).await;

@@ -16,7 +16,7 @@ use super::guards::replacement;
 use super::{ClusterError, within};
 use crate::controller::Watched;
 
-/// Writes the status if it has changed. With outdated CRDs it writes the fields that they know.
+/// Writes the status if it has changed. With outdated CRDs, writes only the fields that they declare.
 pub(super) async fn write_status<K>(client: &Client, resource: &K, status: &K::Status) -> Result<(), ClusterError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + HasStatus + Clone + DeserializeOwned + Debug,
@@ -50,7 +50,7 @@ where
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
-        // A new resource with this name has another resource version, and keeps its own status.
+        // The resource version protects the status of a newer resource with the same name.
         "metadata": {"resourceVersion": resource.meta().resource_version},
         "status": status,
     });
@@ -61,10 +61,10 @@ async fn send<K>(client: &Client, resource: &K, params: &PatchParams, patch: &Pa
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + Debug,
 {
-    // The response holds the whole object, which may not fit its type.
+    // The response contains the whole object, which may not be decodable.
     let api: Api<Watched<K>> = Api::namespaced(client.clone(), &resource.namespace().unwrap_or_default());
     match within("patch status", api.patch_status(&resource.name_any(), params, patch)).await {
-        // It was deleted or changed meanwhile, which leads to another reconciliation.
+        // The resource was deleted or changed in the meantime, which triggers another reconciliation.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(()),
         Err(ClusterError::Api(kube::Error::Api(status))) if status.message.contains("field not declared in schema") => {
             Err(ClusterError::CrdsOutdated)

@@ -1,5 +1,5 @@
-//! Reads the objects and events of others that matter to the members. Whatever cannot be read is left out, and the
-//! planner then waits. `users` reads the Secrets.
+//! Reads objects and events that the operator does not own but that affect the members. Anything that cannot be read is
+//! omitted, and the planner then waits. `users` reads the Secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use ringmaster_ring::MemberId;
 use super::{misfits, passwords, within};
 use crate::certificate;
 
-/// For so many members events are read at a time. What keeps one from starting keeps the others as well, as a rule.
+/// The most members whose events are read in one reconciliation. Members that cannot start usually share one cause.
 pub(super) const ASKED_ABOUT_MAX: usize = 8;
 
 pub(super) async fn surroundings(
@@ -94,13 +94,15 @@ async fn server_certificate_problem(
     let secret = secret.map(|secret| secret.data.unwrap_or_default());
     let problem = |host: &str| certificate::of_secret(name, secret.as_ref(), host, Timestamp::now());
     let host = names::tls_host(&cluster.name_any(), namespace, cluster.spec.cluster_mode);
-    // Where nobody asked for Services, a certificate without their names is no fault: clients over TLS are told of pods then.
+    // Unless the spec explicitly asks for Services, the certificate need not cover their names: TLS clients are then
+    // given pod names.
     let are_told_of_services = cluster.spec.cluster_mode && cluster.spec.addresses == Some(ClientAddresses::Services);
     let of_address = || names::host_of_address(&cluster.name_any(), namespace);
     problem(&host).or_else(|| are_told_of_services.then(of_address).and_then(|host| problem(&host)))
 }
 
-/// Why pods are not made, and for which an autoscaler starts a node: both stand in events alone.
+/// Finds out why pods are not being created, and for which members an autoscaler is starting a node. Only events show
+/// either.
 async fn told_in_events(
     client: &Client,
     namespace: &str,
@@ -111,7 +113,7 @@ async fn told_in_events(
         (_, Some(pod)) if pod.node.is_none() && pod.problem.is_some() => Some((*id, pod.uid.clone())),
         _ => None,
     });
-    // Each request owns its arguments: the compiler cannot see that borrowed ones outlive the stream.
+    // Each request owns its arguments, because the compiler cannot prove that borrowed ones outlive the stream.
     let asked: Vec<(MemberId, String)> = waiting.take(ASKED_ABOUT_MAX).collect();
     let answers =
         futures::stream::iter(asked).map(|(id, uid)| async move { (id, events_about(client, namespace, &uid).await) });
@@ -126,7 +128,7 @@ async fn told_in_events(
             let why = message.split_once(" failed error: ").map_or(message, |(_, why)| why);
             refusals.insert(id, why.to_owned());
         }
-        // By Cluster Autoscaler and by Karpenter.
+        // The events of Cluster Autoscaler and Karpenter, respectively.
         if events.iter().any(|event| is(event, "TriggeredScaleUp") || is(event, "Nominated")) {
             nodes_on_the_way.insert(id);
         }

@@ -1,4 +1,5 @@
-//! A cluster looked at again and again, beside an API server that refuses, keeps what others made, and counts writes.
+//! Tests that repeatedly reconcile a cluster against a fake API server, which can reject requests, preserves others'
+//! fields, and counts writes.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test")]
 
@@ -87,7 +88,7 @@ async fn a_look_that_finds_nothing_new_writes_nothing() {
     for _ in 0..3 {
         look(&context).await;
     }
-    // Two copies and a witness were made; none of them runs yet.
+    // Two copies and a witness were created; none of them is running yet.
     assert!((1..=3).all(|member| api.object(&format!("{SETS}/sessions-{member}")).is_object()));
     api.take_writes();
     let outcome = look(&context).await;
@@ -95,7 +96,7 @@ async fn a_look_that_finds_nothing_new_writes_nothing() {
     assert!(!outcome.changed && outcome.failed.is_none());
 }
 
-/// As `kubectl ringmaster` does it, which reaches no pod's address.
+/// `kubectl ringmaster` works this way, since it cannot reach pod IPs.
 #[tokio::test]
 async fn members_can_be_asked_through_the_api_server() {
     let (api, context) = bed().await;
@@ -105,7 +106,7 @@ async fn members_can_be_asked_through_the_api_server() {
         "ringmaster.dev/member": "1",
     });
     let metadata = json!({"name": "sessions-1-0", "namespace": "shop", "labels": labels});
-    // Nobody answers there.
+    // No member listens at this IP.
     let status = json!({"podIP": "127.0.0.1"});
     api.put(pod, json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status}));
     let said = include_str!("../../../ring/tests/golden/status-0.1.json");
@@ -123,7 +124,7 @@ async fn pods_are_listed_once_unless_an_address_has_changed() {
     let (api, mut context) = bed().await;
     context.members = Members::through(context.client.clone());
     let pods = "/api/v1/namespaces/shop/pods";
-    // Returns how often the pods were listed, and how often the member was asked.
+    // Returns how often the pods were listed, and how often the member was queried.
     let observe_at = async |recent| {
         let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
         let Context { client, members, nodes, passwords, defaults, .. } = &context;
@@ -156,7 +157,7 @@ async fn members_log_as_the_operator_does() {
     assert!(environment.contains(&json!({"name": "RINGMASTER_LOG_FORMAT", "value": "json"})), "{environment:?}");
 }
 
-/// An autoscaler has added it, and the watch of nodes is not as fast as the list of pods.
+/// An autoscaler has just added the node, and the node watch lags behind the pod list.
 #[tokio::test]
 async fn a_node_that_the_watch_does_not_know_yet_is_not_lost() {
     let (api, context) = bed().await;
@@ -238,7 +239,7 @@ async fn a_service_of_somebody_else_is_left_alone() {
     let (_, reason, message) = condition(&api, "Degraded");
     assert_eq!(reason, "NameTaken");
     assert!(message.contains("Service sessions"), "{message}");
-    // The rest goes on.
+    // The other steps still run.
     assert!(api.object(&format!("{SETS}/sessions-1")).is_object());
 }
 
@@ -287,7 +288,7 @@ async fn what_is_ours_and_was_changed_is_put_right() {
     assert!(service["metadata"]["labels"].is_object());
 }
 
-/// A pod of the first member that was placed on a node and has no container yet.
+/// Adds a pod for the first member that is scheduled but has no container yet.
 fn start_first_member(api: &FakeApi) {
     let labels = api.object(&format!("{SETS}/sessions-1"))["metadata"]["labels"].clone();
     let metadata = json!({"name": "sessions-1-0", "namespace": "shop", "uid": "a", "labels": labels});

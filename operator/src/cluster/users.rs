@@ -1,7 +1,7 @@
-//! What the resource says of users and settings: the passwords in their Secrets, and what members' code thinks of the rest.
+//! Reads users' passwords from their Secrets, and validates ACL rules and settings with the members' own code.
 //!
-//! Secrets are read by name, so the operator needs no right to list them. What was read counts for [`BELIEVED`], or until the resource changes: a
-//! cluster in which something is under way is looked at every second.
+//! Secrets are read by name, so the operator needs no permission to list them. Results are cached for [`CACHE_TTL`] or
+//! until the resource changes, because a busy cluster is reconciled every second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,21 +19,21 @@ use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
 
 use super::within;
 
-/// Less than the time between two looks at a cluster in which nothing is under way.
+/// Shorter than the reconciliation interval of an idle cluster.
 pub(super) const BELIEVED: Duration = Duration::from_secs(25);
-/// So many Secrets of a cluster are read at a time.
+/// How many Secrets of a cluster are read concurrently.
 pub(super) const READ_AT_A_TIME: usize = 8;
 
-/// By the user's name. A Secret that could not be read is missing.
+/// Keyed by user name. A user whose Secret could not be read has no entry.
 type OfUsers = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
 
-/// What was read last, by namespace and name of the cluster.
+/// The cached passwords, by the cluster's namespace and name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Passwords(Arc<Mutex<BTreeMap<(String, String), Known>>>);
 
 #[derive(Clone, Debug)]
 struct Known {
-    /// Of the resource. People who cannot wait annotate it.
+    /// The generation and annotations of the `CacheCluster`. Users can annotate it to force an immediate reread.
     generation: Option<i64>,
     annotations: BTreeMap<String, String>,
     read_at: Instant,
@@ -41,7 +41,7 @@ struct Known {
 }
 
 impl Passwords {
-    /// What the Secrets hold that `auth.users` name.
+    /// Reads the passwords from the Secrets that `auth.users` refers to.
     pub(super) async fn of_users(&self, client: &Client, cluster: &CacheCluster) -> OfUsers {
         let id = (cluster.namespace().unwrap_or_default(), cluster.name_any());
         let (generation, annotations) = (cluster.metadata.generation, cluster.annotations().clone());
@@ -72,7 +72,7 @@ impl Passwords {
             Some((user.clone(), passwords(secret.as_ref(), &key.key)))
         });
         let found: OfUsers = found.collect();
-        // What is missing is looked for until it is there.
+        // An incomplete result is not cached, so missing passwords are read again until they exist.
         if count > 0 && found.values().filter(|found| found.is_ok()).count() == count {
             self.remember(id, Known { generation, annotations, read_at: Instant::now(), found: found.clone() });
         }
@@ -91,7 +91,7 @@ impl Passwords {
     }
 }
 
-/// What a Secret holds under a key, if there are passwords.
+/// The digests of the passwords under a Secret's `key`.
 pub(crate) fn passwords(secret: Option<&Secret>, key: &str) -> Result<PasswordDigests, PasswordProblem> {
     let Some(secret) = secret else { return Err(PasswordProblem::SecretMissing) };
     let data = secret.data.as_ref();
@@ -101,7 +101,7 @@ pub(crate) fn passwords(secret: Option<&Secret>, key: &str) -> Result<PasswordDi
     }
 }
 
-/// What members could not make sense of.
+/// The ACL rules and settings in the spec that members would reject.
 #[cfg(feature = "node")]
 pub(crate) fn misfits(cluster: &CacheCluster) -> Vec<SpecProblem> {
     let users = cluster.spec.auth.users.iter().filter_map(|user| {

@@ -1,4 +1,4 @@
-//! The PersistentVolumeClaims of a cluster: read, grown, tied to the cluster, and deleted.
+//! Reads, expands and deletes a cluster's PVCs, and sets their owner.
 
 use std::collections::BTreeMap;
 
@@ -19,23 +19,23 @@ use super::observe::member_of;
 use super::surroundings::ASKED_ABOUT_MAX;
 use super::{ClusterError, exclusion, objects, within};
 
-/// The reasons of the events by which Kubernetes says why a claim is not bound.
+/// The reasons of the events in which Kubernetes explains why a PVC is not bound.
 const COMPLAINTS: [&str; 2] = ["ProvisioningFailed", "FailedBinding"];
 
-/// The volumes that have a cluster's name.
+/// The PVCs that are labelled with a cluster's name.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) own: BTreeMap<MemberId, Vec<VolumeClaim>>,
-    /// How many are left of each earlier cluster, by the UID of its ring.
+    /// How many PVCs remain from each earlier cluster with this name, by the UID of its ring.
     pub(super) of_namesakes: BTreeMap<String, usize>,
-    /// The cluster's own claims that are not yet excluded from Velero backups.
+    /// The cluster's own PVCs that are not yet excluded from Velero backups.
     pub(super) unexcluded: Vec<PersistentVolumeClaim>,
 }
 
-/// Reads the claims, after the StatefulSets: a claim that is missing has gone, or is about to be made.
+/// Reads the PVCs. They are read after the StatefulSets, so a missing PVC was either deleted or is about to be created.
 ///
 /// # Errors
-/// Where they cannot be listed. To take them for missing would be to take data for lost.
+/// If the PVCs cannot be listed. Treating them as missing would declare their data lost.
 pub(super) async fn observe(
     client: &Client,
     cluster: &CacheCluster,
@@ -74,7 +74,8 @@ pub(super) async fn observe(
     Ok(found)
 }
 
-/// Clusters that never had a volume cost no request, and need no right to list claims. The condition stays until the last claim has gone.
+/// A cluster that never had a volume costs no request, and needs no permission to list PVCs. The `PERSISTENT` condition
+/// stays until the last PVC is gone.
 fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> bool {
     let mut templates = sets.iter().filter_map(|set| set.spec.as_ref()?.volume_claim_templates.as_ref()).flatten();
     let mut conditions = cluster.status.iter().flat_map(|status| &status.conditions);
@@ -84,7 +85,7 @@ fn may_have_volumes(cluster: &CacheCluster, sets: &ObjectList<StatefulSet>) -> b
         || conditions.any(|condition| condition.type_ == PERSISTENT)
 }
 
-/// None for a claim that no StatefulSet of the operator has made.
+/// Returns `None` for a PVC that was not created by one of the operator's StatefulSets.
 fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<VolumeClaim> {
     let word = claim.labels().get(names::LABEL_VOLUME)?;
     let part = [VolumePart::Data, VolumePart::Log].into_iter().find(|part| part.word() == word)?;
@@ -109,7 +110,7 @@ fn volume_claim(claim: &PersistentVolumeClaim, cluster_uid: &str) -> Option<Volu
     })
 }
 
-/// Why the claim with this UID is not bound stands in events alone. No step depends on it.
+/// Why the PVC with this UID is not bound, which only its events show. No step depends on the result.
 async fn complaint(events: Api<Event>, uid: String) -> (String, Option<String>) {
     let about = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
     let events = within("list events", events.list(&about)).await.map(|events| events.items).unwrap_or_default();
@@ -138,9 +139,9 @@ pub(super) async fn take(client: &Client, spec: &Spec, step: &VolumeStep) -> Res
     };
     match done {
         Ok(()) => Ok(Taken::Done),
-        // The claim has gone, or another one has its name by now.
+        // The PVC was deleted, or was replaced by another with the same name.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(Taken::Already),
-        // Nothing is wrong where its class lets no volume grow: the member is replaced instead.
+        // It is not an error if the StorageClass forbids expansion: the member is replaced instead.
         Err(ClusterError::Api(kube::Error::Api(status))) if matches!(change, VolumeChange::Grow(_)) => {
             Ok(Taken::Refused(status.message.clone()))
         }

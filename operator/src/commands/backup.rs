@@ -1,4 +1,4 @@
-//! `ringmaster backup`: creates a `CacheBackup`, and tells how it goes.
+//! `ringmaster backup`: creates a `CacheBackup`, and reports its progress.
 
 use std::time::Duration;
 

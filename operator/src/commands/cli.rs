@@ -1,4 +1,4 @@
-//! `ringmaster cli`: redis-cli or valkey-cli at the primary of a shard, with the cluster's password.
+//! `ringmaster cli`: connects redis-cli or valkey-cli to a shard's primary, with the cluster's password.
 
 #[cfg(unix)]
 mod tunnel;
@@ -31,7 +31,7 @@ pub(crate) struct Cli {
     arguments: Vec<String>,
 }
 
-/// The clients that may be installed here, the first one first.
+/// The client programs to try, in order of preference.
 const CLIENTS: [&str; 2] = ["valkey-cli", "redis-cli"];
 
 pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
@@ -61,14 +61,15 @@ pub(crate) fn cli(options: Cli) -> anyhow::Result<()> {
                     tunnel::Tunnel::open(way.port, &token.context("the Secret with the ring's token is missing")?)?;
                 vec!["-s".into(), tunnel.socket().into()]
             }
-            // The way leads through the API server, which has checked who is there: the certificate names no 127.0.0.1.
+            // The certificate does not cover 127.0.0.1. Skipping verification is safe because the API server has
+            // authenticated the other end.
             Some(tls) if tls.mode == TlsMode::Required => vec!["--tls".into(), "--insecure".into()],
             _ => Vec::new(),
         };
         for name in CLIENTS {
             let mut command = Command::new(name);
             command.args(["-p", &way.port.to_string()]).args(&transport).kill_on_drop(true);
-            // Not as an argument, which every user of this machine could read.
+            // The password is not passed as an argument, which every user of this machine could read.
             if let Some(password) = &password {
                 command.env("REDISCLI_AUTH", password);
             }

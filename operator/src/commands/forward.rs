@@ -1,4 +1,4 @@
-//! A way to a port of a pod: `kubectl port-forward`, for as long as this lives.
+//! Runs `kubectl port-forward` to one port of a pod, until the `Forward` is dropped.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -32,18 +32,18 @@ impl Forward {
         let first = tokio::time::timeout(REACHED_WITHIN, lines.next_line()).await;
         let first = first.with_context(|| format!("kubectl cannot reach {pod}"))??;
         let port = first.as_deref().and_then(local_port).with_context(|| format!("kubectl cannot forward to {pod}"))?;
-        // It tells of each connection, and would stop if nobody listened.
+        // kubectl prints a line for each connection, and would block if its output were not read.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         Ok(Self { port, process })
     }
 
-    /// kubectl ends when it loses its connection to the pod.
+    /// kubectl exits when it loses its connection to the pod.
     pub(super) fn is_open(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(None))
     }
 }
 
-/// `Forwarding from 127.0.0.1:41031 -> 6379`
+/// Parses a line such as `Forwarding from 127.0.0.1:41031 -> 6379`.
 fn local_port(line: &str) -> Option<u16> {
     line.strip_prefix("Forwarding from ")?.split(" -> ").next()?.rsplit(':').next()?.parse().ok()
 }

@@ -1,4 +1,5 @@
-//! `ringmaster plan`: what would be done now, after a change of the resource, or to drain a node. It does nothing.
+//! `ringmaster plan`: a dry run that shows what the operator would do now, after a change of the resource, or for a
+//! node drain.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -34,10 +35,10 @@ pub(crate) struct Plan {
     drain: Option<String>,
 }
 
-/// Stands for the image that the operator brings, which is not known here: nothing is made from it.
+/// A placeholder for the operator's default image, which this command does not know. No object is created from it.
 const OPERATORS_IMAGE: &str = "the operator's own image";
 
-/// The speed that a sync is taken to have where the resource allows as much: that of a network with 1 Gbit/s.
+/// The sync speed that estimates assume (1 Gbit/s), unless the spec sets a lower limit.
 const SYNC_BYTES_PER_SECOND: u64 = 125_000_000;
 
 pub(crate) fn plan(options: &Plan) -> anyhow::Result<()> {
@@ -106,7 +107,7 @@ async fn observe(client: &Client, nodes: &Store<Node>, cluster: CacheCluster) ->
     Ok(observed)
 }
 
-/// What would be done, and what keeps the rest from being done: a specification that is not usable among it.
+/// Lists the steps of a plan and whatever blocks further steps, including an invalid spec.
 fn planned(plan: &ringmaster_plan::Plan) -> String {
     let mut text = String::new();
     if plan.steps.is_empty() {
@@ -124,7 +125,8 @@ fn obstacles(plan: &ringmaster_plan::Plan) -> String {
     found.map(|found| format!("{}: {}\n", found.reason, found.message)).collect()
 }
 
-/// What becomes of a cluster's members when a node is drained, a line each, and what blocks that; nothing where it has none there.
+/// Describes what a drain of `node` does to a cluster's members, one line each, and what blocks the drain. Empty if the
+/// cluster has no member on that node.
 fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
     let name = observed.cluster.name_any();
     let namespace = observed.cluster.namespace().unwrap_or_default();
@@ -154,7 +156,8 @@ fn drained(mut observed: Observed, node: &str, now: Timestamp) -> String {
     lines + &end + &verdict(&observed, &ringmaster_plan::plan(&observed, now))
 }
 
-/// What blocks a drain, and what else is wrong. Budgets of others keep the operator from nothing, and the eviction fails all the same.
+/// Lists what blocks a drain, and any other problem. Foreign PDBs do not block the operator, but they make the eviction
+/// fail.
 fn verdict(observed: &Observed, plan: &ringmaster_plan::Plan) -> String {
     let mut text = obstacles(plan);
     let is_blocked = !text.is_empty() || !observed.surroundings.budgets.is_empty();

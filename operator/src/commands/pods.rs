@@ -32,7 +32,7 @@ impl Cluster for Pods {
     }
 
     async fn newest_ring(&mut self) -> anyhow::Result<Arc<Ring>> {
-        // The ring is read after a failure, which may have been that of the port forwarding.
+        // Callers reread the ring after a failure, which the port forwarding may have caused, so reconnect.
         self.connected = None;
         let (_, statuses) = cluster::ask_members(&self.client, &members(&self.client), &self.cluster).await?;
         let known = statuses.iter().filter_map(|(id, status)| Some((status.generation, status.ring_epoch?, *id)));
@@ -64,7 +64,7 @@ impl Pods {
             (self.cluster.namespace().unwrap_or_default(), names::pod(&self.cluster.name_any(), member));
         let pod =
             cluster::within("get pod", Api::<Pod>::namespaced(self.client.clone(), &namespace).get(&name)).await?;
-        // The API server's proxy would not pass the token on.
+        // The API server's proxy would not forward the token.
         let (endpoint, forward) = if is_in_cluster() {
             (Members::new().endpoint_of(&pod).with_context(|| format!("{name} has no address"))?, None)
         } else {

@@ -1,7 +1,7 @@
-//! `ringmaster port-forward`: a port of this machine at which the whole cluster looks like one server.
+//! `ringmaster port-forward`: opens a local port at which the whole cluster looks like one server.
 //!
-//! `kubectl port-forward` chooses one pod, and ends with it. This command starts another one before that pod goes, and leads connections there, also
-//! those that are open.
+//! `kubectl port-forward` picks one pod, and exits with it. This command starts a new forwarding before that pod
+//! terminates, and moves connections to it, including open ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
     blocking(async {
-        // A signal returns from here, so that no kubectl is left behind.
+        // Return normally on a signal, so that no kubectl process is left behind.
         let terminated = crate::signals::termination()?;
         tokio::select! {
             failed = keep_open(options) => failed,
@@ -39,7 +39,7 @@ pub(crate) fn port_forward(options: &PortForward) -> anyhow::Result<()> {
     })
 }
 
-/// Fails if the cluster cannot be reached at first. Later failures are reported, and it tries again.
+/// Fails if the cluster is unreachable at the start. Later failures are reported and retried.
 async fn keep_open(options: &PortForward) -> anyhow::Result<()> {
     let client = client().await?;
     let entrance = Entrance::open_as_relay(options.port)?;
@@ -62,16 +62,16 @@ async fn keep_open(options: &PortForward) -> anyhow::Result<()> {
     }
 }
 
-/// By the names of their members.
+/// The running port forwardings, by member name.
 #[derive(Default)]
 struct Forwards(BTreeMap<String, Forward>);
 
 impl Forwards {
-    /// The local port to which new connections are to go.
+    /// Updates the forwardings, and returns the local port that new connections should use.
     async fn follow(&mut self, cluster: &CacheCluster) -> anyhow::Result<u16> {
         let members = cluster.status.as_ref().map(|status| status.members.as_slice()).unwrap_or_default();
         self.0.retain(|name, forward| forward.is_open() && members.iter().any(|member| member.name == *name));
-        // The newest members are the last ones that a roll replaces.
+        // Prefer the newest members, which a rolling update replaces last.
         let in_state = |state| members.iter().rev().filter(move |member| holds_data(member) && member.state == state);
         let any_stays = in_state(MemberCondition::InSync).next().is_some();
         let serving = || in_state(if any_stays { MemberCondition::InSync } else { MemberCondition::Leaving });

@@ -1,4 +1,4 @@
-//! `ringmaster promote`: makes a replica the primary of its shard. It is a handover: no request fails.
+//! `ringmaster promote`: makes a replica the primary of its shard. It uses a handover, so no request fails.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(crate) struct Promote {
     namespace: Option<String>,
 }
 
-/// A handover takes less than a second. After this time somebody should look.
+/// A handover takes less than a second, so exceeding this timeout needs investigation.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 
@@ -49,7 +49,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
         };
         let (shard, command) = handover(&look().await?, id, &member)?;
         let token = cluster::token(&client, &cluster).await?.context("the Secret with the ring's token is missing")?;
-        // The API server passes on no token, so that the way to the member must not lead through its proxy.
+        // The API server's proxy does not forward the token, so the request must bypass it.
         if is_in_cluster() {
             let endpoint = asked.endpoint_of(&pod).with_context(|| format!("{member} has no address"))?;
             asked.propose(&endpoint, &token, &command).await?;
@@ -70,7 +70,7 @@ pub(crate) fn promote(options: Promote) -> anyhow::Result<()> {
     })
 }
 
-/// The change of the ring, or why there can be none.
+/// Builds the ring command for the handover, or explains why it is impossible.
 fn handover(ring: &Ring, id: MemberId, name: &str) -> anyhow::Result<(ShardId, Command)> {
     let member = ring.members.get(&id).filter(|member| member.is_active());
     let member = member.with_context(|| format!("{name} was retired"))?;

@@ -1,4 +1,4 @@
-//! `ringmaster report`: what somebody needs who is to find out what is wrong with a cluster, as one text. It reads no Secret.
+//! `ringmaster report`: collects everything needed to diagnose a cluster in one text. It reads no Secrets.
 
 use std::fmt::{Display, Write as _};
 
@@ -16,7 +16,7 @@ use super::{Target, blocking, client, members, read};
 use crate::cluster::{self, ClusterError};
 use crate::members::Members;
 
-/// The last lines of each log.
+/// How many lines from the end of each log are included.
 const LOG_LINES: i64 = 500;
 
 pub(crate) fn report(target: &Target) -> anyhow::Result<()> {
@@ -65,10 +65,10 @@ async fn written(client: &Client, members: &Members, cluster: &CacheCluster) -> 
 struct Report(String);
 
 impl Report {
-    /// A part that cannot be had says why, and the others follow.
+    /// Appends a section. If its content is unavailable, the section shows the error and the report continues.
     fn part(&mut self, title: &str, text: Result<String, impl Display>) {
         let text = text.unwrap_or_else(|error| format!("unavailable: {error}"));
-        // Writing to a text does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(self.0, "\n===== {title}\n{}\n", text.trim_end());
     }
 
@@ -101,7 +101,7 @@ impl Report {
 
     async fn log(&mut self, client: &Client, namespace: &str, pod: &str, container: &str) {
         let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
-        // The API server needs the name if a sidecar was injected.
+        // The API server needs the container's name if a sidecar was injected.
         let container = Some(container.to_owned());
         let last = LogParams { container, tail_lines: Some(LOG_LINES), timestamps: true, ..LogParams::default() };
         self.part(&format!("log of {namespace}/{pod}"), cluster::within("read a log", api.logs(pod, &last)).await);

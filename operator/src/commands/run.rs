@@ -64,7 +64,7 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
     runtime.block_on(async {
         let client = client().await?;
         let defaults = Defaults { image: node_image };
-        // Two processes of one name must not take each other for themselves.
+        // The random suffix keeps two processes with the same name from both believing that they hold the Lease.
         let identity = format!("{identity}-{:08x}", rand::random::<u32>());
         let options = controller::Options {
             namespaces,

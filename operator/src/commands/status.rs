@@ -18,7 +18,7 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
     blocking(async {
         let client = client().await?;
         let cluster = read(&client, target).await?;
-        // Whoever may not ask members sees everything else.
+        // A user without permission to query members still sees everything else.
         let said = cluster::ask_members(&client, &members(&client), &cluster).await.map(|(_, said)| said);
         let left_s = certificate_left_s(&client, &cluster).await;
         print!("{}", overview(&cluster, &said.unwrap_or_default(), left_s));
@@ -26,7 +26,7 @@ pub(crate) fn status(target: &Target) -> anyhow::Result<()> {
     })
 }
 
-/// For how long the certificate is still valid; none for a user who may not read its Secret.
+/// The certificate's remaining validity in seconds. `None` if the user may not read its Secret.
 async fn certificate_left_s(client: &Client, cluster: &CacheCluster) -> Option<i64> {
     let name = &cluster.spec.tls.as_ref()?.secret_name;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &cluster.namespace()?);
@@ -94,7 +94,7 @@ fn time_left(seconds: i64) -> String {
     }
 }
 
-/// The image, and the version of this program if that is newer than the image's tag: members are released with it.
+/// The image, plus this program's version if that is newer than the image's tag. Both are released together.
 fn with_newer(image: &str, own: &str) -> String {
     let numbers = |version: &str| {
         let numbers: Option<Vec<u64>> = version.trim_start_matches('v').split('.').map(|it| it.parse().ok()).collect();
@@ -107,7 +107,7 @@ fn with_newer(image: &str, own: &str) -> String {
     }
 }
 
-/// How much of its memory a member uses, or how much it uses where that is not known.
+/// A member's memory use as a percentage of its limit, or as a size if the limit is unknown.
 fn share(used: u64, max: Option<Bytes>) -> String {
     match max {
         Some(Bytes(max)) if max > 0 => format!("{}%", u128::from(used) * 100 / u128::from(max)),
@@ -122,7 +122,7 @@ pub(super) fn mebibytes(bytes: u64) -> String {
     }
 }
 
-/// What replacements and moves of slots under way wait for.
+/// Describes the replacements and slot migrations in progress, and what they are waiting for.
 pub(super) fn waiting(status: &CacheClusterStatus) -> String {
     let lines = status.replacing.iter().map(|replacement| {
         let spare = Some(replacement.spare.as_str()).filter(|spare| !spare.is_empty()).unwrap_or("a spare");

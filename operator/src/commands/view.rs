@@ -1,7 +1,7 @@
-//! `ringmaster view`: a page that shows a cluster live, at an address of this machine. It reads, and changes nothing.
+//! `ringmaster view`: serves a live, read-only web page about a cluster on a local port.
 //!
-//! Whoever may read the cluster sees what the operator says of it. Asking members takes more rights, and so do nodes: the page names what is
-//! missing for want of them.
+//! Anyone who may read the `CacheCluster` sees its status. Querying members and reading nodes need more permissions,
+//! and the page lists what is missing without them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -33,11 +33,11 @@ pub(crate) struct ViewOptions {
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The pause between two looks is so many times as long as a look takes: large clusters are not to keep the API server busy.
+/// The pause between polls, as a multiple of a poll's duration, so that large clusters do not keep the API server busy.
 const PAUSE_TIMES: u32 = 3;
-/// As many of the last events are shown.
+/// How many of the latest events are shown.
 const NOTES_MAX: usize = 12;
-/// How many nodes are asked for at a time.
+/// How many nodes are fetched concurrently.
 const ASKED_AT_A_TIME: usize = 16;
 
 pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
@@ -58,7 +58,7 @@ pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
 struct Watched {
     client: Client,
     members: Members,
-    /// As it was read last.
+    /// The resource as last read.
     cluster: CacheCluster,
 }
 
@@ -111,7 +111,7 @@ impl Watched {
         picture.with_members(ring.as_ref(), &said)
     }
 
-    /// From their resources: members show buckets only to those who have the ring's token.
+    /// Reads the buckets from their resources, because members list buckets only for requests with the ring's token.
     async fn buckets(&self) -> Result<Vec<BucketSeen>, ClusterError> {
         let api: Api<CacheBucket> = Api::namespaced(self.client.clone(), &self.cluster.namespace().unwrap_or_default());
         let of_cluster = ListParams::default().fields(&format!("spec.cluster={}", self.cluster.name_any()));
@@ -126,13 +126,13 @@ impl Watched {
             }
         };
         match cluster::within("list cachebuckets", api.list(&of_cluster)).await {
-            // Their CRD is optional.
+            // The `CacheBucket` CRD is optional.
             Err(ClusterError::Api(kube::Error::Api(status))) if status.code == 404 => Ok(Vec::new()),
             listed => Ok(listed?.into_iter().map(seen).collect()),
         }
     }
 
-    /// The ring, and what each member says of itself, or why nobody tells.
+    /// Returns the ring and each member's status, or the reason why no member responds.
     async fn ask_members(&self) -> Result<(Option<Ring>, BTreeMap<MemberId, MemberStatus>), String> {
         let asked = cluster::ask_members(&self.client, &self.members, &self.cluster).await;
         let (endpoints, statuses) = asked.map_err(|error| cluster::said(&error))?;
@@ -149,7 +149,7 @@ impl Watched {
         Ok((ring, statuses))
     }
 
-    /// What the operator has told of the cluster, the newest at the end.
+    /// The operator's events about the cluster, newest last.
     async fn notes(&self) -> Result<Vec<Note>, ClusterError> {
         let events: Api<Event> = Api::namespaced(self.client.clone(), &self.cluster.namespace().unwrap_or_default());
         let about_it = format!("involvedObject.kind=CacheCluster,involvedObject.name={}", self.cluster.name_any());
@@ -180,7 +180,7 @@ impl Watched {
     }
 }
 
-/// Events have their time in one of several fields, as old as the API that wrote them.
+/// An event has its time in one of several fields, depending on the API version that wrote it.
 fn note(event: Event) -> Option<Note> {
     let repeated = event.series.and_then(|series| series.last_observed_time).map(|time| time.0);
     let at = repeated.or(event.last_timestamp.map(|time| time.0)).or(event.event_time.map(|time| time.0));

@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-/// How many clusters are reconciled at the same time. The others wait in the order in which they came.
+/// How many clusters are reconciled at the same time. The others wait in FIFO order.
 const TURNS: usize = 32;
-/// One namespace gets at most this many turns, so that its slow members cannot hold up other namespaces.
+/// One namespace gets at most this many turns (concurrent reconciliations), so that its slow members cannot block other
+/// namespaces.
 const TURNS_PER_NAMESPACE: usize = 8;
 
 #[derive(Debug)]

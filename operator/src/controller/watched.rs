@@ -1,4 +1,5 @@
-//! Objects as watches read them. One object that cannot be decoded would fail the whole list, and with it the watch of all namespaces.
+//! Lenient decoding for watched objects. Without it, one undecodable object would fail the whole list, and with it the
+//! watch of all namespaces.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,17 +10,17 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, IgnoredAny, MapAccess, 
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
-/// serde_json gives up at 128 levels. No field that the operator reads lies half as deep.
+/// serde_json fails at 128 levels. No field that the operator reads is nested even half as deep.
 const DEPTH_MAX: usize = 64;
 
-/// An object without its `managedFields`, or only its metadata if the rest does not fit its type.
+/// An object without its `managedFields`, or only its metadata if the rest cannot be decoded.
 #[derive(Clone, Debug)]
 pub(crate) enum Watched<K> {
     Readable(K),
     Unreadable(Box<Unreadable>),
 }
 
-/// What is known of an object that does not fit its type.
+/// The usable parts of an object that cannot be decoded.
 #[derive(Clone, Debug)]
 pub(crate) struct Unreadable {
     pub(crate) metadata: ObjectMeta,
@@ -89,7 +90,8 @@ impl<K: Resource> Resource for Watched<K> {
     }
 }
 
-/// Reads a value, and skips `metadata.managedFields` and whatever lies too deep. serde_json skips a value of any depth.
+/// Deserializes a value, skipping `metadata.managedFields` and anything nested too deep. serde_json can skip a value of
+/// any depth.
 #[derive(Clone, Copy)]
 struct Pruned {
     depth: usize,

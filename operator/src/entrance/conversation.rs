@@ -1,27 +1,28 @@
-//! What a client and a member have said to each other, as far as it decides whether another member could go on with the client.
+//! Tracks the RESP traffic between a client and a member, to decide whether the connection can move to another member.
 //!
-//! It only watches: whatever it does not understand, as TLS or inline commands, binds the client to its member.
+//! The traffic is only observed. Anything that is not understood, such as TLS or inline commands, pins the client to
+//! its member.
 
 use std::collections::VecDeque;
 
 use ringmaster_ring::frames::Frames;
 
-/// So much is kept of a message. Requests that set up a connection are shorter.
+/// How much of the start of each message is stored. Setup requests are shorter than this.
 const HEAD_BYTES_MAX: usize = 4 << 10;
-/// So many requests that set up a connection are kept.
+/// The most setup requests (such as `AUTH` or `SELECT`) that are stored.
 const GREETING_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Conversation {
     requests: Messages,
     replies: Messages,
-    /// The requests without a reply. Those that set up the connection have their bytes.
+    /// The requests that await a reply. Only setup requests have their bytes stored.
     owed: VecDeque<Option<Vec<u8>>>,
-    /// The requests that have set up the connection.
+    /// The successful requests that set up the connection.
     greeting: Vec<Vec<u8>>,
     in_transaction: bool,
     watches_keys: bool,
-    /// The member holds something of this client that cannot be made again.
+    /// The member holds state for this client that cannot be recreated elsewhere.
     is_bound: bool,
 }
 
@@ -50,14 +51,14 @@ impl Conversation {
         self.is_bound |= self.greeting.len() > GREETING_MAX;
     }
 
-    /// What another member has to be told to go on with the client. `None` while none can.
+    /// The requests to replay on another member to move the connection there. `None` while it cannot be moved.
     pub(super) fn greeting(&self) -> Option<&[Vec<u8>]> {
         let is_busy = !self.owed.is_empty() || self.requests.is_amid() || self.replies.is_amid();
         (!(is_busy || self.in_transaction || self.watches_keys || self.is_bound)).then_some(&self.greeting)
     }
 
     fn note_request(&mut self, head: Vec<u8>) {
-        // Each argument follows the line with its length.
+        // In RESP, each argument follows a line with its length.
         let mut words = head.split(|byte| *byte == b'\n').skip(2).step_by(2);
         let [name, sub] = [(); 2].map(|()| words.next().unwrap_or_default().trim_ascii().to_ascii_lowercase());
         let mut greets = false;
@@ -82,18 +83,18 @@ pub(super) fn is_error(reply: &[u8]) -> bool {
     matches!(reply.first(), Some(b'-' | b'!'))
 }
 
-/// The messages of one direction.
+/// Splits the bytes of one direction into messages.
 #[derive(Debug, Default)]
 pub(super) struct Messages {
     frames: Frames,
-    /// A line without its end.
+    /// An incomplete line.
     rest: Vec<u8>,
-    /// The beginning of the present message.
+    /// The start of the current message.
     head: Vec<u8>,
 }
 
 impl Messages {
-    /// The beginnings of the messages that end in these bytes. `None` if they are not RESP.
+    /// Consumes `bytes`, and returns the start of each message that they complete. `None` if they are not RESP.
     pub(super) fn take(&mut self, bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
         self.rest.extend_from_slice(bytes);
         let (mut heads, mut rest) = (Vec::new(), self.rest.as_slice());
@@ -124,7 +125,7 @@ pub(super) mod tests {
             .get_packed_command()
     }
 
-    /// Each byte comes by itself, and no other member can go on before the last one.
+    /// Feeds the bytes one at a time, and checks that the connection cannot move before the last one.
     fn after(exchanges: &[(&str, &str)]) -> Option<Vec<Vec<u8>>> {
         let mut conversation = Conversation::default();
         for (line, reply) in exchanges {

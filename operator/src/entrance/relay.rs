@@ -1,7 +1,8 @@
-//! Passes a client on to a member, and between two requests to the next one, without a word to the client.
+//! Proxies a client to a member, and transparently switches to another member between two requests.
 //!
-//! A member that was replaced ends its connections in a pause of their clients. Behind a slow way, as that of `kubectl port-forward`, the next request is
-//! under way by then, and fails. Only the client's end of the way knows that none is.
+//! A replaced member closes its connections while their clients are idle. But over a slow link such as `kubectl
+//! port-forward`, the next request may already be in flight, and fails. Only the client's end of the link knows that no
+//! request is in flight.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,10 +16,11 @@ use super::connect;
 use super::conversation::{Conversation, Messages, is_error};
 
 const READ_BYTES: usize = 16 << 10;
-/// The client waits while the next member is greeted. If that takes longer, it stays with the one that it has.
+/// The client waits while the connection to the next member is set up. After this timeout it stays with its current
+/// member.
 const GREETED_WITHIN: Duration = Duration::from_secs(5);
 
-/// Until either side closes. `newest` is the port of the member that clients are to be at.
+/// Proxies a connection until either side closes. `newest` is the port of the member that clients should use.
 pub(super) async fn relay(mut client: TcpStream, mut newest: watch::Receiver<Option<u16>>) -> io::Result<()> {
     let Some(mut tried) = *newest.borrow_and_update() else { return Ok(()) };
     let mut member = connect(tried).await?;
@@ -35,8 +37,8 @@ pub(super) async fn relay(mut client: TcpStream, mut newest: watch::Receiver<Opt
     Ok(())
 }
 
-/// Passes bytes both ways until there is a newer member than the one last `tried`, and nothing is under way. Returns that member's port and what it
-/// has to be told, or `None` once the connection has ended.
+/// Copies bytes both ways until there is a newer member than the one last `tried` and the connection is idle. Returns
+/// that member's port and the setup requests to replay, or `None` once the connection has closed.
 async fn pass_until_rest(
     (client, member): (&mut TcpStream, &mut TcpStream),
     conversation: &Mutex<Conversation>,
@@ -45,7 +47,8 @@ async fn pass_until_rest(
 ) -> io::Result<Option<(u16, Vec<Vec<u8>>)>> {
     let ((mut from_client, mut to_client), (mut from_member, mut to_member)) = (client.split(), member.split());
     let replied = Notify::new();
-    // Requests are noted before they are passed on and replies afterwards, so no byte is on its way when the conversation rests.
+    // Requests are recorded before they are forwarded and replies afterwards, so no byte is in flight when the
+    // conversation looks idle.
     let requests = async {
         let mut room = vec![0; READ_BYTES];
         while let count @ 1.. = from_client.read(&mut room).await? {
@@ -53,7 +56,7 @@ async fn pass_until_rest(
             lock(conversation).note_requests(bytes);
             to_member.write_all(bytes).await?;
         }
-        // The member answers what it has, and then ends, too.
+        // The member answers the requests that it has received, and then closes too.
         to_member.shutdown().await?;
         std::future::pending().await
     };
@@ -80,7 +83,7 @@ async fn pass_until_rest(
         }
     };
     tokio::select! {
-        // A rest is seen before the client's next request is read.
+        // Check for an idle connection before reading the client's next request.
         biased;
         found = rest => Ok(Some(found)),
         ended = replies => ended,
@@ -88,10 +91,10 @@ async fn pass_until_rest(
     }
 }
 
-/// A connection that is set up as the client's was.
+/// Connects to a member and replays the client's setup requests.
 async fn greet(port: u16, greeting: &[Vec<u8>]) -> io::Result<TcpStream> {
     let mut member = connect(port).await?;
-    // A forwarded port accepts also if its pod is gone. Any reply to the PING shows that it is not.
+    // A forwarded port accepts connections even if its pod is gone. Any reply to the PING proves that the pod is there.
     member.write_all(&[&greeting.concat(), &b"*1\r\n$4\r\nPING\r\n"[..]].concat()).await?;
     let (mut messages, mut replies, mut room) = (Messages::default(), Vec::new(), vec![0; READ_BYTES]);
     while replies.len() <= greeting.len() {
@@ -99,7 +102,7 @@ async fn greet(port: u16, greeting: &[Vec<u8>]) -> io::Result<TcpStream> {
         let heads = room.get(..count).filter(|_| count > 0).and_then(|bytes| messages.take(bytes));
         replies.extend(heads.ok_or(io::ErrorKind::UnexpectedEof)?);
     }
-    // The client's password may have been withdrawn. It keeps the connection that it has.
+    // The client's password may have been revoked. The client then keeps its current connection.
     let is_refused = replies.iter().take(greeting.len()).any(|reply| is_error(reply));
     if is_refused { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(member) }
 }
@@ -133,7 +136,7 @@ mod tests {
         hear(to, bytes).await;
     }
 
-    /// The test plays the members. Real ones are behind it in the claim `outside` on Kubernetes.
+    /// The test plays the members. The Kubernetes test `outside` covers real ones.
     #[tokio::test]
     async fn a_client_goes_on_at_the_next_member_that_takes_its_password_once_it_has_its_reply() {
         let (entrance, first, refusing, last) =

@@ -1,7 +1,7 @@
 //! Reads a cluster in pages of whole slots, each from the primary that owns them at that moment.
 //!
-//! A page counts only once all of it has arrived. After a failover or a slot migration it is requested again, so no
-//! key is missed or repeated.
+//! A page is used only once it has arrived completely. After a failover or a slot migration it is requested again, so
+//! no key is missed or repeated.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use super::progress::Progress;
 use crate::members::{Cluster, Endpoint, Members};
 
-/// A page ends with the slot in which the member has read this much.
+/// The member ends a page after the slot in which it reaches this many bytes.
 const PAGE_BYTES: u64 = 16 << 20;
-/// A larger page, which takes a very large slot, waits in a temporary file.
+/// A larger page, caused by a very large slot, is spooled to a temporary file.
 const MEMORY_BYTES_MAX: usize = 32 << 20;
-/// A member sends nothing while it counts keys or copies a large one.
+/// Generous, because a member sends nothing while it counts keys or copies a large key.
 const SILENT_MAX: Duration = Duration::from_secs(120);
 /// The pauses between attempts grow by this step. They add up to a minute, which outlasts a failover.
 const PAUSE_STEP: Duration = Duration::from_millis(300);
@@ -47,7 +47,7 @@ struct Page {
 struct SpoolFailed(#[source] io::Error);
 
 impl<C: Cluster> Pages<C> {
-    /// Reads `db` and its sibling databases.
+    /// Creates a reader for `db` and its sibling databases.
     pub(super) fn new(cluster: C, ring: Arc<Ring>, db: Database, pads_lengths: bool) -> Self {
         let members = Members::new();
         members.note_level(cluster.token(), ring.feature_level);
@@ -139,7 +139,7 @@ impl<C: Cluster> Pages<C> {
 }
 
 impl Page {
-    /// A response has the entries, the result as JSON, and the length of that JSON.
+    /// A response consists of the entries, the result as JSON, and the length of that JSON.
     fn parse(mut response: SpooledTempFile) -> anyhow::Result<Self> {
         let mut length = [0; 8];
         let json_end = response.seek(SeekFrom::End(-8))?;
@@ -154,7 +154,7 @@ impl Page {
     }
 }
 
-/// Waits for the next attempt, or returns the error if there is to be none.
+/// Waits before the next attempt, or returns the error if it is not to be retried.
 async fn pause_after(error: anyhow::Error, failures: &mut u32) -> anyhow::Result<()> {
     if *failures >= ATTEMPTS || error.is::<SpoolFailed>() {
         return Err(error);

@@ -1,4 +1,4 @@
-//! Shows on standard error how far a pass has come: in one line at a terminal, and otherwise as a log.
+//! Shows the progress of a pass on standard error: as one updating line on a terminal, otherwise as log lines.
 
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ impl Progress {
         Self { percent: 0, keys: 0, bytes: 0, verb, is_terminal: stderr().is_terminal(), shown_at: Instant::now() }
     }
 
-    /// `pending_bytes` have arrived of the current page.
+    /// `pending_bytes` is how much of the current page has arrived.
     pub(super) fn show(&mut self, pending_bytes: u64) {
         let (every, start, end) =
             if self.is_terminal { (TERMINAL_EVERY, CLEAR_LINE, "") } else { (LOG_EVERY, "", "\n") };
@@ -35,7 +35,7 @@ impl Progress {
         }
     }
 
-    /// Makes room for another message.
+    /// Clears the progress line, so that another message can be printed.
     pub(super) fn clear(&self) {
         if self.is_terminal {
             eprint!("{CLEAR_LINE}");

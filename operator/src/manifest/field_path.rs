@@ -1,4 +1,4 @@
-//! Where a field is in an object, and on which line of its YAML document.
+//! The path of a field in an object, and a way to find its line in a YAML document.
 
 use std::fmt;
 
@@ -13,9 +13,9 @@ impl FieldPath {
         self.0.first().is_some_and(|first| first == key)
     }
 
-    /// The line of the field in the document with this index. None if a merge key brought the field.
+    /// The line of the field in the document with this index. `None` if the field came from a merge key.
     pub(super) fn line_in(&self, text: &str, index: usize) -> Option<usize> {
-        // serde_yaml tells positions only in errors, so the search fails on purpose at the field.
+        // serde_yaml reports positions only in errors, so the search deliberately fails at the field.
         let document = serde_yaml::Deserializer::from_str(text).nth(index)?;
         Some(Search(&self.0).deserialize(document).err()?.location()?.line())
     }
@@ -52,7 +52,7 @@ impl fmt::Display for FieldPath {
     }
 }
 
-/// Follows these steps through a value, and fails at the last one.
+/// Follows a path through a value, and deliberately fails at the path's last step.
 struct Search<'a>(&'a [String]);
 
 impl<'de> DeserializeSeed<'de> for Search<'_> {
@@ -87,7 +87,8 @@ impl<'de> Visitor<'de> for Search<'_> {
     }
 }
 
-/// Says whether a key is the wanted one, and fails at the last step: a field's value may begin on a later line than its key.
+/// Returns whether a key is the wanted one. At the last step it fails on the key itself, because the value may begin on
+/// a later line.
 struct Key<'a> {
     wanted: &'a str,
     is_last: bool,

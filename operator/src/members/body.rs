@@ -1,4 +1,5 @@
-//! Reads members' responses within one memory budget. Whoever may create pods in a namespace decides what they respond.
+//! Reads members' responses within a shared memory budget. Responses are untrusted: anyone who may create pods in a
+//! namespace controls them.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ pub(super) const BODY_BYTES_MAX: usize = 8 << 20;
 pub(super) const STATUS_BYTES_MAX: usize = 128 << 10;
 /// The first bytes of each response need no budget, so that ordinary statuses never wait.
 const UNCOUNTED_BYTES: usize = 16 << 10;
-/// More than the turns of one namespace can take.
+/// More than the concurrent reconciliations of one namespace can use.
 const BUDGET_BYTES: usize = 80 << 20;
 
 /// The memory for all responses that are being read.
@@ -25,7 +26,7 @@ impl BodyBudget {
         Self(Arc::new(Semaphore::new(BUDGET_BYTES)))
     }
 
-    /// Waits while the budget is used up, so the caller needs a timeout.
+    /// Reads a body of up to `bytes_max`. Waits while the budget is exhausted, so the caller needs a timeout.
     pub(super) async fn read<B>(&self, body: B, bytes_max: usize) -> Result<Bytes, String>
     where
         B: Body<Data = Bytes, Error: std::fmt::Display>,
@@ -37,7 +38,7 @@ impl BodyBudget {
             if total > bytes_max {
                 return Err(format!("the response is longer than {bytes_max} bytes"));
             }
-            // In whole steps, so that a response of many tiny frames does not pile up permits.
+            // Acquire in fixed steps, so that a response with many tiny frames does not pile up permits.
             while total > (permits.len() + 1) * UNCOUNTED_BYTES {
                 let step = u32::try_from(UNCOUNTED_BYTES).unwrap_or(u32::MAX);
                 permits.push(self.0.acquire_many(step).await.map_err(|error| error.to_string())?);

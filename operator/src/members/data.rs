@@ -1,4 +1,5 @@
-//! The requests that carry a shard's data: a snapshot from a member for a backup, and the pieces of a restore to a primary.
+//! The requests that carry a shard's data: reading a member's snapshot for a backup, and sending a primary the pieces
+//! (units of data) of a restore.
 
 mod frames;
 
@@ -15,21 +16,22 @@ use serde::de::DeserializeOwned;
 
 use super::{BODY_BYTES_MAX, Endpoint, MemberError, Members, PROPOSE_TIMEOUT, unexpected};
 
-/// A member that sends nothing for so long may be gone with its node. Less would do, but a script may hold up the walk.
+/// A member that sends nothing for this long may have been lost with its node. The timeout is generous because a script
+/// may block the scan.
 const SILENT_MAX: Duration = Duration::from_secs(30);
-/// How long a piece may take. The member itself gives up sooner.
+/// The timeout for sending one piece. The member's own timeout is shorter.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A snapshot while it arrives.
+/// The streaming body of a snapshot.
 pub(crate) struct SnapshotBody {
     from: String,
     body: Incoming,
-    /// None for an older member, which sends the outcome as a trailer.
+    /// `None` for an older member, which sends the outcome as a trailer.
     frames: Option<Frames>,
 }
 
 impl SnapshotBody {
-    /// The next bytes; none once the member has said that the snapshot is whole.
+    /// The next bytes, or `None` once the member has confirmed that the snapshot is complete.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, MemberError> {
         let broken =
             |why: &dyn std::fmt::Display| MemberError::BrokeOff { endpoint: self.from.clone(), why: why.to_string() };
@@ -87,7 +89,7 @@ impl Members {
         tokio::time::timeout(PROPOSE_TIMEOUT, answer).await.map_err(|_| MemberError::Timeout(from.clone()))?
     }
 
-    /// Returns once every copy in sync holds the piece.
+    /// Sends one piece. Returns once every in-sync copy has it.
     pub(crate) async fn restore(
         &self,
         endpoint: &Endpoint,

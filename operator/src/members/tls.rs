@@ -1,6 +1,8 @@
-//! A request over TLS to a member that has a certificate. The member shows the key that follows from the ring's token before it is shown the token.
+//! Sends a request over TLS to a member that has a certificate. The member must prove that it has the key derived from
+//! the ring's token before the token is sent.
 //!
-//! Each request has a connection of its own: a pass makes one or two, and a pool would have to tell the connections of different rings apart.
+//! Each request uses a new connection: a reconciliation sends only one or two, and a pool would have to separate the
+//! connections of different rings.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -19,14 +21,15 @@ use tokio::net::TcpStream;
 
 use super::READ_TIMEOUT;
 
-/// Whether the member in this pod was made with `spec.tls`. The API server says so, and not whoever answers at the pod's address.
+/// Whether the member in this pod was created with `spec.tls`. The answer comes from the API server, not from the
+/// untrusted process at the pod's IP.
 pub(crate) fn has_certificate(pod: &Pod) -> bool {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut arguments = containers.flat_map(|container| container.args.iter().flatten());
     arguments.any(|argument| argument.starts_with(CERTIFICATE_OPTION))
 }
 
-/// The rings that have no member which is too old for TLS on this port, by the hashes of their tokens. Clones share them.
+/// The rings whose members all support TLS on the HTTP port, by the hashes of their tokens. Clones share the set.
 #[derive(Clone, Default)]
 pub(super) struct RingsWithTls {
     hasher: RandomState,
@@ -53,7 +56,7 @@ pub(super) async fn send(
     socket.set_nodelay(true)?;
     let stream = TokioIo::new(connect_over_tls(socket, &secrets).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(broken)?;
-    // The task ends once the answer is read, or nobody waits for it any more.
+    // The task ends once the response has been read or dropped.
     tokio::spawn(connection);
     *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
     request.headers_mut().insert(HOST, HeaderValue::from_str(address).map_err(broken)?);

@@ -1,6 +1,8 @@
-//! What Prometheus is told about each `CacheCluster`: the numbers and conditions of its status, and how its replacements went.
+//! The Prometheus metrics of each `CacheCluster`: the numbers and conditions in its status, and the outcomes of its
+//! replacements.
 //!
-//! In: every status that is written. Out: series with the labels `namespace` and `cachecluster`, for as long as the cluster exists.
+//! In: every status that is written. Out: series with the labels `namespace` and `cachecluster`, for as long as the
+//! cluster exists.
 
 use std::collections::BTreeMap;
 use std::fmt::Error;
@@ -21,28 +23,29 @@ use crate::cluster::new_loss;
 /// The reason of a condition while maintenance is paused.
 const PAUSED: &str = "Paused";
 
-/// How long replacements take, in seconds: an empty member some seconds, a large one an hour.
+/// Histogram buckets for a replacement's duration in seconds: from seconds for an empty member to an hour for a large
+/// one.
 const REPLACEMENT_BUCKETS_S: [f64; 10] = [5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 320.0, 640.0, 1_280.0, 3_600.0];
 
-/// Every cluster that the operator looks after, by namespace and name.
+/// The metrics of every managed cluster, by namespace and name.
 #[derive(Debug, Default)]
 pub(crate) struct Clusters(Mutex<BTreeMap<(String, String), Told>>);
 
 #[derive(Debug)]
 struct Told {
     numbers: [i64; 8],
-    /// Type, reason, and whether it is True.
+    /// Each condition's type, reason, and whether its status is `True`.
     conditions: Vec<(String, String, bool)>,
     data_lost: Option<Timestamp>,
-    /// `Degraded` has one reason, and another problem may come first.
+    /// A separate metric, because `Degraded` has only one reason and another problem may take precedence.
     has_wrong_certificate: bool,
-    /// How many replacements ended, by reason and outcome.
+    /// How many replacements finished, by reason and outcome.
     replacements: BTreeMap<(String, Outcome), u64>,
     replacement_seconds: Histogram,
     backups: [Option<i64>; 4],
 }
 
-/// How a replacement ended: the spare has taken its member's place, or was taken back.
+/// How a replacement ended: the spare replaced its member, or the replacement was rolled back.
 type Outcome = &'static str;
 const DONE: Outcome = "done";
 const GIVEN_UP: Outcome = "given_up";
@@ -50,7 +53,7 @@ const GIVEN_UP: Outcome = "given_up";
 impl Default for Told {
     fn default() -> Self {
         use ReplaceReason::{Differs, Lost, Misplaced, NodeCordoned, Outdated, Terminating};
-        // Prometheus sees no increase where a series begins with 1.
+        // Start every series at 0, because Prometheus sees no increase in a series that begins at 1.
         let reasons = [NodeCordoned, Terminating, Outdated, Lost, Misplaced, Differs].into_iter();
         let ends = reasons.flat_map(|reason| [DONE, GIVEN_UP].map(|outcome| ((reason.to_string(), outcome), 0)));
         Self {
@@ -65,7 +68,7 @@ impl Default for Told {
     }
 }
 
-/// Name and help of each of [`Told::numbers`].
+/// The name and help text of each of [`ClusterMetrics::numbers`].
 const NUMBERS: [(&str, &str); 8] = [
     ("shards", "Available shards"),
     ("shards_wanted", "Desired shards"),
@@ -77,7 +80,7 @@ const NUMBERS: [(&str, &str); 8] = [
     ("roll_aborted", "1 while the spec has an image whose canary failed"),
 ];
 
-/// Name and help of each of [`Told::backups`].
+/// The name and help text of each of [`ClusterMetrics::backups`].
 const OF_BACKUPS: [(&str, &str); 4] = [
     ("backup_timestamp_seconds", "When the newest existing backup completed"),
     ("backup_bytes", "Size of that backup in object storage"),
@@ -86,7 +89,7 @@ const OF_BACKUPS: [(&str, &str); 4] = [
 ];
 
 impl Clusters {
-    /// Notes all backups that name a cluster.
+    /// Updates the backup metrics from all of a cluster's backups.
     pub(crate) fn note_backups(&self, cluster: &CacheCluster, backups: &[CacheBackup]) {
         let statuses = backups.iter().filter_map(|backup| backup.status.as_ref());
         let statuses = statuses.filter(|status| status.reason != RESOURCE_RESTORED);
@@ -101,7 +104,8 @@ impl Clusters {
         ];
     }
 
-    /// Notes the status that a look at a cluster led to, and which replacements have ended since the one before.
+    /// Records the status that a reconciliation produced, and counts the replacements that have ended since the
+    /// previous status.
     pub(crate) fn note_look(&self, observed: &Observed, status: &CacheClusterStatus, now: Timestamp) {
         self.note(&observed.cluster, status, now);
         self.count_replacements(observed, status, now);
@@ -109,11 +113,11 @@ impl Clusters {
             observed.surroundings.certificate.is_some();
     }
 
-    /// Notes a status. The cluster still has the one before.
+    /// Records a new status. `cluster.status` is still the previous one.
     pub(crate) fn note(&self, cluster: &CacheCluster, status: &CacheClusterStatus, now: Timestamp) {
         let mut clusters = self.lock();
         let told = clusters.entry(key(cluster)).or_default();
-        // Also where the backups cannot be listed, because none is taken then.
+        // Also updated here, so that it is set even if backups cannot be listed: none is taken in that case.
         let [newest, .., due] = &mut told.backups;
         *due = Schedule::completion_due(cluster, *newest);
         let CacheClusterStatus { shards, copies, replacing, conditions, .. } = status;
@@ -134,15 +138,15 @@ impl Clusters {
         let loss = status.conditions.iter().find(|it| it.type_ == "DataLost" && it.status == "True");
         told.data_lost = match new_loss(cluster.status.as_ref(), status) {
             Some(_) => Some(now),
-            // After a restart of the operator, the condition tells when it became True.
+            // After an operator restart, use the time at which the condition became `True`.
             None => loss.map(|loss| told.data_lost.unwrap_or(loss.last_transition_time.0)),
         };
     }
 
-    /// Counts the replacements that the former status tells of and the new one does not.
+    /// Counts the replacements that are in the previous status but not in the new one.
     fn count_replacements(&self, observed: &Observed, status: &CacheClusterStatus, now: Timestamp) {
         let Some(former) = &observed.cluster.status else { return };
-        // Without the ring nobody knows how far they are.
+        // Without the ring, the progress of replacements is unknown.
         if observed.ring.is_none() {
             return;
         }
@@ -166,12 +170,12 @@ impl Clusters {
         }
     }
 
-    /// Ends the series of a cluster that was deleted.
+    /// Removes the series of a deleted cluster.
     pub(crate) fn forget(&self, namespace: &str, name: &str) {
         self.lock().remove(&(namespace.to_owned(), name.to_owned()));
     }
 
-    /// Ends all series: another operator tells of the clusters now.
+    /// Removes all series, because another operator reports on the clusters now.
     pub(crate) fn forget_all(&self) {
         self.lock().clear();
     }
@@ -277,7 +281,7 @@ mod tests {
         cluster
     }
 
-    /// The series with this name, without what they have in common.
+    /// The series with this name, without their common prefix.
     fn series(metrics: &Metrics, name: &str) -> Vec<String> {
         let begin = format!("ringmaster_{name}{{namespace=\"shop\",cachecluster=\"sessions\"");
         let text = metrics.text().unwrap();

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 
-/// A resource whose status `operator` updates before each read.
+/// A fake store that calls `operator` to update the status before each read.
 struct Scripted<F> {
     cluster: RefCell<CacheCluster>,
     operator: F,
@@ -49,7 +49,7 @@ fn problem(reason: &str) -> Option<FollowProblem> {
     Some(FollowProblem { reason: reason.to_owned(), message: "why".to_owned() })
 }
 
-/// The error of `cut-over --unfenced`, and what it leaves in the spec.
+/// Runs `cut-over --unfenced`, and returns its error and the resulting `spec.follow`.
 async fn attempt(operator: impl Fn(&CacheCluster, &mut FollowStatus)) -> (Option<String>, Follow) {
     let store = scripted(operator);
     let result = cut_over(&store, &UNFENCED).await;

@@ -1,4 +1,4 @@
-//! Backups of the playground. `ringmaster playground backup` does in its own process what a Job does.
+//! Playground backups. `ringmaster playground backup` does the work of a backup Job in its own process.
 
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ pub(super) struct WayToMembers {
 }
 
 impl WayToMembers {
-    /// No slots move while `process` lives. With 0 they keep moving.
+    /// Asks the running playground how to reach its members. Slot migrations are held while `process` lives, unless it
+    /// is 0.
     async fn ask(process: i32) -> anyhow::Result<Self> {
         let way = control::ask(&Order::Backup { process }).await?;
         serde_json::from_str(&way).context("the running playground has a different version")
@@ -56,7 +57,7 @@ impl WayToMembers {
     }
 }
 
-/// Takes a backup of the playground that runs.
+/// Takes a backup of the running playground.
 pub(super) async fn take(options: BackupOptions) -> anyhow::Result<()> {
     let BackupOptions { to, name, keep, deadline_seconds } = options;
     tracing_subscriber::fmt()
@@ -87,7 +88,7 @@ pub(super) async fn export(options: &ExportOptions) -> anyhow::Result<()> {
 }
 
 pub(super) struct PlayedBackups {
-    /// The processes that take one. No slots move while any of them lives.
+    /// The processes that are taking a backup. Slot migrations are held while any of them lives.
     takers: Vec<Pid>,
 }
 
@@ -100,14 +101,14 @@ impl PlayedBackups {
         Self { takers: Vec::new() }
     }
 
-    /// Tells a process of the same user how to reach the members.
+    /// Registers a backup process of the same user, and returns how to reach the members, as JSON.
     pub(super) fn admit(&mut self, process: i32, world: &World) -> Result<String, String> {
         let way = world.way_to_members().ok_or("the playground has no ring yet")?;
         self.takers.extend(Pid::from_raw(process.max(0)));
         serde_json::to_string(&way).map_err(|error| error.to_string())
     }
 
-    /// Tells the plan whether a backup is running.
+    /// Records in `observed` whether a backup is running.
     pub(super) fn follow(&mut self, observed: &mut Observed) {
         self.takers.retain(|process| test_kill_process(*process).is_ok());
         observed.surroundings.running_backup = self.takers.first().map(|process| format!("of process {process}"));

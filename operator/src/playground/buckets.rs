@@ -1,4 +1,5 @@
-//! The buckets of the playground: those that stand in its file. Each has the password of the Secret of its name there, or one drawn at random.
+//! The playground's buckets, which come from its manifest file. Each uses the password in the Secret with its name, or
+//! a random one.
 
 use anyhow::ensure;
 use kube::ResourceExt;
@@ -12,7 +13,7 @@ use crate::manifest::Documents;
 
 pub(super) struct PlayedBuckets {
     wanted: Vec<WantedBucket>,
-    /// The passwords that people have to be told, and what was said last of each bucket.
+    /// For each bucket, its generated password (which the user must be shown), and the last message printed about it.
     drawn: Vec<Option<String>>,
     said: Vec<String>,
 }
@@ -45,7 +46,8 @@ impl PlayedBuckets {
         Ok(Self { said: vec![String::new(); wanted.len()], wanted, drawn })
     }
 
-    /// The change of the ring that is due, and what is new to tell. `ports` are the proxy port, and one member's for memcached.
+    /// Returns the ring change that is due, and any new messages for the user. `ports` are the proxy port and one
+    /// member's memcached port.
     pub(super) fn follow(
         &mut self,
         observed: &Observed,

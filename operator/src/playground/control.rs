@@ -1,4 +1,5 @@
-//! How one `ringmaster playground` command talks to the playground that runs: a line over a socket of the same user.
+//! The control socket through which `ringmaster playground` subcommands talk to the running playground. There is one
+//! socket per user, and each request is one line.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -14,14 +15,14 @@ use tokio::task::JoinHandle;
 use crate::migration::Edit;
 use crate::recovery::{Consent, Stale};
 
-/// How long the playground may take for an answer, and the other side for its line.
+/// The timeout for the playground's response, and for reading a client's request line.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a recovery may take.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: u64 = 4_096;
-/// How many orders may wait.
+/// How many requests may be queued.
 const WAITING_MAX: usize = 16;
-/// How long to wait when nobody can be let in, for want of file descriptors as a rule.
+/// The pause after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +32,7 @@ pub(super) enum Order {
     Scale(i32),
     PowerCut,
     Recover(Consent),
-    /// This process is about to take a backup, and asks for the way to the members.
+    /// Asks how to reach the members, for a process that is about to take a backup.
     Backup {
         process: i32,
     },
@@ -95,9 +96,9 @@ impl Order {
     }
 }
 
-/// The socket of the playground; it goes with this.
+/// The playground's control socket. Dropping it removes the socket file.
 pub(super) struct Orders {
-    /// Each was read by a task of its own, so that whoever waits for the next one may give up waiting at any time.
+    /// Each request is read by its own task, so that waiting for the next one can be cancelled at any time.
     asked: mpsc::Receiver<Asked>,
     accepting: JoinHandle<()>,
     path: PathBuf,
@@ -110,7 +111,7 @@ impl Drop for Orders {
     }
 }
 
-/// An order, and where its answer goes.
+/// A request, and the connection for its response.
 pub(super) struct Asked {
     order: Order,
     stream: UnixStream,
@@ -121,14 +122,14 @@ impl Asked {
         &self.order
     }
 
-    /// `+` and what was done, or `-` and why not. Whoever asked may have left.
+    /// Sends `+` and the result, or `-` and the error. The client may already have disconnected.
     pub(super) async fn answer(mut self, answer: Result<String, String>) {
         let text = answer.map_or_else(|why| format!("-{why}"), |text| format!("+{text}"));
         drop(tokio::time::timeout(TIMEOUT, self.stream.write_all(text.as_bytes())).await);
     }
 }
 
-/// Where a playground of this user listens.
+/// The socket path of this user's playground.
 fn path() -> PathBuf {
     let folder = std::env::var_os("XDG_RUNTIME_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
     folder.join(format!("ringmaster-playground-{}.sock", rustix::process::getuid().as_raw()))
@@ -139,7 +140,7 @@ pub(super) fn listen() -> anyhow::Result<Orders> {
     if std::os::unix::net::UnixStream::connect(&path).is_ok() {
         anyhow::bail!("a playground is already running ({})", path.display());
     }
-    // Left by one that was killed.
+    // Remove a stale socket that a killed playground left behind.
     match std::fs::remove_file(&path) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -156,7 +157,7 @@ pub(super) fn listen() -> anyhow::Result<Orders> {
             let asks = asks.clone();
             tokio::spawn(async move {
                 if let Some(asked) = read(stream).await {
-                    // The playground may be ending.
+                    // Sending fails if the playground is exiting.
                     drop(asks.send(asked).await);
                 }
             });
@@ -165,7 +166,7 @@ pub(super) fn listen() -> anyhow::Result<Orders> {
     Ok(Orders { asked, accepting, path })
 }
 
-/// What somebody asks; none where it is no order.
+/// Reads one request. `None` if the line is not a valid request.
 async fn read(stream: UnixStream) -> Option<Asked> {
     let mut reader = BufReader::new(stream.take(LINE_BYTES_MAX));
     let mut line = String::new();
@@ -174,9 +175,10 @@ async fn read(stream: UnixStream) -> Option<Asked> {
 }
 
 impl Orders {
-    /// The next order that calls for another look at the members; none if the pause ends first.
+    /// Waits for the next request that needs a reconciliation. `None` if `pause` elapses first.
     ///
-    /// Whoever asks for the status is answered meanwhile. If that led to a look, a script that polls would keep the members busy in the middle of a handover.
+    /// Status requests are answered meanwhile. If they triggered a reconciliation, a polling script would keep the
+    /// members busy in the middle of a handover.
     pub(super) async fn next_change(
         &mut self,
         pause: Duration,
@@ -185,7 +187,7 @@ impl Orders {
         let mut over = pin!(tokio::time::sleep(pause));
         loop {
             let asked = tokio::select! {
-                // Questions do not put the next look off, however many there are.
+                // Status requests never delay the next reconciliation, however many there are.
                 biased;
                 () = &mut over => return None,
                 asked = self.asked.recv() => asked?,
@@ -198,7 +200,7 @@ impl Orders {
     }
 }
 
-/// Asks the playground that runs.
+/// Sends a request to the running playground, and returns its response.
 pub(super) async fn ask(order: &Order) -> anyhow::Result<String> {
     let mut stream = UnixStream::connect(path())
         .await

@@ -1,5 +1,5 @@
-//! What scheduler, StatefulSet controller and kubelet do on Kubernetes, for processes on loopback: places members,
-//! starts them, starts them again when they end, and asks them to end when they are deleted.
+//! Simulates the Kubernetes scheduler, StatefulSet controller and kubelet for local processes: it schedules members,
+//! starts them, restarts them when they exit, and terminates them when they are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
@@ -17,14 +17,14 @@ use tokio::process::{Child, Command};
 use crate::loopback::HOST;
 use crate::members::Endpoint;
 
-/// How long an ended process waits before it is started again.
+/// The delay before an exited process is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
-/// For tests: a pod that becomes ready counts as having been ready for this many seconds. The planner waits for clients and DNS to learn of a new
-/// member, counted from that time, so this shortens all of those waits.
+/// For tests: a pod that becomes ready counts as having been ready for this many seconds. The planner's waits for
+/// clients and DNS to learn of a new member count from that time, so this shortens all of them.
 const READY_AGO_VARIABLE: &str = "RINGMASTER_PLAYGROUND_READY_AGO_S";
 
-/// So many members get a block of ports for open buckets. More would reach the ports of outgoing connections.
+/// How many members get a block of ports for open buckets. More blocks would reach into the ephemeral port range.
 const PORT_BLOCKS: usize = 60;
 
 pub(super) const CLIENT_CA: &str = "client-ca.crt";
@@ -45,12 +45,12 @@ struct Member {
     set: Option<StatefulSet>,
     shard: Option<ShardId>,
     generation: Generation,
-    /// Where it best stands.
+    /// The preferred zone.
     zone: Option<String>,
     arguments: Vec<String>,
     environment: Vec<(&'static str, String)>,
     pod: Option<PodOf>,
-    /// Each is a folder, and goes with the member.
+    /// Each volume is a folder that is removed with the member.
     volumes: Vec<VolumeClaim>,
 }
 
@@ -105,7 +105,7 @@ impl Kubelet {
         let mut environment = build::member_environment(spec, new);
         environment.extend(variables.into_iter().filter(|_| shard.is_some()));
         let directory = self.folder.join(member.to_string());
-        // The file `log` has what the process prints.
+        // The name `log` is taken by the file with the process's output.
         let folder = |part| directory.join(if part == VolumePart::Log { "log-volume" } else { "data" });
         environment.extend(build::storage_folders(spec, new, |part| folder(part).display().to_string()));
         let volumes = VolumeClaim::created(spec, new);
@@ -122,7 +122,7 @@ impl Kubelet {
 
     pub(super) fn kill(&mut self, id: MemberId) {
         let process = self.members.get_mut(&id).and_then(|member| member.pod.as_mut()?.process.as_mut());
-        // It may have ended by itself.
+        // Killing fails if the process has already exited.
         process.into_iter().for_each(|process| drop(process.start_kill()));
     }
 
@@ -136,7 +136,7 @@ impl Kubelet {
         with_volumes.map(|(id, member)| (*id, member.volumes.clone())).collect()
     }
 
-    /// Kills every process at once, and returns how many there were. They are started again as after any other end.
+    /// Kills all processes at once, and returns their number. They are restarted as after any other exit.
     pub(super) async fn cut_power(&mut self) -> usize {
         let pods = self.members.values_mut().filter_map(|member| member.pod.as_mut());
         let mut processes: Vec<Child> = Vec::new();
@@ -144,7 +144,7 @@ impl Kubelet {
             pod.ended_at = pod.process.is_some().then(Instant::now).or(pod.ended_at);
             processes.extend(pod.process.take());
         }
-        // Killing fails only where the process has ended, and then there is nothing to wait for either.
+        // Killing fails only if the process has already exited, in which case there is nothing to wait for.
         processes.iter_mut().for_each(|process| drop(process.start_kill()));
         for process in &mut processes {
             drop(process.wait().await);
@@ -179,17 +179,17 @@ impl Kubelet {
         Some((pod.process.as_ref()?.id()?, pod.ports.client))
     }
 
-    /// The port at which a member serves all shards.
+    /// A member's proxy port, which serves all shards.
     pub(super) fn outside_port(&self, id: MemberId) -> Option<u16> {
         self.members.get(&id)?.pod.as_ref().map(|pod| pod.ports.outside)
     }
 
-    /// The ports at which a member serves clients of memcached, HTTP and Sentinel.
+    /// A member's ports for memcached, HTTP and Sentinel clients.
     pub(super) fn protocol_ports(&self, id: MemberId) -> Option<[u16; 3]> {
         self.members.get(&id)?.pod.as_ref().map(|pod| [pod.ports.memcached, pod.ports.http_api, pod.ports.sentinel])
     }
 
-    /// Brings what runs towards what should run.
+    /// Reconciles the running processes with the members that should exist.
     pub(super) async fn tend(&mut self, nodes: &BTreeMap<String, Node>) {
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.reap(id);
@@ -201,14 +201,14 @@ impl Kubelet {
         self.members.retain(|id, member| {
             let stays = member.set.is_some() || member.pod.is_some();
             if !stays {
-                // The member was retired, or no ring knows it: nobody needs what it wrote.
+                // The member was retired, or is in no ring, so its files are no longer needed.
                 drop(std::fs::remove_dir_all(folder.join(id.to_string())));
             }
             stays
         });
     }
 
-    /// Readiness, as the probe would see it.
+    /// Updates each pod's readiness, as the readiness probe would.
     pub(super) fn note_readiness(&mut self, statuses: &BTreeMap<MemberId, MemberStatus>, ring: Option<&Ring>) {
         for (id, member) in &mut self.members {
             let Some(pod) = &mut member.pod else { continue };
@@ -218,11 +218,11 @@ impl Kubelet {
         }
     }
 
-    /// Ends everything at once.
+    /// Kills all processes.
     pub(super) async fn end(&mut self) {
         let pods = self.members.values_mut().filter_map(|member| member.pod.as_mut());
         for process in pods.filter_map(|pod| pod.process.as_mut()) {
-            // Killing fails only where the process has ended, and then there is nothing to wait for either.
+            // Killing fails only if the process has already exited, in which case there is nothing to wait for.
             drop(process.start_kill());
             drop(process.wait().await);
         }
@@ -246,8 +246,8 @@ impl Kubelet {
         }
     }
 
-    /// As the scheduler would with the rules that members are made with: another node than the other copies, another
-    /// zone if there is one, and the emptiest of those.
+    /// Picks a node as the scheduler would under the members' placement rules: not the node of another copy, another
+    /// zone if possible, and the emptiest of the remaining nodes.
     fn place(&mut self, id: MemberId, nodes: &BTreeMap<String, Node>) {
         let is_new = self.members.get(&id).is_some_and(|member| member.set.is_some() && member.pod.is_none());
         if !is_new {
@@ -307,7 +307,7 @@ impl Kubelet {
         }
     }
 
-    /// Once, as the kubelet does when a pod is deleted.
+    /// Sends SIGTERM to a deleted member once, as the kubelet does when a pod is deleted.
     fn ask_to_end(&mut self, id: MemberId) {
         let Some(member) = self.members.get_mut(&id) else { return };
         if member.set.is_some() {
@@ -347,13 +347,14 @@ impl Kubelet {
         self.next_uid.to_string()
     }
 
-    /// The first ports of a row of their own that nobody uses.
+    /// Finds the first free port in each port range.
     fn free_ports(&self) -> Option<Ports> {
         let pods = self.members.values().filter_map(|member| member.pod.as_ref());
         let mut taken: BTreeSet<u16> = pods.map(|pod| pod.ports).flat_map(Ports::all).collect();
-        // With hundreds of members, the rows run into each other.
+        // With hundreds of members, the ranges overlap.
         let mut claim = |port: &u16| taken.insert(*port) && TcpListener::bind((HOST, *port)).is_ok();
-        // An open bucket has the port of memcached plus the number of its database, which is below 256. No two members may meet there.
+        // An open bucket listens on the memcached port plus its database number, which is below 256. So each member
+        // needs its own block of ports.
         let apart = (self.port.saturating_add(4_000)..u16::MAX - 255).step_by(256).take(PORT_BLOCKS).find(&mut claim);
         let mut next = |begin: u16| (begin.saturating_add(1)..begin.saturating_add(1_000)).find(&mut claim);
         Some(Ports {
@@ -397,20 +398,20 @@ fn spawn(
         .arg(format!("--http-port={}", ports.http))
         .arg(format!("--seeds={seeds}"))
         .arg(format!("--node-name={node}"))
-        // Not that of the pod in which the playground itself may run.
+        // Overrides the UID of any pod in which the playground itself is running.
         .env("POD_UID", pod_uid)
         .envs(environment.iter().map(|(name, value)| (name, value)))
         .envs(has_sentinel.then(|| ("RINGMASTER_SENTINEL_PORT", ports.sentinel.to_string())))
         .spawn()
 }
 
-/// This program as a child process that appends its output to `log`.
+/// A command that runs this program as a child process, appending its output to `log`.
 pub(super) fn own_program(log: &Path) -> Result<Command, std::io::Error> {
     let log = std::fs::File::options().create(true).append(true).open(log)?;
     // A build may have replaced the program's file since the playground started. The kernel still has the old one.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.as_deref().unwrap_or(Path::new("/proc/self/exe")));
-    // Ctrl-C is for the playground: a member that gets it would ask to be replaced.
+    // A separate process group keeps Ctrl-C away from members, which would ask to be replaced.
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0).kill_on_drop(true);
     Ok(command)
 }

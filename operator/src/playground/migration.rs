@@ -45,7 +45,7 @@ impl ClusterStore for RunningPlayground {
     }
 }
 
-/// Sets the annotation that the bridge asks for.
+/// Sets the annotation that the bridge's problem message asks for.
 pub(super) async fn accept_empty() -> anyhow::Result<()> {
     let problem = RunningPlayground.read().await?.status.and_then(|status| status.follow?.problem);
     let asked = problem.as_ref().and_then(|problem| problem.message.split_once(&format!("{ANNOTATION_ACCEPT_EMPTY}=")));

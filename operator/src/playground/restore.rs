@@ -19,18 +19,18 @@ use crate::manifest::Documents;
 
 const AFTER_FAILURE: Duration = Duration::from_secs(3);
 const AFTER_CRASH: Duration = Duration::from_millis(500);
-/// How long to wait for the result of a process whose work is done.
+/// How long to wait for the process to exit once its work is done.
 const EXITS_WITHIN: Duration = Duration::from_secs(2);
-/// An import that has crashed so often will not succeed.
+/// An import is abandoned after this many crashes.
 const CRASHES_MAX: u32 = 5;
 
 type SecretData = BTreeMap<String, Vec<u8>>;
 
 #[derive(Default)]
 pub(super) struct RestoreJob {
-    /// Without it, S3 is reached with the credentials of the environment.
+    /// If `None`, S3 credentials come from the environment.
     secret: Option<SecretData>,
-    /// Whether a failure ends the playground.
+    /// Whether this is an `--import`, whose failure makes the playground exit.
     is_import: bool,
     process: Option<Child>,
     restart_at: Option<Instant>,
@@ -38,7 +38,7 @@ pub(super) struct RestoreJob {
     problem: Option<Blocker>,
     stage: Option<Stage>,
     report: Option<BridgeReport>,
-    /// The lines about the last report, which are not repeated.
+    /// The lines printed for the last report, so that they are not repeated.
     shown: BTreeSet<String>,
 }
 
@@ -70,7 +70,7 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Keeps the process running while the ring needs it, and tells the plan and the user how it is doing.
+    /// Keeps the process running while the ring needs it, and reports its state to the planner and the user.
     pub(super) async fn tend(
         &mut self,
         observed: &mut Observed,
@@ -111,7 +111,7 @@ impl RestoreJob {
 
     pub(super) async fn end(self) {
         if let Some(mut process) = self.process {
-            // This fails only if the process has ended.
+            // This fails only if the process has already exited.
             drop(process.kill().await);
         }
     }
@@ -130,7 +130,7 @@ impl RestoreJob {
         self.shown.difference(&before).for_each(|line| display.note(line));
     }
 
-    /// Returns what to tell the user.
+    /// Handles the exit of the process, and returns a message for the user.
     fn note_exit(&mut self, exit: ExitStatus, url: &str, folder: &Path) -> anyhow::Result<String> {
         let result = std::fs::read(folder.join("result")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         self.restart_at = Some(Instant::now() + if result.is_some() { AFTER_FAILURE } else { AFTER_CRASH });

@@ -1,4 +1,4 @@
-//! What people see: a live table on a terminal, plain lines elsewhere.
+//! The playground's output: a live table on a terminal, plain lines otherwise.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -11,14 +11,14 @@ use ringmaster_plan::{PERSISTENT, SETTLED, Timestamp};
 use super::world::World;
 use crate::view::Note;
 
-/// Lines of the past below the table.
+/// How many recent messages are shown below the table.
 const NOTES_MAX: usize = 12;
 const REDRAW_EVERY: Duration = Duration::from_millis(200);
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 pub(super) struct Display {
     is_terminal: bool,
-    /// Where a browser shows the same.
+    /// The line with the live page's URL.
     page: String,
     notes: VecDeque<Note>,
     drawn: Option<Instant>,
@@ -31,7 +31,7 @@ impl Display {
     }
 
     pub(super) fn note(&mut self, text: &str) {
-        // What is tried every tenth of a second is said once.
+        // A step may be retried ten times a second, so a repeated message is shown only once.
         if self.notes.back().is_some_and(|last| last.text == text) {
             return;
         }
@@ -74,7 +74,7 @@ impl Display {
         match entrance {
             Some(port) => {
                 let password = if world.asks_for_password() { " --askpass" } else { "" };
-                // Here nobody is between.
+                // The suggested command skips certificate verification, which is safe on loopback.
                 let tls = world.tls_options();
                 let client = format!("redis-cli{tls}{password} -c -p {port}");
                 line(&mut text, &format!("127.0.0.1:{port}   try: {client} set hello world"));
@@ -192,7 +192,7 @@ fn line(text: &mut String, line: &str) {
     text.push('\n');
 }
 
-/// A reader that has gone away is no reason to end.
+/// Prints text and ignores errors: a closed standard output is no reason to exit.
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));

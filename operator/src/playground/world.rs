@@ -1,4 +1,4 @@
-//! The playground's world: pretend nodes, the processes on them, and the steps of plans done to them.
+//! The playground's simulated cluster: its nodes and their processes. Observes them, and executes plan steps on them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,9 +24,9 @@ use crate::recovery::{self, Consent, Site, Survey};
 use crate::traffic::Traffic;
 use crate::view::{NodeSeen, Note, PartInRing, Picture};
 
-/// Stands for the program that runs the playground.
+/// A placeholder image name for the program that runs the playground.
 pub(super) const IMAGE: &str = "this-program";
-/// The name by which clients over TLS are told of members: see `--tls-host` of a member.
+/// The host name that members advertise to TLS clients. See a member's `--tls-host`.
 const NAME_OVER_TLS: &str = "localhost";
 /// The folder with the files of the source's Secret, inside the playground's folder.
 pub(super) const SOURCE_SECRET: &str = "source";
@@ -36,22 +36,22 @@ pub(super) struct World {
     cluster: CacheCluster,
     identity: Option<Identity>,
     birth: Option<Birth>,
-    /// Of generations that are not formed yet.
+    /// The bootstrap records of generations that are not formed yet.
     next_births: Vec<Birth>,
     token: String,
     nodes: BTreeMap<String, Node>,
     kubelet: Kubelet,
     entrance: Entrance,
-    /// The same for clients without cluster support.
+    /// The local proxy to the members' proxy port, for clients without cluster support.
     outside: Entrance,
-    /// The same for clients of memcached and of HTTP.
+    /// The local proxies for memcached and HTTP clients.
     memcached: Entrance,
     http_api: Entrance,
-    /// Only with `spec.sentinel`.
+    /// The local proxy for Sentinel clients. Only with `spec.sentinel`.
     sentinel: Option<Entrance>,
     members: Members,
     passwords_of_users: BTreeMap<String, Result<PasswordDigests, PasswordProblem>>,
-    /// What was observed last.
+    /// The members' statuses and the ring, as last observed.
     statuses: BTreeMap<MemberId, MemberStatus>,
     ring: Option<Ring>,
     folder: PathBuf,
@@ -60,9 +60,9 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(manifest: Documents, tls: &[PathBuf], port: u16) -> anyhow::Result<Self> {
         let entrance = Entrance::open(port)?;
-        // On Kubernetes it is 6378, too.
+        // One below the client port, like 6378 on Kubernetes.
         let outside = Entrance::open(port.saturating_sub(1))?;
-        // Not 11211 and 8080: developers have servers of their own there.
+        // Not 11211 and 8080, where developers often run their own servers.
         let memcached = Entrance::open(port.saturating_sub(2))?;
         let http_api = Entrance::open(port.saturating_sub(3))?;
         let sentinel = manifest.cluster.spec.sentinel.as_ref();
@@ -103,7 +103,7 @@ impl World {
                         "The Secret {} is not in the file, so the playground runs without a password.",
                         wanted.name
                     );
-                    // Without a word on `default` there can be no others.
+                    // Other users are only allowed if the spec configures the `default` user.
                     cluster.spec.auth.users.clear();
                 }
             }
@@ -133,7 +133,7 @@ impl World {
         })
     }
 
-    /// The members first, the processes after them, as on Kubernetes.
+    /// Observes the members first and then the processes, in the same order as on Kubernetes.
     pub(super) async fn observe(&mut self) -> Observed {
         let endpoints = self.kubelet.endpoints();
         self.statuses = self.members.statuses(&endpoints).await;
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// Takes a step of a plan that was made for `spec`.
+    /// Executes a step of a plan that was computed for `spec`.
     pub(super) async fn take(&mut self, step: &Step, spec: &Spec) -> anyhow::Result<()> {
         match step {
             Step::CreateIdentity(identity) => {
@@ -208,7 +208,7 @@ impl World {
         Ok(())
     }
 
-    /// Goes on with the copies that are left. Returns what to tell people.
+    /// Recovers from the surviving copies. Returns a message for the user.
     pub(super) async fn recover(&mut self, consent: Consent) -> Result<String, String> {
         let members = self.members.clone();
         let mut told = String::new();
@@ -216,7 +216,7 @@ impl World {
         done.map(|()| told.clone()).map_err(|error| format!("{told}{error:#}"))
     }
 
-    /// Kills every member at once. Returns what to tell people.
+    /// Kills all members at once. Returns a message for the user.
     pub(super) async fn cut_power(&mut self) -> String {
         let killed = self.kubelet.cut_power().await;
         let then = match self.cluster.spec.storage.r#type {
@@ -234,7 +234,7 @@ impl World {
         Ok(())
     }
 
-    /// Changes the specification as a user does. What cannot be used changes nothing.
+    /// Changes the number of shards in the spec, as a user would. An invalid number changes nothing.
     pub(super) fn scale(&mut self, shards: i32) -> Result<(), String> {
         let mut cluster = self.cluster.clone();
         cluster.spec.shards = shards;
@@ -260,7 +260,7 @@ impl World {
         bridge_report(&self.members, &self.kubelet.endpoints(), &self.token, observed).await
     }
 
-    /// What `spec.follow` and `spec.sentinel` add to a member's environment.
+    /// The environment variables that `spec.follow` and `spec.sentinel` add to a member.
     fn migration_variables(&self) -> Vec<(&'static str, String)> {
         let spec = &self.cluster.spec;
         let secret = spec.follow.as_ref().map(|_| self.folder.join(SOURCE_SECRET).display().to_string());
@@ -274,7 +274,7 @@ impl World {
         variables
     }
 
-    /// How a backup or a restore reaches the members; none before there is a ring.
+    /// How a backup or a restore reaches the members. `None` until there is a ring.
     pub(super) fn way_to_members(&self) -> Option<WayToMembers> {
         Some(WayToMembers {
             name: self.cluster.metadata.name.clone()?,
@@ -289,7 +289,7 @@ impl World {
         self.cluster.spec.auth.password_secret.is_some()
     }
 
-    /// What redis-cli needs to connect.
+    /// The TLS options that redis-cli needs to connect.
     pub(super) fn tls_options(&self) -> &'static str {
         match &self.cluster.spec.tls {
             Some(tls) if tls.requires_client_certificates() => " --tls --insecure --cert CERTIFICATE --key KEY",
@@ -323,7 +323,7 @@ impl World {
         (names::member(self.cluster.metadata.name.as_deref()?, id) == name).then_some(id)
     }
 
-    /// What it does in the consensus that holds the ring.
+    /// A member's Raft role, for the table.
     pub(super) fn part_in_ring(&self, name: &str) -> &'static str {
         let Some(ring) = &self.ring else { return "" };
         let Some(status) = self.member_status(name) else {
@@ -345,12 +345,12 @@ impl World {
         })
     }
 
-    /// Process id and port for clients.
+    /// A member's process ID and client port.
     pub(super) fn process(&self, name: &str) -> Option<(u32, u16)> {
         self.kubelet.process(self.member_named(name)?)
     }
 
-    /// What the page shows.
+    /// The data for the live page.
     pub(super) fn picture(&self, notes: impl Iterator<Item = Note>) -> Picture {
         let spread = &self.cluster.spec.placement.spread;
         let nodes = self.nodes.iter().map(|(name, node)| NodeSeen {
@@ -369,46 +369,46 @@ impl World {
         picture.with_members(self.ring.as_ref(), &self.statuses)
     }
 
-    /// Where clients connect.
+    /// The port that clients connect to.
     pub(super) fn entrance(&self) -> Option<u16> {
         self.entrance.port()
     }
 
-    /// The same for those without cluster support.
+    /// The port for clients without cluster support.
     pub(super) fn outside(&self) -> Option<u16> {
         self.outside.port()
     }
 
-    /// The same for those of memcached and of HTTP.
+    /// The ports for memcached and HTTP clients.
     pub(super) fn protocol_ports(&self) -> Option<(u16, u16)> {
         self.memcached.port().zip(self.http_api.port())
     }
 
-    /// The same for those of Sentinel.
+    /// The port for Sentinel clients.
     pub(super) fn sentinel(&self) -> Option<u16> {
         self.sentinel.as_ref()?.port()
     }
 
-    /// The port for memcached at one member. An open bucket listens on this port plus its database's number.
+    /// The memcached port of one member. An open bucket listens on this port plus its database number.
     pub(super) fn memcached_port_of_member(&self) -> Option<u16> {
         self.kubelet.protocol_ports(self.lasting_member()?.0).map(|[port, ..]| port)
     }
 
-    /// A ready member and its client port. One that is about to go is chosen only if there is no other.
+    /// A ready member and its client port. A member that is leaving is chosen only if there is no other.
     fn lasting_member(&self) -> Option<(MemberId, u16)> {
         let ring = self.ring.as_ref()?;
         let ready = ring.members.iter().filter(|(id, member)| {
             let is_ready = |boot| ring.is_ready(ringmaster_ring::Holder { member: **id, boot });
             member.shard.is_some() && member.boot().is_some_and(is_ready)
         });
-        // Without a quorum, the ring goes on naming members that do not respond.
+        // Without a quorum, the ring keeps listing members that do not respond.
         let (id, member) = ready.min_by_key(|(id, member)| {
             (!self.statuses.contains_key(id), member.leaving || ring.spare_of(**id).is_some())
         })?;
         Some((*id, member.present.as_ref()?.address.client_port))
     }
 
-    /// Ends every process and removes what was written.
+    /// Kills all processes, and removes the playground's folder.
     pub(super) async fn end(mut self) {
         self.kubelet.end().await;
         if let Err(error) = std::fs::remove_dir_all(&self.folder) {
@@ -443,7 +443,7 @@ impl Site for World {
     }
 }
 
-/// What is wrong with a specification, if it cannot be used.
+/// Validates a spec. The error lists its problems.
 pub(super) fn check(cluster: &CacheCluster) -> Result<(), String> {
     let mut problems = Spec::of(cluster, IMAGE).err().unwrap_or_default();
     problems.extend(misfits(cluster));
@@ -451,7 +451,8 @@ pub(super) fn check(cluster: &CacheCluster) -> Result<(), String> {
     if list.is_empty() { Ok(()) } else { Err(list.join("; ")) }
 }
 
-/// Where members find their certificate, if they are to have one: in the files that somebody named, or in the Secret of the manifest.
+/// The members' certificate files, if they use TLS: those given with `--tls`, or else files written from the manifest's
+/// Secret.
 fn certificate_files(
     manifest: &Documents,
     named: &[PathBuf],
@@ -482,7 +483,7 @@ fn certificate_files(
     Ok(Some(files))
 }
 
-/// The ring's secret is in it.
+/// Creates a folder that only this user can access, because it holds the ring's token.
 fn private_folder(folder: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let made = std::fs::DirBuilder::new().mode(0o700).recursive(false).create(folder);

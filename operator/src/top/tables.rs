@@ -69,7 +69,7 @@ impl Measurement {
         notes
     }
 
-    /// The busiest come first, and then the largest.
+    /// The table of buckets, sorted by load and then by size.
     fn buckets(&self) -> Table {
         let mut buckets = Vec::from_iter(self.ring.buckets.buckets.iter().map(|(name, bucket)| {
             let load = self.report.bucket_loads.get(&bucket.db).copied().unwrap_or_default();
@@ -102,7 +102,7 @@ impl Measurement {
 }
 
 impl Table {
-    /// Columns and rows come in two parts: the figures, and what they describe.
+    /// Columns and rows come in two parts: the figures, and the key, slot or bucket that they describe.
     fn new(title: &'static str, columns: [&[&'static str]; 2], rows: impl Iterator<Item = [Vec<String>; 2]>) -> Self {
         let rows = rows.map(|parts| parts.iter().flatten().map(|cell| printable(cell)).collect());
         Self { title, columns: columns.concat(), rows: rows.collect() }
@@ -126,7 +126,7 @@ impl fmt::Display for Tables {
     }
 }
 
-/// Members escape names, but whoever may create pods decides what a member responds.
+/// Removes control characters. Members escape key names, but anyone who may create pods can forge a member's response.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

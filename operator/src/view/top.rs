@@ -1,6 +1,7 @@
 //! `/top.json`: measures the busiest and largest keys when the page asks for them.
 //!
-//! Every user of this machine can reach the page, so names of keys go only to requests with the secret in its address.
+//! Every user of this machine can reach the page, so key names are only sent to requests that have the secret from its
+//! URL.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use tokio::sync::Mutex;
 use super::names_this_machine;
 use crate::top::{KeyNames, Measurement};
 
-/// Browsers do not let other sites send this header, so those cannot start a measurement.
+/// Browsers do not let other sites send this header, so other sites cannot start a measurement.
 const SECRET_HEADER: &str = "x-page-secret";
 
 pub(crate) type Measure = Box<dyn Fn() -> BoxFuture<'static, anyhow::Result<Measurement>> + Send>;

@@ -1,5 +1,5 @@
-//! Members that are made up: for each StatefulSet a pod, and behind its address somebody who answers as a member does. The ring is a real one; what
-//! members and their leader decide among themselves is decided here at once.
+//! Fake members: a pod for each StatefulSet, with an HTTP server at its IP that responds like a member. The ring is
+//! real, but the decisions that members and their leader would make are applied here immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::api::FakeApi;
 
-/// Makes pods, and keeps their clusters by uid.
+/// Creates pods, and tracks their clusters by UID.
 #[derive(Default)]
 pub(super) struct Kubelet(BTreeMap<String, Arc<Mutex<Cluster>>>);
 
@@ -84,7 +84,7 @@ impl Kubelet {
 }
 
 impl Cluster {
-    /// A new member gets an address of this machine that nobody else has.
+    /// Adds a member, and returns its unique loopback address.
     fn join(&mut self, id: MemberId, shard: Option<ShardId>) -> Ipv4Addr {
         let [high, low] = self.number.to_be_bytes();
         let host = Ipv4Addr::new(127, high + 1, low, u8::try_from(id.0).unwrap());
@@ -104,7 +104,8 @@ impl Cluster {
         host
     }
 
-    /// Whatever members do by themselves: they announce themselves, raise the level, follow, and vote.
+    /// Does what members do by themselves: announce themselves, raise the feature level, join in-sync sets, and move
+    /// votes.
     fn go_on(&mut self) {
         let Some(mut ring) = self.ring.take() else { return };
         for (id, (presence, _)) in &self.members {

@@ -1,4 +1,4 @@
-//! Backups of a playground in a real S3 server, and playgrounds that begin with them.
+//! Backs up playgrounds to a real S3 server, and restores new playgrounds from those backups.
 
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::s3::{S3, http};
 use super::*;
 
-/// In the year 2100, in milliseconds.
+/// A Unix time in the year 2100, in milliseconds.
 const FAR: u64 = 4_102_444_800_000;
 
 fn manifest(shards: u16, mut spec: Value, others: &[Value]) -> String {
@@ -32,7 +32,7 @@ fn restored_from(name: &str) -> Value {
     json!({"restoreFrom": {"url": format!("s3://backups/playground/{name}"), "secretName": "s3"}})
 }
 
-/// `ringmaster playground backup`, with nothing but these credentials.
+/// A `ringmaster playground backup` command with no other credentials than those of `s3`.
 fn backup(playground: &Playground, s3: &S3, name: &str) -> Command {
     let mut backup = command(&playground.scratch);
     backup.env_clear().env("XDG_RUNTIME_DIR", &playground.scratch).envs(s3.credentials());
@@ -73,7 +73,7 @@ fn ask_member(member: &Member, path: &str) -> Value {
     serde_json::from_slice(&http(member.port + 2_000, "GET", path, b"")).unwrap()
 }
 
-/// The digests of the slots that have keys, at members with this role.
+/// The digests of the non-empty slots, from the members with this role.
 fn digests(playground: &Playground, role: &str) -> BTreeMap<String, Value> {
     let members = playground.members().into_iter().filter(|member| member.role == role);
     members.flat_map(|member| ask_member(&member, "/v1/digests")["digests"].as_object().unwrap().clone()).collect()
@@ -85,7 +85,7 @@ fn wait_for_text(playground: &Playground, text: &str) {
 
 type Request = Vec<Vec<u8>>;
 
-/// Writes to one shard on one connection, so that it knows in which order they were executed.
+/// Writes to one shard on a single connection, so that the order of execution is known.
 struct ShardWriter {
     connection: redis::Connection,
     /// Hash tags of the shard's slots.
@@ -115,7 +115,8 @@ impl ShardWriter {
         self.sent.extend(requests);
     }
 
-    /// Collections that take several chunks of a walk, and more than one part of what does not compress.
+    /// Writes collections that span several chunks of a scan, and enough incompressible data for more than one part
+    /// (backup object).
     fn fill(&mut self) {
         for (tag, command) in self.tags.clone().iter().zip(["RPUSH", "HSET", "ZADD", "SADD"].repeat(2)) {
             let elements = (0..12_000).map(|number| format!("{number:024}")).collect::<Vec<_>>().join(" ");
@@ -164,7 +165,7 @@ fn words(line: &str) -> Request {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// The digests of a shard that has executed the first of these requests, up to a record.
+/// The slot digests of a model shard that has executed these requests up to the record `seq`.
 fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
     let model = Engine::new(EngineConfig::default());
     model.set_feature_level(FeatureLevel::SUPPORTED);
@@ -258,7 +259,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
             (blog.set(key, "blog").unwrap(), gone.set(key, 1).unwrap(), admin.set(key, large(key)).unwrap());
     }
     redis::cmd("FLUSHTAG").arg(0).exec(&mut shop).unwrap();
-    // The member that is read of one shard, and the primary of another.
+    // Kill the replica that the backup reads in one shard, and the primary of another shard.
     let is_victim = |member: &Member| [("0", "Copy"), ("1", "Primary")].contains(&(&*member.shard, &*member.role));
     let victims: Vec<Member> = source.members().into_iter().filter(is_victim).collect();
     let mut taking = backup(&source, &s3, "all").stderr(Stdio::piped()).spawn().unwrap();
@@ -271,7 +272,7 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
     assert_eq!(s3.list("playground/all").len(), 2 + index(&s3, "all").parts().count());
     drop(source);
 
-    // The buckets get other numbers here, and the one on one shard gets another slot.
+    // The buckets get different numbers here, and the `OneShard` bucket gets a different slot.
     let mut spec = restored_from("all");
     spec["restoreFrom"]["buckets"] = json!({"shop": "a-shop", "gone": ""});
     s3.signal(Signal::STOP);
@@ -311,7 +312,7 @@ fn keep_deletes_only_its_own_and_what_is_wrong_with_credentials_or_a_backup_is_n
         manifest(1, spec, &[secret("s3", json!(s3.credentials()))])
     };
     let source = Playground::start_from(&manifest(1, json!({"copies": 1}), &[]));
-    // Alone in its shard, a member keeps no log but for a backup.
+    // A member that is alone in its shard keeps a log only during a backup.
     let ledger = Ledger::begin(&source);
     ledger.goes_on();
     fails(

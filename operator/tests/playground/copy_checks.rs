@@ -18,7 +18,7 @@ spec: {{shards: 1, copies: 2, memory: {{max: 64Mi}}, maintenance: {{lingerSecond
     (playground, replica)
 }
 
-/// A replica applies a write a moment after it has acknowledged it.
+/// Alters a key at a replica. Retries, because a replica applies a write a moment after acknowledging it.
 fn alter(playground: &Playground, replica: &Member, key: &str) {
     let alter = || redis::cmd("DEBUG").arg("ALTER-COPY").arg(key).exec(&mut connect(replica.port));
     playground.wait("the key at the replica", |_| alter().is_ok());
@@ -58,7 +58,7 @@ fn a_requested_check_fails_and_names_the_replica_that_differs() {
     assert_repaired(&playground, &replica);
 }
 
-/// The replica exits, and its next process has sound data. So only its own report can get it replaced.
+/// The replica exits, and its next process has correct data. So only the replica's own report can get it replaced.
 #[test]
 fn a_replica_that_cannot_apply_a_write_is_replaced() {
     let (playground, replica) = with_altered_replica("");

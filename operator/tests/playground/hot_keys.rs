@@ -1,10 +1,11 @@
-//! A full cache keeps its hot keys through maintenance and faults, and estimates what more memory would give.
+//! Tests that a full cache keeps its hot keys through maintenance and faults, and estimates the hit ratio with more
+//! memory.
 
 use super::*;
 
 const HOT: usize = 6_000;
 const UNREAD: usize = 21_000;
-/// Enough to evict all hot keys, if they counted as the oldest.
+/// Enough new keys to evict all hot keys, if those counted as the oldest.
 const NEW: usize = 12_000;
 
 fn pair(settings: &str) -> Playground {
@@ -49,7 +50,7 @@ fn for_keys<T: redis::FromRedisValue>(member: &Member, command: &str, prefix: &s
     Vec::from_iter(0..count).chunks(500).flat_map(send).collect()
 }
 
-/// Fills the cache almost, and reads the oldest keys at one copy. Returns once the other copy knows that.
+/// Almost fills the cache, and reads the oldest keys at `reader`. Returns once `other` has learned of these reads.
 fn fill_and_read(playground: &Playground, primary: &Member, [reader, other]: [&Member; 2]) {
     for_keys::<()>(primary, "SET", "hot", HOT);
     for_keys::<()>(primary, "SET", "unread", UNREAD);
@@ -136,7 +137,7 @@ fn the_hit_ratio_is_estimated_once_there_is_enough_traffic() {
         for_keys::<Option<String>>(&primary, "GET", "absent", 1);
         row().is_some_and(|row| row.ends_with("too little traffic for an estimate"))
     });
-    // LRU has room for these keys, and would miss each of them with half the memory.
+    // These keys fit in memory, but with half the memory LRU would miss every one of them.
     for_keys::<()>(&primary, "SET", "page", UNREAD);
     let percents = || {
         let row = row().unwrap_or_default();

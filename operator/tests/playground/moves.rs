@@ -1,8 +1,8 @@
-//! Slots that move to more shards and to fewer, under writes and while primaries are killed.
+//! Slot migrations to more and to fewer shards, under writes and while primaries are killed.
 
 use super::*;
 
-/// Data takes seconds to move, so that there is time to do something to the members meanwhile.
+/// A cluster whose migrations take seconds, which leaves time to disturb the members.
 const SLOW_CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
@@ -54,7 +54,7 @@ fn a_primary_that_is_killed_while_slots_come_to_it_loses_no_acknowledged_write()
     kill_in_a_move(|(_, to)| to);
 }
 
-/// kill -9 of one shard's primary while slots move, on the way to more shards and on the way back.
+/// Kills one shard's primary with SIGKILL during a slot migration, both when scaling up and when scaling back down.
 fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
     let (playground, values) = with_values(Playground::start_from(SLOW_CLUSTER));
     let ledger = Ledger::begin(&playground);
@@ -69,7 +69,8 @@ fn kill_in_a_move(of_shard: fn(&(String, String)) -> &String) {
     playground.ends_without_a_trace();
 }
 
-/// Stops the primary of one of a move's shards, and returns its pid. The move still stands then: one that ended before is not counted.
+/// Stops the primary of one of a migration's shards, and returns its PID. Retries if the migration had finished before
+/// the stop.
 fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &String) -> i32 {
     let begin = Instant::now();
     loop {
@@ -86,7 +87,7 @@ fn stop_in_a_move(playground: &Playground, of_shard: fn(&(String, String)) -> &S
     }
 }
 
-/// What was there before the slots moved.
+/// The keys that were written before the slots moved.
 struct Values(Vec<String>);
 
 fn with_values(playground: Playground) -> (Playground, Values) {
@@ -124,7 +125,7 @@ fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
         status.contains("cannot move to the disk tier") && !status.contains("moving slots")
     };
     playground.wait("the migration to be aborted", |_| is_given_up());
-    // The target drops what it has received.
+    // The target shard discards the data that it has received.
     playground.wait("room for writes", |_| playground.client().set::<_, _, ()>("b", 0).is_ok());
     for write in 0..50 {
         let () = client.set("b", write).unwrap();

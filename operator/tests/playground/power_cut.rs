@@ -1,5 +1,5 @@
-//! `ringmaster playground power-cut`, with storage. The kernel keeps what killed processes have written: so these tests do not show that
-//! anything was synced.
+//! Tests of `ringmaster playground power-cut` with storage. The kernel keeps the data that killed processes wrote, so
+//! these tests do not prove that anything was synced.
 
 use super::*;
 
@@ -14,12 +14,12 @@ fn wait_for_line(playground: &Playground, beginning: &str) {
     playground.wait(beginning, |_| playground.order(&["status"]).lines().any(|line| line.starts_with(beginning)));
 }
 
-/// Returns once the same members are in sync again, each as another process.
+/// Returns once the same members are in sync again, each as a new process.
 fn cut_power(playground: &Playground) {
     let before = playground.members();
     let said = playground.order(&["power-cut"]);
     assert!(said.starts_with("Killed 6 members"), "{said}");
-    // The table is of the last look, which may be from before the cut. Processes are new only after later looks.
+    // The table shows the last reconciliation, which may predate the cut. New PIDs prove that it is a later one.
     playground.wait("the same members to be back", |members| {
         let is_back = |old: &Member| {
             members.iter().any(|it| it.name == old.name && ![0, old.pid].contains(&it.pid) && it.state == "InSync")
@@ -49,7 +49,8 @@ fn with_sync_every_second_what_was_written_in_time_is_back_and_the_status_tells_
     let ledger = Ledger::begin(&playground);
     ledger.goes_on();
     ledger.stop.store(true, Ordering::Relaxed);
-    // A spare takes over only with all data on its disk. So the copies of node1 come back from snapshots.
+    // A spare takes over only once all data is on its disk, so the replacements for node1's members restart from
+    // snapshots.
     playground.order(&["cordon", "node1"]);
     playground.wait("the members of node1 to go", |members| {
         members.len() == 6 && members.iter().all(|member| member.node != "(cordoned)")
@@ -118,7 +119,7 @@ fn a_log_that_has_lost_synced_writes_does_not_win_against_the_whole_one() {
         let damaged = before.iter().find(|member| member.role == role).unwrap().name.trim_start_matches("playground-");
         let log = format!("ringmaster-playground-{}/{damaged}/data/shard/log-0000000001", playground.process.id());
         let log = std::fs::File::options().write(true).open(playground.scratch.join(log)).unwrap();
-        // The members start again a second later.
+        // The members restart a second later.
         playground.order(&["power-cut"]);
         log.set_len(log.metadata().unwrap().len() / 2).unwrap();
         let is_new = |member: &Member| member.pid > 0 && before.iter().all(|old| old.pid != member.pid);

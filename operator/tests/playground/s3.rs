@@ -1,4 +1,5 @@
-//! An S3 server on loopback: SeaweedFS. Tests look at its objects, and damage them, by its second interface, which asks for no credentials.
+//! An S3 server (SeaweedFS) on loopback. Tests inspect and corrupt its objects through its filer interface, which needs
+//! no credentials.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Its ports lie below those that the kernel gives to clients, and beside those of playgrounds.
+/// The servers' ports are below the ephemeral range, and do not overlap those of playgrounds.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_500);
 
 pub struct S3 {
@@ -18,7 +19,7 @@ pub struct S3 {
 }
 
 impl S3 {
-    /// It has the bucket `backups`.
+    /// Starts a server that has the bucket `backups`.
     pub fn start() -> Self {
         let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../e2e/seaweedfs")).output().unwrap();
         assert!(found.status.success(), "{}", String::from_utf8_lossy(&found.stderr));
@@ -72,7 +73,7 @@ impl S3 {
         signal(i32::try_from(self.process.id()).unwrap(), name);
     }
 
-    /// A request about an object or a folder of the bucket.
+    /// Sends a request for an object or a folder in the bucket.
     pub fn ask(&self, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
         http(self.port + 2, method, &format!("/buckets/backups/{path}"), body)
     }
@@ -93,7 +94,7 @@ impl Drop for S3 {
     }
 }
 
-/// The body of the answer, whatever its status.
+/// Sends a request, and returns the response's body whatever its status.
 pub fn http(port: u16, method: &str, path: &str, body: &[u8]) -> Vec<u8> {
     let mut request = hyper::Request::builder().method(method).uri(format!("http://127.0.0.1:{port}{path}"));
     request = request.header("accept", "application/json");

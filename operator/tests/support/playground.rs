@@ -1,4 +1,4 @@
-//! Starts `ringmaster playground`, gives it commands, and reads its table of members.
+//! Starts `ringmaster playground`, sends it commands, and reads its table of members.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::reservation::Reservation;
 
-/// Long, because a test machine may do much else: what takes time is noted by other tests.
+/// Generous, because the test machine may be busy. Other tests measure how long things take.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Skips the operator's waits for clients to learn of a new member. The longest is 35 s, with TLS.
@@ -21,7 +21,7 @@ pub const SKIP_WAITS: (&str, &str) = ("RINGMASTER_PLAYGROUND_READY_AGO_S", "60")
 
 pub struct Playground {
     pub process: Child,
-    /// The port that it tells people.
+    /// The client port that the playground prints.
     pub port: u16,
     pub scratch: PathBuf,
     _reservation: Reservation,
@@ -39,7 +39,7 @@ pub struct Member {
     pub node: String,
 }
 
-/// As the playground's own cluster, but that a member may be away for as long as a busy machine makes it.
+/// Like the playground's default cluster, but a member that stalls on a busy machine is not replaced.
 pub const PATIENT_CLUSTER: &str = "
 apiVersion: cache.ringmaster.dev/v1alpha1
 kind: CacheCluster
@@ -60,7 +60,7 @@ impl Playground {
         Self::start_in(Reservation::shared(), options, &[SKIP_WAITS])
     }
 
-    /// Its members accept `DEBUG ALTER-COPY`.
+    /// Starts a playground whose members accept `DEBUG ALTER-COPY`.
     #[allow(dead_code, reason = "only the system tests use it")]
     pub fn start_with_test_hooks(cluster: &str) -> Self {
         Self::start_in(
@@ -70,12 +70,12 @@ impl Playground {
         )
     }
 
-    /// With the waits that users have, and beside no other playground.
+    /// Starts a playground with the real waits, while no other playground runs.
     pub fn start_alone(options: &[&str]) -> Self {
         Self::start_in(Reservation::exclusive(), options, &[])
     }
 
-    /// Beside no other playground, for a test that allows no error while data moves.
+    /// Starts a playground while no other one runs, for a test that allows no error while data moves.
     pub fn start_undisturbed(options: &[&str]) -> Self {
         Self::start_in(Reservation::exclusive(), options, &[SKIP_WAITS])
     }
@@ -86,18 +86,18 @@ impl Playground {
         playground
     }
 
-    /// Returns once it has made its first members. It may never be ready.
+    /// Returns once the playground starts creating members. It may never become ready.
     pub fn begin_from(cluster: &str) -> Self {
         Self::run_until(Reservation::shared(), "Creating ", &["--file", &file_with(cluster)], &[SKIP_WAITS]).0
     }
 
-    /// Also returns the rest of the first line that it prints with this beginning.
+    /// Waits for the first output line that starts with `beginning`, and also returns the rest of that line.
     #[allow(dead_code, reason = "only the system tests use it")]
     pub fn start_until(cluster: &str, beginning: &str) -> (Self, String) {
         Self::run_until(Reservation::shared(), beginning, &["--file", &file_with(cluster)], &[SKIP_WAITS])
     }
 
-    /// Also returns the rest of the first line that begins so.
+    /// Also returns the rest of the first output line that starts with `beginning`.
     fn run_until(
         reservation: Reservation,
         beginning: &str,
@@ -113,7 +113,7 @@ impl Playground {
         let Some(rest) = lines.find_map(|line| line.unwrap().strip_prefix(beginning).map(str::to_owned)) else {
             panic!("the playground ended before it said {beginning}");
         };
-        // What it says later is of no interest, but it must be able to say it.
+        // Discard later output, so that the playground never blocks on a full pipe.
         thread::spawn(move || lines.for_each(drop));
         (Self { process, port, scratch, _reservation: reservation }, rest)
     }
@@ -122,12 +122,12 @@ impl Playground {
         self.cluster().get_connection().unwrap()
     }
 
-    /// Begins at any member: the first one may have been replaced.
+    /// A client seeded with all members, because the first one may have been replaced.
     pub fn cluster(&self) -> ClusterClient {
         self.cluster_for("")
     }
 
-    /// For a user as `name:password@`.
+    /// Like `cluster`, for a user given as `name:password@`.
     pub fn cluster_for(&self, user: &str) -> ClusterClient {
         let ports = self.members().into_iter().filter(|member| member.port > 0).map(|member| member.port);
         ClusterClient::builder(ports.map(|port| format!("redis://{user}127.0.0.1:{port}")))
@@ -144,7 +144,7 @@ impl Playground {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Those lines of the table that are members in the ring.
+    /// Parses the rows of the table that show members in the ring.
     pub fn members(&self) -> Vec<Member> {
         let table = self.order(&["status"]);
         let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -170,7 +170,7 @@ impl Playground {
         let begin = Instant::now();
         loop {
             let members = self.members();
-            // Whatever holds of all members would hold of none.
+            // A condition on all members would be vacuously true for an empty list.
             if !members.is_empty() && holds(&members) {
                 return members;
             }
@@ -188,7 +188,7 @@ impl Playground {
         });
     }
 
-    /// So many shards with all their copies, and nothing that anybody still has to do.
+    /// Waits for `wanted` shards with all their copies, and for no operation to be in progress.
     pub fn wait_for_shards(&self, wanted: usize) {
         let has_news = |line: &str| !line.starts_with("MEMBER") && !line.starts_with("playground-");
         self.wait(&format!("{wanted} shards"), |members| {
@@ -198,7 +198,7 @@ impl Playground {
         });
     }
 
-    /// Slots on their way: the shard that has them, and the one that gets them.
+    /// Waits for a slot migration, and returns its source and target shards.
     pub fn wait_for_a_move(&self) -> (String, String) {
         let begin = Instant::now();
         loop {
@@ -232,7 +232,7 @@ impl Drop for Playground {
     }
 }
 
-/// Ends a playground by Ctrl-C. It then waits for its members, so their ports are free for the next test.
+/// Stops a playground with SIGINT. The playground waits for its members, so their ports are free for the next test.
 pub fn end(process: &mut Child) {
     let began = Instant::now();
     while matches!(process.try_wait(), Ok(None)) {

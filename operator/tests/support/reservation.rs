@@ -1,9 +1,9 @@
-//! Lets several playgrounds run at a time, each with ports of its own.
+//! Lets several playgrounds run concurrently, each with its own ports.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// A playground uses the first few ports after its own, after each of several offsets of 600 or more, and after every 256th port
-/// beyond those. So playgrounds that begin 64 ports apart never choose the same port.
+/// A playground uses the first few ports after its own, after each of several offsets of 600 or more, and after every
+/// 256th port beyond those. So playgrounds whose first ports are 64 apart never choose the same port.
 const FIRST_PORTS: [u16; 3] = [21_000, 21_064, 21_128];
 
 static TAKEN: Mutex<Vec<u16>> = Mutex::new(Vec::new());

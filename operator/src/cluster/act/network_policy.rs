@@ -1,4 +1,4 @@
-//! Keeps a cluster's NetworkPolicy as it is rendered, and deletes it once the resource asks for none.
+//! Reconciles a cluster's NetworkPolicy, and deletes it once the spec no longer asks for one.
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::{Api, Client};
@@ -14,7 +14,7 @@ pub(super) async fn keep(client: &Client, cluster: &CacheCluster, spec: &Spec, r
     if let Some(policy) = build::network_policy(spec, client.default_namespace()) {
         return !guards::keep(client, &spec.uid, &[policy], &[], refusals).await.is_empty();
     }
-    // A failed deletion keeps a cluster from settling, so a settled one needs no request.
+    // A cluster does not settle while this deletion fails, so a settled cluster has no policy left to look for.
     let status = cluster.status.as_ref();
     if status.is_some_and(|status| status.state == SETTLED && status.observed_generation == spec.observed_generation) {
         return false;

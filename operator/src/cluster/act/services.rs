@@ -1,4 +1,4 @@
-//! Keeps a cluster's Services and disruption budgets as the plan wants them, and reports those that it had to put right.
+//! Reconciles a cluster's Services and PDBs with the plan, and reports those that had to be restored.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) async fn keep(
 
     let mut hasher = DefaultHasher::new();
     json!([services, budgets]).to_string().hash(&mut hasher);
-    // The same objects were right after the last pass, so somebody else has changed them.
+    // The same objects were up to date after the last reconciliation, so someone else has changed them.
     let was_right = context.rendered.get(uid) == Some(hasher.finish());
     for object in applied.iter().filter(|_| was_right) {
         let note = format!(

@@ -45,8 +45,8 @@ impl Actor<'_> {
         unless_gone(within("patch statefulset", api.patch(&spec.member_name(member), &own_patch(), &patch)).await)
     }
 
-    /// A kubelet does not shorten a grace period that is running, so a terminating pod is deleted by force. That frees its
-    /// room at once, and its process exits once the ring has retired it.
+    /// A kubelet does not shorten a running grace period, so a terminating pod is force-deleted. This frees its
+    /// resources on the node at once, and its process exits once the ring has retired the member.
     pub(super) async fn kill_pod(&self, spec: &Spec, member: MemberId, uid: &str) -> Result<Taken, ClusterError> {
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
         let pod = self.observed.workloads.get(&member).and_then(|workload| workload.pod.as_ref());
@@ -81,7 +81,7 @@ impl Actor<'_> {
         );
         match within("resize pod", api.patch_subresource("resize", &name, &own_patch(), &patch)).await {
             Ok(_) => Ok(Taken::Done),
-            // Nothing is wrong where Kubernetes cannot do it: the member is replaced instead.
+            // It is not an error if Kubernetes cannot resize the pod: the member is replaced instead.
             Err(ClusterError::Api(kube::Error::Api(status))) => Ok(Taken::Refused(status.message.clone())),
             Err(error) => Err(error),
         }
@@ -102,8 +102,8 @@ impl Actor<'_> {
         within("patch statefulset", api.patch(&name, &own_patch(), &patch)).await.map(|_| Taken::Done)
     }
 
-    /// Fits a member to the namespace's LimitRanges, and has it log as the operator does. That is a variable, because
-    /// images of older versions refuse options that they do not know.
+    /// Fits a member to the namespace's LimitRanges, and gives it the operator's log format. The format is set in an
+    /// environment variable, because older images reject unknown options.
     fn completed(&self, mut set: StatefulSet, ranges: &[LimitRange]) -> StatefulSet {
         let Some(pod) = set.spec.as_mut().and_then(|spec| spec.template.spec.as_mut()) else { return set };
         build::fit_limit_ranges(pod, ranges);
@@ -131,7 +131,7 @@ fn with_uid(uid: &str) -> Preconditions {
 
 fn unless_gone<T>(result: Result<T, ClusterError>) -> Result<Taken, ClusterError> {
     match result {
-        // The object has gone, or another one has its name by now.
+        // The object was deleted, or was replaced by another with the same name.
         Err(ClusterError::Api(kube::Error::Api(status))) if [404, 409].contains(&status.code) => Ok(Taken::Already),
         result => result.map(|_| Taken::Done),
     }

@@ -1,4 +1,4 @@
-//! Services that give places their addresses, as the API server has them.
+//! Tests of the Services for stable addresses, against the fake API server.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ fn behind(member: u32, stands_in: bool) -> Behind {
     Behind { member: MemberId(member), stands_in }
 }
 
-/// Services of the first shard: each place with who is to be behind it.
+/// The stable addresses of the first shard, each with the member that it should route to.
 fn places<const N: usize>(behind: [Behind; N]) -> Addresses {
     (0..).map(|place| (ShardId(0), Place(place))).zip(behind).collect()
 }
@@ -31,7 +31,7 @@ async fn present(context: &Context) -> ObjectList<Service> {
     Api::namespaced(context.client.clone(), "shop").list(&ListParams::default()).await.unwrap()
 }
 
-/// What the operator does in each of its turns.
+/// Reconciles the Services as the operator does.
 async fn keep(context: &Context, addresses: &Addresses) {
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let spec = Spec::of(&cluster, "ringmaster-node:1").unwrap();
@@ -46,7 +46,7 @@ async fn keep(context: &Context, addresses: &Addresses) {
 async fn addresses_are_made_lead_to_another_member_and_go() {
     let (api, context) = bed().await;
     let path = |place: u16| format!("{SERVICES}/sessions-shard-0-{place}");
-    // Neither the clients' Service nor one of somebody else goes with them.
+    // Neither the client Service nor a foreign Service is deleted with them.
     let labels = json!({"ringmaster.dev/shard": "0", "ringmaster.dev/place": "7"});
     api.put(
         &format!("{SERVICES}/other"),

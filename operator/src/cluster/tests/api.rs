@@ -1,5 +1,6 @@
-//! An API server for tests: keeps objects by their path, lets them be watched, refuses what it is told to refuse, and remembers
-//! what was written. Of server-side apply it knows what the operator relies on: fields and list entries of others stay.
+//! A fake API server for tests. It stores objects by path, supports watches, rejects requests on demand, and records
+//! writes. Of server-side apply it implements what the operator relies on: other managers' fields and list entries are
+//! preserved.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,18 +21,18 @@ pub(super) struct FakeApi(Arc<Mutex<Kept>>, watch::Sender<()>);
 #[derive(Default)]
 struct Kept {
     objects: BTreeMap<String, Value>,
-    /// Methods, and parts of paths, that are forbidden.
+    /// The methods and path fragments of requests to reject.
     refused: Vec<(Method, String)>,
-    /// Methods and paths of what was written since it was asked last.
+    /// The method and path of each write since the last `take_writes`.
     writes: Vec<String>,
     /// How often each path was read.
     reads: BTreeMap<String, usize>,
-    /// Services get an address, as from a real API server.
+    /// Whether Services are assigned a cluster IP, as by a real API server.
     gives_addresses: bool,
     /// How many requests were answered.
     requests: u64,
     version: u64,
-    /// Every change, for those who watch.
+    /// Every change, for watches.
     changes: Vec<Change>,
 }
 
@@ -39,7 +40,7 @@ struct Kept {
 pub(super) struct Change {
     version: u64,
     pub(super) path: String,
-    /// As watches name it.
+    /// The type of the watch event.
     pub(super) kind: &'static str,
     pub(super) object: Arc<Value>,
 }
@@ -64,7 +65,7 @@ impl FakeApi {
         self.1.send_replace(());
     }
 
-    /// The next changes, from a place on that moves behind them; waits until there are some.
+    /// Returns the changes from index `from` on, and advances `from` past them. Waits until there are some.
     pub(super) async fn changes(&self, from: &mut usize) -> Vec<Change> {
         let mut news = self.1.subscribe();
         loop {
@@ -138,7 +139,7 @@ async fn answer(State(api): State<FakeApi>, request: Request<Body>) -> Response 
     (status, [("content-type", "application/json")], answer.to_string()).into_response()
 }
 
-/// What changes in a collection after the version that was listed, one line each.
+/// Streams a collection's changes after the listed resource version, one per line.
 fn watched(api: FakeApi, path: String, query: String) -> Body {
     let since = query.split('&').find_map(|part| part.strip_prefix("resourceVersion=")?.parse().ok()).unwrap_or(0);
     let lines = futures::stream::unfold(0, move |mut from| {
@@ -182,7 +183,7 @@ impl Kept {
         }
     }
 
-    /// Keeps an object under its next version.
+    /// Stores an object with the next resource version.
     fn keep(&mut self, path: &str, mut object: Value) -> Value {
         self.version += 1;
         object["metadata"]["resourceVersion"] = json!(self.version.to_string());
@@ -202,7 +203,7 @@ impl Kept {
 
     fn list(&self, path: &str, query: &str) -> Value {
         let selector = Selector::of(query);
-        // Of one namespace they lie side by side.
+        // The objects of one namespace are adjacent in the map.
         let first = if path.contains("/namespaces/") { format!("{path}/") } else { String::new() };
         let near = self.objects.range(first.clone()..).take_while(|(key, _)| key.starts_with(&first));
         let items = near.filter(|(key, object)| is_in(key, path) && selector.fits(object));
@@ -222,7 +223,7 @@ impl Kept {
         (StatusCode::CREATED, self.keep(&path, object))
     }
 
-    /// Refused if it was made from an older version than there is.
+    /// Rejects an object that is based on an outdated resource version.
     fn replace(&mut self, path: &str, object: Value) -> (StatusCode, Value) {
         let version = |object: &Value| object["metadata"]["resourceVersion"].clone();
         if !version(&object).is_null() && self.objects.get(path).is_some_and(|kept| version(kept) != version(&object)) {
@@ -237,7 +238,7 @@ impl Kept {
         let before = self.objects.get(path).cloned().unwrap_or_else(new);
         let mut after = before.clone();
         match is_status {
-            // Nobody else has a share in it.
+            // The status has no other manager, so it is replaced whole.
             true => after["status"] = wanted["status"].clone(),
             false => merge(&mut after, wanted),
         }
@@ -245,13 +246,13 @@ impl Kept {
     }
 }
 
-/// Entries of a list are told apart by these; other lists are replaced as a whole.
+/// The keys that identify list entries. Lists without such keys are replaced as a whole.
 const KEYS: [&str; 3] = ["port", "uid", "type"];
 
 fn merge(into: &mut Value, from: &Value) {
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => from.iter().for_each(|(key, from)| match key.as_str() {
-            // Atomic.
+            // Selectors are replaced as a whole.
             "selector" => drop(into.insert(key.clone(), from.clone())),
             _ => merge(into.entry(key.clone()).or_insert(Value::Null), from),
         }),
@@ -299,7 +300,7 @@ impl Selector {
     }
 }
 
-/// Whether an object's path belongs to a collection, of its namespace or of all.
+/// Whether an object's path belongs to a collection, either in its namespace or across all namespaces.
 fn is_in(object: &str, collection: &str) -> bool {
     let Some((folder, _)) = object.rsplit_once('/') else { return false };
     let of_all = folder.split_once("/namespaces/").and_then(|(group, rest)| {

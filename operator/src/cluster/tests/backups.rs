@@ -1,4 +1,5 @@
-//! The Jobs and the status of backups. The ring is a document here: `tests/playground/backups.rs` has real members and a real S3 server.
+//! Tests of backup Jobs and statuses. The ring is a JSON fixture here; `tests/playground/backups.rs` uses real members
+//! and a real S3 server.
 
 use axum::http::Method;
 use ringmaster_plan::backups::job_name;
@@ -12,7 +13,7 @@ use super::{CLUSTER, FakeApi, bed, look};
 const BACKUPS: &str = "/apis/cache.ringmaster.dev/v1alpha1/namespaces/shop/cachebackups";
 const JOBS: &str = "/apis/batch/v1/namespaces/shop/jobs";
 
-/// Returns the path of its Job.
+/// Creates a `CacheBackup`, and returns the path of its Job.
 fn apply_backup(api: &FakeApi, context: &Context, cluster: &str) -> String {
     let created = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let metadata = json!({"name": "now", "namespace": "shop", "uid": "uid-now", "creationTimestamp": created});
@@ -26,7 +27,7 @@ fn status(api: &FakeApi) -> Value {
     api.object(&format!("{BACKUPS}/now"))["status"].clone()
 }
 
-/// One pass over the backups of a cluster that has a ring.
+/// Reconciles the backups once, for a cluster that has a ring.
 async fn pass(context: &Context, restoring: Option<u32>) -> (Observed, ActOutcome) {
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let Context { client, members, nodes, passwords, defaults, .. } = context;

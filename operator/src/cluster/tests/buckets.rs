@@ -1,4 +1,4 @@
-//! The objects and the status of a bucket. The ring is a document here: `tests/playground.rs` has real members.
+//! Tests of a bucket's objects and status. The ring is a JSON fixture here; `tests/playground.rs` uses real members.
 
 use axum::http::Method;
 use ringmaster_plan::Observed;

@@ -10,7 +10,8 @@ fn former_labels() -> Value {
     json!(ringmaster_plan::names::labels("sessions", FORMER))
 }
 
-/// Whether the operator tries to disband a pod of a former cluster. It has to read the ring's token for that.
+/// Whether the operator tries to disband a pod of a former cluster. Disbanding reads the ring's token, and that read is
+/// made to fail here.
 async fn is_disbanded(seeds: &str, is_deleting: bool) -> bool {
     let (api, context) = bed().await;
     let mut metadata = json!({"name": "sessions-7-0", "namespace": "shop", "labels": former_labels()});

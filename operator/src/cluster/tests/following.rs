@@ -1,4 +1,4 @@
-//! The bridge's Job, and the events of a migration. `e2e/migration` has real members and sources.
+//! Tests of the bridge's Job and of migration events. `e2e/migration` uses real members and sources.
 
 use ringmaster_plan::backups::restore_job;
 use ringmaster_plan::{Observed, Timestamp};
@@ -29,7 +29,7 @@ async fn pass(context: &Context, stage: FollowStage) -> Observed {
     observed
 }
 
-/// The methods of the requests that a pass writes.
+/// The HTTP methods of the writes that one reconciliation sends.
 async fn writes(api: &FakeApi, context: &Context, stage: FollowStage) -> String {
     api.take_writes();
     pass(context, stage).await;

@@ -1,4 +1,4 @@
-//! The NetworkPolicy follows the resource, and pod settings cannot stop the operator.
+//! Tests that the NetworkPolicy follows the spec, and that invalid pod settings cannot stop the operator.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What a recovery writes down, and reads again.
+//! Tests of the Secrets that a recovery writes and reads back.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ async fn a_generation_is_written_down_once_and_keeps_the_token_of_the_one_before
     assert_eq!((before.births.len(), before.token.len()), (0, 64));
     let birth = |founder| Birth { generation: Generation(2), founder: MemberId(founder), voter: VoterId(7) };
     site.record_birth(birth(2)).await.unwrap();
-    // Somebody else who recovers it at the same time.
+    // A second, concurrent recovery.
     site.record_birth(birth(3)).await.unwrap();
     assert_eq!(site.look().await.unwrap().births, [birth(2)]);
     let recovered = BTreeSet::from([MemberId(2), MemberId(5)]);

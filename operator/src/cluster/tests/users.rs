@@ -1,4 +1,4 @@
-//! Passwords are read from their Secrets by name, when something may have changed, and stay there.
+//! Tests that passwords are reread from their Secrets when they may have changed, and are never copied elsewhere.
 
 use k8s_openapi::ByteString;
 use ringmaster_plan::observed::{PasswordDigests, PasswordProblem};
@@ -9,7 +9,7 @@ use crate::cluster::{Passwords, read};
 
 const SECRET: &str = "/api/v1/namespaces/shop/secrets/shop-cache";
 const PASSWORD: &str = "open-sesame";
-/// SHA-256 of it.
+/// The SHA-256 of `PASSWORD`.
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
 fn holding(password: &str) -> serde_json::Value {
@@ -63,7 +63,7 @@ async fn no_object_and_no_event_tells_a_password_and_wrong_rules_are_named() {
     let changes = api.changes(&mut 0).await;
     assert!(changes.iter().any(|change| change.path.contains("/statefulsets/")));
     for change in changes.iter().filter(|change| change.path != SECRET) {
-        // What people write themselves is theirs.
+        // Ignore `spec.auth`, which the user wrote.
         let mut told = (*change.object).clone();
         told["spec"]["auth"] = json!(null);
         let told = told.to_string();

@@ -1,4 +1,4 @@
-//! Claims of volumes, as the API server has them.
+//! Tests of PVC handling, against the fake API server.
 
 use axum::http::Method;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use crate::cluster::{Context, reconcile};
 const CLAIMS: &str = "/api/v1/namespaces/shop/persistentvolumeclaims";
 const NAME: &str = "data-6f1e5a4c-sessions-1-0";
 
-/// A cluster whose first member has got its claim, as a StatefulSet makes it, and a pod that waits for it.
+/// A cluster whose first member has a PVC, as a StatefulSet would create it, and a pod that is waiting for the PVC.
 async fn with_claim(storage: Value) -> (FakeApi, Context) {
     let (api, context) = bed().await;
     api.change(CLUSTER, |cluster| cluster["spec"]["storage"] = storage);

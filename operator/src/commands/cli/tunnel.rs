@@ -1,4 +1,5 @@
-//! Connects a local client to a member that requires client certificates, with the ring's key in place of one.
+//! Connects a local client to a member that requires client certificates, using the ring's key instead of a
+//! certificate.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +10,7 @@ use ringmaster_tls::{Secrets, connect_over_tls};
 use tempfile::TempDir;
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
-/// Listens in a private folder, because every user of this machine could connect to a port.
+/// Listens on a Unix socket in a private directory, because every user of this machine could connect to a TCP port.
 pub(super) struct Tunnel(TempDir);
 
 impl Tunnel {
@@ -33,7 +34,7 @@ impl Tunnel {
 
 async fn relay(mut client: UnixStream, port: u16, secrets: Secrets) {
     match async { connect_over_tls(TcpStream::connect(("127.0.0.1", port)).await?, &secrets).await }.await {
-        // The client reports a connection that breaks.
+        // The client itself reports a broken connection.
         Ok(mut member) => drop(tokio::io::copy_bidirectional(&mut client, &mut member).await),
         Err(error) => eprintln!("cannot connect to the member: {error}"),
     }

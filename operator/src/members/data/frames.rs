@@ -8,15 +8,15 @@ const OUTCOME_BYTES_MAX: usize = 4 << 10;
 #[derive(Default)]
 pub(super) struct Frames {
     unread: Bytes,
-    /// What has arrived of the next frame's length.
+    /// The bytes of the next frame's length that have arrived so far.
     length: Vec<u8>,
-    /// How much of the current frame is still to come.
+    /// How many bytes of the current frame are still to come.
     left: usize,
     outcome: Option<Vec<u8>>,
 }
 
 impl Frames {
-    /// To be called once [`Self::data`] has returned `None`.
+    /// Supplies more bytes. Call this only after [`Self::data`] has returned `None`.
     pub(super) fn feed(&mut self, bytes: Bytes) {
         self.unread = bytes;
     }
@@ -42,7 +42,7 @@ impl Frames {
         None
     }
 
-    /// Complete only at the end of the body.
+    /// The snapshot's outcome. It is complete only at the end of the body.
     pub(super) fn outcome(&self) -> Option<&[u8]> {
         self.outcome.as_deref().filter(|outcome| !outcome.is_empty())
     }
