@@ -1,7 +1,8 @@
-//! What a member does for backups: it sends a snapshot of its shard, and as a primary it takes the pieces of a restore
-//! or of a source that the cluster follows.
+//! A member's side of backups. Any in-sync copy can send a snapshot of its shard. A primary also applies the pieces
+//! (units of data) of a restore, or of a source that the cluster follows.
 //!
-//! Both come by HTTP, from whoever shows the ring's token. A member knows nothing of object storage, and holds no credentials for it.
+//! These requests arrive over HTTP and must carry the ring's token. A member never accesses object storage, and holds
+//! no credentials for it.
 
 mod follow;
 mod restore;
@@ -16,31 +17,35 @@ pub use snapshot::Snapshot;
 /// The media type of a snapshot that carries its outcome in the body, because proxies drop trailers. Each frame is a
 /// big-endian `u32` and that many bytes. After an empty frame, the rest of the body is the outcome.
 pub const FRAMED: &str = "application/vnd.ringmaster.snapshot-frames";
-/// The trailer of a snapshot that is not [`FRAMED`]: [`WHOLE`], or why it broke off.
+/// The HTTP trailer of a snapshot that is not [`FRAMED`]. Its value is [`WHOLE`], or the reason why the snapshot
+/// failed.
 pub const OUTCOME: &str = "ringmaster-outcome";
 pub const WHOLE: &str = "whole";
 
-/// The body of `POST /v1/snapshot`. A member refuses unless its shard has exactly these slots from the first byte to the last.
+/// The body of `POST /v1/snapshot`. The snapshot fails unless the member's shard owns exactly these slots for the whole
+/// transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedSnapshot {
     pub shard: ShardId,
     pub slots: Vec<SlotRange>,
 }
 
-/// The query of `POST /v1/restore`: where a piece belongs. No piece may be carried out twice, or after a later attempt has begun.
+/// The query of `POST /v1/restore`, which identifies a piece. No piece may be applied twice, or after a later attempt
+/// has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PiecePlace {
-    /// Has to be what [`Settings::restoring`](ringmaster_ring::Settings::restoring) says.
+    /// Must equal [`Settings::restoring`](ringmaster_ring::Settings::restoring).
     pub run: u32,
-    /// Counts the attempts of this run at this shard.
+    /// The number of the attempt to restore this shard, within this run.
     pub attempt: u32,
     /// All pieces of an attempt go to the primary of one epoch.
     pub epoch: ShardEpoch,
-    /// Counts the pieces of the attempt. Piece 0 has no content, and empties the shard.
+    /// The piece's number within the attempt. Piece 0 has no content, and empties the shard.
     pub piece: u64,
 }
 
-/// The query of `POST /v1/follow` and `POST /v1/positions`. Only the primary of this epoch answers, and only this run.
+/// The query of `POST /v1/follow` and `POST /v1/positions`. Only the primary of `epoch` answers, and only while `run`
+/// is the ring's current restore run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PieceFence {
     pub run: u32,

@@ -1,8 +1,9 @@
-//! The ring's message bus: what PUBLISH says at one member reaches the subscribers of all.
+//! The cluster's pub/sub bus, which delivers a PUBLISH on one member to the subscribers on all members.
 //!
-//! Owns the way from serving threads to other members. In: messages ([`Bus::send`], which never waits). Out: the same messages, delivered at each
-//! other member that the ring knows. At most once, as in Redis Cluster: what does not fit its queue, or is on a connection that breaks, is
-//! lost, and counted. The connections have a purpose of their own, so that nothing of the protocol waits behind them.
+//! Serving threads queue messages with [`Bus::send`], which never blocks, and this module sends them to the other
+//! members of the ring. Delivery is at most once, as in Redis Cluster: a message is lost, and counted, if its queue is
+//! full or its connection breaks. The bus has its own connections, so that protocol traffic never waits behind
+//! messages.
 //!
 //! A message goes to every member, except those that have granted this one a *filter lease* and announced no subscriber
 //! for it (ADR 0031).
@@ -26,17 +27,17 @@ use tokio::sync::mpsc;
 use crate::control::KnownRing;
 use crate::peer::{Handler, Identity, Peer, Pool, Purpose};
 
-/// How many messages, and about how many bytes of them, go in one frame.
+/// The limits of one frame: a number of messages, and their approximate size in bytes.
 const BATCH_MAX: usize = 4 << 10;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a member may take to accept a batch.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
-/// How long a filter lease runs. It must be shorter than the time for which the feed keeps a silent member's tables.
+/// How long a filter lease lasts. It must be shorter than the time for which the feed keeps a silent member's tables.
 const FILTER_LEASE: Duration = Duration::from_secs(2);
-/// The publisher ends its lease earlier by this, for the drift of the clocks.
+/// The publisher treats its lease as expired this much earlier, to allow for clock drift.
 const FILTER_MARGIN: Duration = Duration::from_millis(20);
-/// With fewer shards, filtering saves too little to let `SUBSCRIBE` wait for it. This includes all clusters with cluster
-/// mode off, whose members announce no subscriptions.
+/// With fewer shards, filtering saves too little to let `SUBSCRIBE` wait for it. This includes all clusters with
+/// cluster mode off, whose members announce no subscriptions.
 const FILTER_SHARDS_MIN: usize = 4;
 
 /// The answer to a batch. Older members answer with the encoding of `None`.
@@ -46,10 +47,10 @@ pub(crate) struct FilterLease {
     announced: Announced,
 }
 
-/// A member's last lease, and when it ends.
+/// The last filter lease that a member granted, and its expiry time.
 type HeldLease = Arc<Mutex<Option<(FilterLease, Mono)>>>;
 
-/// Hands messages on to the other members for as long as there is somebody who sends.
+/// Forwards queued messages to the other members until all senders are dropped.
 pub async fn run<E: Env>(
     env: E,
     identity: Identity,
@@ -81,7 +82,7 @@ pub async fn run<E: Env>(
     }
 }
 
-/// The other members in a message's scope, where the ring knows their address.
+/// The other members in a message's scope that have an address in the ring.
 fn receivers<'a>(ring: &'a Ring, me: MemberId, message: &Message) -> impl Iterator<Item = (MemberId, &'a Presence)> {
     let my_shard = ring.members.get(&me).and_then(|member| member.shard);
     let is_for_all = message.scope == Scope::Ring || message.leaves_shard;
@@ -92,7 +93,7 @@ fn receivers<'a>(ring: &'a Ring, me: MemberId, message: &Message) -> impl Iterat
         .filter(|(_, present)| message.bucket.is_none() || present.feature_level.has(Feature::OneServer))
 }
 
-/// The way to one member: a queue, and the task that empties it.
+/// The outgoing queue for one member, drained by a task of its own.
 struct Link {
     queue: mpsc::Sender<(Address, Arc<Message>)>,
     waiting: QueuedBytes,
@@ -109,7 +110,7 @@ impl Link {
         Self { queue, waiting, lease }
     }
 
-    /// `None` without a running lease from this process of the member.
+    /// Returns `None` unless this boot of the member has granted a lease that is still valid.
     fn announced(&self, boot: BootId, now: Mono) -> Option<Announced> {
         let (lease, until) = (*self.lease.lock())?;
         (lease.boot == boot && now < until).then_some(lease.announced)
@@ -123,7 +124,7 @@ impl Link {
     }
 }
 
-/// Sends what is queued, in batches, one after another: a member gets the messages of another in their order.
+/// Sends queued messages in batches, one batch at a time, so that they arrive in the order of publication.
 async fn empty<E: Env>(
     pool: Links<E>,
     mut queued: mpsc::Receiver<(Address, Arc<Message>)>,
@@ -155,7 +156,7 @@ async fn empty<E: Env>(
     }
 }
 
-/// Delivers what other members send.
+/// Delivers messages from other members to local subscribers.
 pub(crate) struct Inbox<E> {
     pub(crate) env: E,
     pub(crate) boot: BootId,

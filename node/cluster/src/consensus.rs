@@ -1,7 +1,7 @@
-//! The consensus that holds the ring: openraft, its log on our disk, its state machine the ring.
+//! Replicates the ring with Raft, using openraft. The log is on the member's disk, and the ring is the state machine.
 //!
-//! In: commands and Raft messages. Out: the committed ring, as a watch, and who leads. Nobody outside this module names
-//! openraft, so that its next version can follow.
+//! In: commands and Raft messages. Out: the committed ring, as a watch channel, and the current leader. No other module
+//! refers to openraft, which keeps upgrading it simple.
 
 mod elections;
 mod log;
@@ -16,20 +16,20 @@ use std::io::Cursor;
 pub use log::leave_former_generation;
 pub use ring::{Consensus, ConsensusError, Leadership, RaftTiming};
 
-/// A command of the ring, as Raft carries it.
+/// A ring command as stored in a Raft entry.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
     pub command: ringmaster_ring::Command,
-    /// The term in which a leader decided this on the leases that it granted. In another term another leader may have
-    /// granted others.
+    /// The term in which the leader made this decision, based on the leases that it had granted. The command is
+    /// rejected in any other term, whose leader may have granted other leases.
     pub if_term: Option<u64>,
 }
 
-/// What came of a command when it was applied.
+/// The result of applying a command.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct CommandOutcome(pub Result<ringmaster_ring::RingEpoch, ringmaster_ring::Rejection>);
 
-/// Where a voter listens for Raft, as the membership remembers it. The address in the ring is newer, and is used first.
+/// A voter's Raft address as stored in the Raft membership. The address in the ring is newer and takes precedence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RaftNode {
     pub host: String,

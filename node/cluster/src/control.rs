@@ -1,7 +1,8 @@
-//! The control plane of a member: it learns the ring, keeps its leases, answers peers, and leads the ring where it is
-//! the leader. Everything safe is decided in `ringmaster-replica` and `ringmaster-ring`; these tasks carry messages.
+//! A member's control plane: it tracks the ring, renews leases, answers peers, and does the leader's work when elected.
+//! `ringmaster-replica` and `ringmaster-ring` make all safety decisions, and these tasks only carry messages.
 //!
-//! In: peers' requests, the committed ring, time. Out: peers' answers, proposals, the replica core's errands.
+//! In: peers' requests, the committed ring, time. Out: replies to peers, proposals, and the replica core's requests to
+//! the leader.
 
 mod broadcast;
 mod driver;
@@ -48,22 +49,22 @@ use crate::feed;
 use crate::peer::{Identity, Peer, Pool, Proposed, Purpose, Request, Response, accept, serve_connection};
 use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
 
-/// How often the cores hear the time.
+/// How often the replica core and the leader core get a tick.
 const TICK: Duration = Duration::from_millis(20);
 
-/// What a member needs to know before it starts.
+/// A member's startup configuration.
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
     /// None for a witness.
     pub shard: Option<ShardId>,
     pub address: Address,
-    /// Where other members may be found before the ring is known: host (or DNS name) and peer port.
+    /// Where to find other members before the ring is known: a host or DNS name, and a peer port.
     pub seeds: Vec<(String, u16)>,
     pub zone: String,
     pub node: String,
-    /// The highest level that this process supports: [`FeatureLevel::SUPPORTED`], or less where a test has members of two versions.
+    /// The highest level that this process supports: [`FeatureLevel::SUPPORTED`], or lower in tests of mixed versions.
     pub feature_level: FeatureLevel,
-    /// UID of the pod in which it runs; none outside of Kubernetes.
+    /// The UID of this process's pod. `None` outside Kubernetes.
     pub pod: Option<String>,
     pub raft: RaftTiming,
     pub sync_bytes_per_second: u64,
@@ -80,14 +81,14 @@ pub struct MemberParts<E: Env> {
     pub replica: Option<MemberCore>,
     pub lead: Lead,
     pub wake: Box<dyn Fn() + Send + Sync>,
-    /// Has clients' writes wait for so long.
+    /// Delays client writes for the given duration.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
     pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
-    /// Ends the process: it cannot go on, and a new one holds nothing wrong.
+    /// Exits the process after an unrecoverable error, so that a new process starts from a clean state.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
 }
 
-/// A running member's control plane. Everything in it is shared by its tasks.
+/// A running member's control plane, shared by all its tasks.
 pub struct Control<E: Env> {
     env: E,
     identity: Identity,
@@ -99,22 +100,22 @@ pub struct Control<E: Env> {
     leader: leader::LeaderDuty,
     broadcast: parking_lot::Mutex<broadcast::Broadcast>,
     flush_turns: tags::FlushTurns,
-    /// The process was asked to end.
+    /// Whether the process was asked to shut down.
     leaving: watch::Sender<bool>,
-    /// The cluster is being deleted: nobody waits for a replacement.
+    /// The cluster is being deleted, so members need not wait for replacements.
     disbanded: AtomicBool,
-    /// A ring that knew this very process, if one ever did.
+    /// The epoch of a ring that listed this boot, once there has been one.
     announced_in: OnceLock<RingEpoch>,
     moved: parking_lot::Mutex<BTreeMap<MemberId, route::Moved>>,
     is_stopping: AtomicBool,
-    /// When this process heard that it is retired.
+    /// When this process learned that it is retired.
     retired_at: OnceLock<Mono>,
-    /// Where connections with messages go; nowhere, if this process delivers none.
+    /// Receives accepted pub/sub and event connections. Unset if this process delivers no messages.
     message_connections: OnceLock<mpsc::UnboundedSender<AcceptedStream<E>>>,
     myself: Weak<Self>,
 }
 
-/// A connection that was accepted on the control thread, on its way to the thread that it is for.
+/// A connection that the control thread accepted and passes to the thread that serves it.
 pub type AcceptedStream<E> = (<E as Env>::Stream, Peer, Purpose);
 
 #[derive(Debug, thiserror::Error)]
@@ -192,8 +193,8 @@ impl<E: Env> Control<E> {
         Ok((control, accepted_streams))
     }
 
-    /// Runs the streams of this member's shard, and those of slots that move between it and others. In production this has a thread of its own,
-    /// so that a full sync delays no lease.
+    /// Runs this member's replication and slot migration streams. In production this has its own thread, so that a full
+    /// sync cannot delay a lease.
     pub async fn run_streams(self: Arc<Self>, env: E, mut accepted: mpsc::UnboundedReceiver<AcceptedStream<E>>) {
         env.spawn(follow(Arc::clone(&self.driver), self.identity.clone()));
         env.spawn(import_slots(Arc::clone(&self.driver), self.identity.clone()));
@@ -212,7 +213,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Carries messages and key events, both ways, on the caller's thread. To be called once.
+    /// Sends and receives pub/sub messages and key events on the caller's thread. Call this once.
     pub async fn run_messages(self: Arc<Self>, env: E, outgoing: Outgoing, listeners: Arc<dyn Listeners>) {
         let (connections, mut accepted) = mpsc::unbounded_channel();
         let _once = self.message_connections.set(connections);
@@ -261,7 +262,7 @@ impl<E: Env> Control<E> {
                         serve_connection(&env, stream, peer, raft).await;
                         control.look_after(peer).await;
                     }
-                    // Its receiver ends with the process.
+                    // The receiver lives as long as the process.
                     Ok((peer, purpose @ (Purpose::Stream | Purpose::Slots))) => {
                         drop(streams.send((stream, peer, purpose)));
                     }
@@ -276,7 +277,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Takes each ring that the consensus applies to this member's view, and to the leader core.
+    /// Passes each ring that Raft applies to this member's view and to the leader core.
     async fn watch_consensus(self: Arc<Self>) {
         let mut rings = self.consensus.ring();
         loop {
@@ -291,7 +292,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// The newest ring goes to the replica core.
+    /// Passes each new ring in the view to the replica core.
     async fn watch_view(self: Arc<Self>) {
         let (mut rings, mut own_part) = (self.view.subscribe(), None);
         loop {
@@ -313,13 +314,13 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// The versions of what gives this member's background threads work.
+    /// The versions of the parts of the ring whose changes create work for this member's background threads.
     fn own_part(&self, ring: &Ring) -> impl PartialEq + use<E> {
         let shard = self.config.shard.and_then(|id| ring.shards.get(&id)).map(|shard| (shard.epoch, shard.version));
         (shard, ring.settings_version, ring.config.version, ring.buckets.version)
     }
 
-    /// Ends the consensus in good order.
+    /// Shuts Raft down gracefully.
     pub async fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
         idle::note_activity();
@@ -334,7 +335,8 @@ impl<E: Env> Control<E> {
             if data_before.replace(data) != Some(data) {
                 idle::note_activity();
             }
-            // A long command may keep a batch from ending. Replicas would count as late for writes that nobody has sent them.
+            // A long command can keep its batch open. Send the batch's writes anyway, or replicas would count as
+            // lagging for writes that they were never sent.
             self.driver.announce_batch();
             self.driver.tell_log_end();
             self.driver.handle(Input::Tick);
@@ -348,7 +350,7 @@ impl<E: Env> Control<E> {
     /// Forms the ring, as its founder. Repeating it with the same formation is harmless.
     ///
     /// # Errors
-    /// The ring refused it, or the consensus did not answer.
+    /// The ring rejected the formation, or Raft did not answer.
     pub async fn form(self: &Arc<Self>, formation: Formation) -> Result<Proposed, ConsensusError> {
         let mine = formation.members.get(&self.identity.member).map(|m| (m.presence.voter, m.presence.boot));
         if mine != Some((self.consensus.voter(), self.identity.boot)) || formation.cluster != self.identity.cluster {
@@ -357,12 +359,12 @@ impl<E: Env> Control<E> {
         self.found(Command::Form(Box::new(formation))).await
     }
 
-    /// Makes this process the only voter, and has it make the first ring.
+    /// Makes this process the only voter, and proposes the command that creates the first ring.
     async fn found(&self, command: Command) -> Result<Proposed, ConsensusError> {
         self.consensus.found(&self.config.address).await?;
         for _ in 0..100 {
             match self.consensus.propose(command.clone()).await {
-                // It has just become a voter, and may not lead yet.
+                // This process has only just become a voter, and may not lead yet.
                 Err(ConsensusError::NotLeader) => self.env.sleep(TICK).await,
                 Ok(Proposed::Rejected(Rejection::AlreadyFormed)) => break,
                 other => return other,
@@ -374,14 +376,15 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Asks to be replaced, until the ring knows of it. The member serves on; a primary that nobody hands over in time does so by itself.
+    /// Requests a replacement, repeating the request until the ring records it. The member keeps serving. A primary
+    /// hands over by itself unless the operator starts a handover in time.
     pub fn leave(&self) {
         if !self.leaving.send_replace(true) {
             self.driver.handle(Input::Leave);
         }
     }
 
-    /// Notes that the cluster is being deleted, and tells the other members: nobody has to wait for a replacement any more.
+    /// Records that the cluster is being deleted, and notifies the other members, so that none waits for a replacement.
     pub async fn disband(self: &Arc<Self>) {
         if self.disbanded.swap(true, Ordering::AcqRel) {
             return;
@@ -404,8 +407,8 @@ impl<E: Env> Control<E> {
         ring.members.get(&self.identity.member).is_some_and(|member| !member.is_active())
     }
 
-    /// Whether nobody needs this member any more: the ring never knew it or has forgotten it, its cluster is being
-    /// deleted, or it is retired, its clients have gone, and it has no vote that would go with it.
+    /// Whether the process may exit: it is not in the ring, or its cluster is being deleted, or it is retired, has
+    /// finished lingering and holds no vote.
     pub fn may_end(&self, clients: &dyn ClientStats) -> bool {
         let Some(ring) = self.view.ring() else { return true };
         if self.is_disbanded() {
@@ -419,19 +422,18 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// How long ago this member last was of use to clients, in ms: when one of them sent a command, or when it was retired,
-    /// whichever is later. Until then topologies named it, and a client may choose it from one at any time.
+    /// The ms since this member's last client command or its retirement, whichever is later. Topology replies listed
+    /// the member until it retired, and a client may still pick it from one.
     pub fn last_use_ms(&self, clients: &dyn ClientStats) -> Option<u64> {
         clients.last_use_ms().into_iter().chain(self.retired_ms()).min()
     }
 
-    /// How long ago this process heard that it is retired, in ms.
+    /// The ms since this process learned that it is retired.
     pub fn retired_ms(&self) -> Option<u64> {
         let ago_ms = self.env.now().since(*self.retired_at.get()?).as_millis();
         Some(u64::try_from(ago_ms).unwrap_or(u64::MAX))
     }
 
-    /// Notes when this process heard that it is retired.
     fn note_retirement(&self, ring: &Ring) {
         if self.is_retired(ring) {
             self.retired_at.get_or_init(|| self.env.now());
@@ -466,7 +468,7 @@ impl<E: Env> Control<E> {
         &self.config
     }
 
-    /// What this process announces, as far as the ring's feature level has room for it.
+    /// The data that this process announces to the ring, limited to what its feature level supports.
     pub fn presence(&self) -> Presence {
         let MemberConfig { address, feature_level, pod, .. } = &self.config;
         let presence = Presence {
@@ -480,7 +482,7 @@ impl<E: Env> Control<E> {
         presence.at(*feature_level)
     }
 
-    /// The address of a member, by the newest ring.
+    /// A member's address in the newest ring.
     fn address_of(&self, member: MemberId) -> Option<Address> {
         self.view.ring()?.members.get(&member)?.present.as_ref().map(|presence| presence.address.clone())
     }

@@ -24,16 +24,16 @@ use crate::control::Driver;
 
 /// How many exports a process runs at a time.
 const EXPORTS_MAX: usize = 2;
-/// The output leaves in chunks of about this size, of which so many may wait for the socket.
+/// Output is sent in chunks of about this size. Up to `CHUNKS_WAITING` of them may be queued for the socket.
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNKS_WAITING: usize = 8;
-/// The thread works for this long and then rests as long, so it takes half a processor at most.
+/// The thread alternates between working and sleeping for this long, so that it uses at most half a core.
 const SLICE: Duration = Duration::from_millis(2);
 const BLOCKED_MAX: Duration = Duration::from_secs(15);
 const READER_SILENT_MAX: Duration = Duration::from_secs(120);
 
-/// Exports entries without a file's frame. The result names the last slot that they cover. The client decides
-/// whether to [`check_serving`].
+/// Exports RDB entries without the file's header and footer. The result names the last slot that they cover. The client
+/// decides whether to [`check_serving`].
 pub fn slots(driver: Arc<Driver<RealEnv>>, request: ExportRequest) -> Receiver<ExportEvent<(Slot, Summary)>> {
     spawn(driver, move |export| {
         let exported = export.driver.engine().export(request, export)?;
@@ -91,7 +91,7 @@ fn spawn<T: Send + 'static>(
 
 struct Export<'a, T> {
     driver: &'a Driver<RealEnv>,
-    /// The gate has another one once this member has dropped its data.
+    /// The gate's lineage at the start of the export. It changes if this member discards its data.
     lineage: u64,
     sender: Sender<ExportEvent<T>>,
     chunk: Vec<u8>,
@@ -106,7 +106,7 @@ impl<'a, T> Export<'a, T> {
         Self { driver, lineage, sender, chunk: Vec::new(), file: None, rested_at: Instant::now(), blocked_since: None }
     }
 
-    /// Waits until this member may answer reads, which it may not in the middle of a handover.
+    /// Waits until this member may serve reads, which it cannot during a handover.
     fn await_sync(&mut self) -> Result<(), ExportError> {
         loop {
             let ring = self.driver.ring().ok_or(ExportError::NotInSync)?;
@@ -202,7 +202,7 @@ impl<T> ExportHost for Export<'_, T> {
 
     fn copy_bytes_max(&self) -> usize {
         let free = cgroup::own().and_then(|group| Some(group.limit()?.saturating_sub(group.held_bytes()?)));
-        // A string exists twice while it is copied.
+        // Halve each export's share, because a string exists twice while it is copied.
         free.map_or(usize::MAX, |free| free as usize / (2 * EXPORTS_MAX))
     }
 }

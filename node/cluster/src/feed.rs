@@ -16,16 +16,16 @@ use tokio::sync::oneshot;
 use crate::control::KnownRing;
 use crate::peer::{Handler, Identity, Peer, Pool, Purpose};
 
-/// A poll without events is answered after this time, which shows that the link works.
+/// A long poll without events returns after this time, which shows that the connection works.
 const POLL_WAIT: Duration = Duration::from_secs(1);
-/// How long a member may take to answer, beyond that wait.
+/// How long a member may take to answer, on top of `POLL_WAIT`.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 /// The pause after a poll with events, so that a busy member sends batches.
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// A follower that has been silent for so long is forgotten.
+/// A member that follows this one's events is dropped after this long without a request.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// How many polls a second a member sends in all, about, while its listeners need no key events.
+/// Roughly how many polls per second a member sends in total, while its listeners need no key events.
 const QUIET_POLLS_PER_S: usize = 8;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub(crate) enum Request {
 /// `None` if the session has ended.
 type Response = Option<Vec<(Namespace, Event)>>;
 
-/// Keeps a link to every other data member of the ring.
+/// Maintains a feed link to every other data member of the ring.
 pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, listeners: Arc<dyn Listeners>) {
     let me = identity.member;
     let pool = Pool::new(env.clone(), identity, Purpose::Events);
@@ -69,7 +69,8 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
     }
 }
 
-/// The pause between polls that only keep a session alive. It grows with the ring, so that their total rate is linear.
+/// The delay between keep-alive polls. It grows with the ring, so that the cluster's total poll rate grows only
+/// linearly.
 fn quiet_pause(view: &KnownRing) -> Duration {
     let members = view.ring().filter(|ring| ring.has(Feature::LargeRings)).map_or(0, |ring| ring.members.len());
     Duration::from_secs((members / QUIET_POLLS_PER_S) as u64).saturating_sub(POLL_WAIT)
@@ -84,8 +85,8 @@ fn peers(ring: &Ring, me: MemberId) -> BTreeMap<Holder, &Address> {
         .collect()
 }
 
-/// Whether no slot has changed hands. Otherwise keys may have changed without an event: a failover can lose data, and
-/// a slot migration leaves expired keys behind.
+/// Whether every slot still has the same primary. Otherwise keys may have changed without an event: a failover can lose
+/// data, and a slot migration leaves expired keys behind.
 fn has_same_owners(before: &Ring, now: &Ring) -> bool {
     let [owners_before, owners_now] =
         [before, now].map(|ring| ring.shards.values().map(|shard| (shard.epoch, shard.primary, &shard.slots)));
@@ -134,7 +135,7 @@ impl<E: Env> Link<E> {
         }
     }
 
-    /// Runs until nobody listens any more. Returns `None` if the session breaks.
+    /// Runs until this member has no listeners left. Returns `None` if the session breaks.
     async fn session(&self, first: Announcement, has_gap: bool) -> Option<()> {
         let session = first.session;
         self.call(Request::Announce(first), CALL_LIMIT).await?;
@@ -190,7 +191,7 @@ impl<E: Env> Link<E> {
     }
 }
 
-/// Answers the members that follow this one.
+/// Serves this member's events to the members that follow it.
 pub(crate) struct Source<E> {
     pub(crate) env: E,
     pub(crate) listeners: Arc<dyn Listeners>,

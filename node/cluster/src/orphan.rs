@@ -1,7 +1,8 @@
-//! Finds out that the cluster is deleted where no operator is left to say so, as after `helm uninstall`. Members would otherwise wait
-//! for their replacements until Kubernetes kills them.
+//! Detects that the cluster was deleted when no operator is left to report it, as after `helm uninstall`. Members would
+//! otherwise wait for their replacements until Kubernetes kills them.
 //!
-//! Two things together prove it: every member was asked to end, and the Service by which they find each other has gone.
+//! The cluster counts as deleted when every member is shutting down, and the Service through which they find each other
+//! is gone.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -13,12 +14,12 @@ use crate::control::Control;
 
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// So many looks in a row have to find the same: a name server may be wrong for a moment.
+/// How many consecutive checks must agree, because DNS can be wrong briefly.
 const LOOKS: u32 = 3;
-/// A name that every Kubernetes cluster has. Where it is not known, no answer of the name server counts.
+/// A name that every Kubernetes cluster has. If it does not resolve, DNS is broken and its answers are ignored.
 const ALWAYS_THERE: &str = "kubernetes.default.svc";
 
-/// Disbands the cluster once it is found deleted. Ends with the process.
+/// Disbands the cluster once it is detected as deleted. Runs until the process exits.
 pub async fn watch(control: Weak<Control<RealEnv>>, seeds: Vec<(String, u16)>) {
     let mut found = 0;
     loop {
@@ -45,7 +46,7 @@ async fn is_service_gone(seeds: &[(String, u16)]) -> bool {
     is_gone(&known, is_known(ALWAYS_THERE).await)
 }
 
-/// Whether none of the names is known to a name server that works.
+/// Whether DNS works but resolves none of the seeds' names.
 fn is_gone(known: &[bool], knows_others: bool) -> bool {
     knows_others && !known.is_empty() && !known.contains(&true)
 }

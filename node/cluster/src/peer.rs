@@ -1,4 +1,4 @@
-//! How members talk to each other: one port, authenticated connections, frames, and requests with answers.
+//! Communication between members: authenticated connections on one port, which carry framed requests and replies.
 //!
 //! A connection opens with a handshake that names the cluster, the generation and both processes, and proves that both
 //! know the ring's secret. After it the connection is for one [`Purpose`]: requests, Raft's requests, or a shard's

@@ -1,8 +1,8 @@
-//! A shard's stream, from its primary to each replica: a walk over the data where the replica needs one, then the log. `moves` has the same for
-//! slots that go to another shard.
+//! Replication streams from a shard's primary to each replica: a full sync if the replica needs one, and then the log.
+//! `moves` does the same for slots that migrate to another shard.
 //!
-//! The replica connects and says where it stands; the primary answers with what it will send. Which of both is right to
-//! accept is decided by the replica core; this module moves bytes.
+//! The replica connects and reports its position, and the primary replies with what it will send. The replica core
+//! makes all decisions on both sides, and this module only transfers data.
 
 mod check;
 mod chunk;

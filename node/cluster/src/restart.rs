@@ -1,11 +1,12 @@
-//! What a process takes along when it begins anew: its data outlive its ring.
+//! The state that a member keeps across an in-process restart into a new generation, so that its data outlives its
+//! ring.
 //!
-//! A ring that has lost the majority of its voters for good can change nothing, and so serves nobody. Its survivors form the next generation. For
-//! that, each begins anew within its process, as if it had just been started: with another boot, another vote and new connections, and without a role
-//! until the new ring gives it one. The engine alone stays, and what is known of how far its data go.
+//! A ring that has permanently lost its quorum cannot change, and so stops serving. Its survivors form the next
+//! generation. Each restarts within its process, with a new boot ID, a new voter ID and new connections, and has no
+//! role until the new ring assigns one. Only the engine and the log history of its data are kept.
 //!
-//! A member is made for one generation, and told so by an option. From then on its data directory says otherwise, and whatever is started on that
-//! follows.
+//! A member's initial generation is a command-line option. After such a restart, a file in the data directory overrides
+//! that option for every later process.
 
 use std::io;
 use std::sync::Arc;
@@ -18,29 +19,30 @@ use ringmaster_runtime::env::Disk;
 /// The file's name in the data directory.
 const FILE: &str = "generation";
 
-/// What stays.
+/// The state that survives an in-process restart.
 #[derive(Clone, Debug)]
 pub struct Legacy {
     pub engine: Arc<Engine>,
     pub held: Held,
     pub former: Option<FormerRing>,
-    /// The process was asked to end, and waits to be replaced.
+    /// The process was asked to shut down, and is waiting to be replaced.
     pub is_leaving: bool,
 }
 
-/// The newest ring that this process knew before it began anew. It tells it until it knows one of its generation: whoever recovers the cluster needs
-/// it, and whoever looks after it takes no survivor for a process that never had a ring.
+/// The newest ring that this process knew before it restarted. It reports this ring until it has one of the new
+/// generation. Recovery needs it, and it keeps the operator from mistaking a survivor for a process that never had a
+/// ring.
 #[derive(Clone, Debug)]
 pub struct FormerRing {
     pub ring: Arc<Ring>,
-    /// The boot under which that ring knew this process.
+    /// This process's boot ID in that ring.
     pub boot: BootId,
 }
 
-/// The generation that a member on this disk takes part in.
+/// Returns the member's generation: the later of `initial` and the one stored on the disk.
 ///
 /// # Errors
-/// The disk cannot be read, or the file says something else.
+/// The disk cannot be read, or the file does not contain a generation.
 pub async fn generation_of(disk: &dyn Disk, made_for: Generation) -> io::Result<Generation> {
     let Some(bytes) = disk.read(FILE).await? else { return Ok(made_for) };
     let text = String::from_utf8_lossy(&bytes);
@@ -49,15 +51,15 @@ pub async fn generation_of(disk: &dyn Disk, made_for: Generation) -> io::Result<
     Ok(made_for.max(later))
 }
 
-/// Whether a member on this disk ever began anew.
+/// Whether this disk stores a generation, which means that its member has restarted into a later one.
 pub async fn is_noted(disk: &dyn Disk) -> io::Result<bool> {
     Ok(disk.read(FILE).await?.is_some())
 }
 
-/// From now on a member on this disk takes part in `generation`.
+/// Stores `generation` as the member's generation.
 ///
 /// # Errors
-/// The disk is as it was.
+/// The write failed, and the disk is unchanged.
 pub async fn note_generation(disk: &dyn Disk, generation: Generation) -> io::Result<()> {
     disk.replace(FILE, generation.to_string().into_bytes()).await
 }

@@ -1,16 +1,18 @@
-//! The disk as one more copy of the shard. A thread of its own loads the files, and then follows the log as a replica does.
+//! Persistence, which treats the disk as one more copy of the shard. The storage thread loads the files, and then
+//! follows the log like a replica.
 //!
-//! In: the engine's log, and the [`DiskDuty`] that the replica core names. Out: files (`ringmaster-store`), and three inputs of the core: `Loaded`,
-//! `Synced` and `DiskStopped`. No other thread waits for this one, and a member without a disk has none of this.
+//! In: the engine's log, and the replica core's [`DiskDuty`]. Out: files (`ringmaster-store`), and three inputs for the
+//! core: `Loaded`, `Synced` and `DiskStopped`. No other thread blocks on the storage thread. A member without a disk
+//! runs none of this.
 //!
 //! | file | job |
 //! |---|---|
-//! | `load` | from the files to the engine, at the start |
-//! | `keeper` | appends, syncs, decides on snapshots, and goes on after errors |
+//! | `load` | loads the files into the engine at startup |
+//! | `log_writer` | appends, syncs, schedules snapshots, and recovers from errors |
 //! | `snapshot` | the thread that writes one snapshot |
 //! | `tier` | the threads that move values out of memory and read them back |
-//! | `leisure` | the pace of work that nobody waits for |
-//! | `report` | what the status, the metrics and INFO say |
+//! | `throttle` | slows down background work |
+//! | `report` | provides the data for the status, metrics and INFO |
 
 mod load;
 mod log_writer;
@@ -44,15 +46,16 @@ use crate::control::Driver;
 use crate::peer::Identity;
 use crate::replication::{Appended, primary_history};
 
-/// The size of one file of the log, at most.
+/// The maximum size of one log file.
 const LOG_FILE_BYTES: u64 = 64 << 20;
-/// How often the thread looks at the log while nobody waits for it.
+/// How often the storage thread polls the log when no fsync is awaited.
 const LOOK: Duration = Duration::from_millis(10);
-/// The same in an idle process, where the next record wakes the thread.
+/// The poll interval in an idle process, where the next record wakes the thread.
 const IDLE_LOOK: Duration = Duration::from_millis(200);
-/// How long a process that ends waits for its disk.
+/// How long an exiting process waits for its disk.
 const CLOSE_LIMIT: Duration = Duration::from_secs(20);
-/// The same for one that begins anew. It answers no probe meanwhile, and its memory may hold the shard's last copy.
+/// How long an in-process restart waits for the disk. This is short, because the process answers no probes meanwhile,
+/// and may hold the shard's last copy in memory.
 const ANEW_LIMIT: Duration = Duration::from_secs(2);
 
 /// Where and how a member keeps its data on a disk.
@@ -60,25 +63,27 @@ const ANEW_LIMIT: Duration = Duration::from_secs(2);
 pub struct StorageConfig {
     pub directory: PathBuf,
     pub log_directory: PathBuf,
-    /// None where the files may fill their file system.
+    /// `None` if the files may fill their file system.
     pub quota: Option<Arc<Quota>>,
     /// The log is compacted as on a volume of at most this size. The files may still grow beyond it.
     pub target_bytes: u64,
     pub sync: SyncMode,
     pub shard: ShardId,
-    /// The thread of an earlier generation is stuck in a call, and may yet change a file. No other thread of this process touches them.
+    /// Set if the storage thread of an earlier generation is stuck in a system call, and may still change a file. No
+    /// other thread may then touch the files.
     pub is_abandoned: Arc<AtomicBool>,
-    /// By how much the data may exceed the memory. None without a disk tier.
+    /// How many bytes of data the disk tier may hold beyond the memory limit. `None` without a disk tier.
     pub tier_bytes: Option<u64>,
-    /// The tier once it has begun. It stays with the engine when the process begins anew.
+    /// The disk tier, once started. Like the engine, it survives an in-process restart.
     pub tier: OnceLock<Arc<Tier>>,
 }
 
 impl StorageConfig {
-    /// Gives the engine its tier, if it is to have one and has none. The caller has locked the directory.
+    /// Starts the engine's disk tier, if one is configured and not running yet. The caller must have locked the
+    /// directory.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// A thread cannot be spawned.
     pub fn start_tier(&self, engine: &Arc<Engine>, identity: &Identity) -> io::Result<()> {
         let Some(size_bytes) = self.tier_bytes.filter(|_| !engine.has_tier()) else { return Ok(()) };
         let files = Arc::new(self.files(&self.directory.join("tier")));
@@ -96,7 +101,7 @@ impl StorageConfig {
         Origin { cluster, generation, shard: self.shard, member, boot }
     }
 
-    /// Where the thread will say what it does.
+    /// Creates the report that the storage thread updates.
     pub fn report(&self, engine: Arc<Engine>) -> Arc<StorageReport> {
         let has_log_volume = !RealFiles::new(&self.directory).shares_volume_with(&RealFiles::new(&self.log_directory));
         let report = StorageReport::new(self.sync, has_log_volume, engine).with_target(self.target_bytes);
@@ -104,31 +109,31 @@ impl StorageConfig {
     }
 }
 
-/// The rest of the member, as the threads of this module see it.
+/// The storage threads' interface to the rest of the member.
 trait Host: Send + Sync + 'static {
     fn engine(&self) -> &Engine;
     fn now(&self) -> Mono;
     fn wall_ms(&self) -> u64;
-    /// None once nothing may be written any more.
+    /// The core's current requirements for the disk. `None` once nothing may be written any more.
     fn duty(&self) -> Option<DiskDuty>;
-    /// As [`MemberCore::whole`].
+    /// The lineage and log history of the data. `None` during a full sync or while the data is being discarded.
     fn whole(&self) -> Option<(u64, Held)>;
     /// The last record that no later primary will replace.
     fn committed(&self) -> Seq;
-    /// The history of the process that serves the shard, if one does so soon.
+    /// Fetches the history of the shard's primary, if one answers in time.
     fn primary_history(&self) -> Option<History>;
     fn tell(&self, input: Input);
-    /// Offers the durable records of a lineage to replicas.
+    /// Makes the log files of a lineage available for catching up replicas.
     fn offer(&self, logs: Option<(u64, Logs)>);
-    /// Tells those who write to the log how far the disk has come. None while it does not follow.
+    /// Publishes the disk's progress, for throttling writers. `None` while the disk does not follow the log.
     fn note_appended(&self, appended: Option<Appended>);
-    /// Has the log writer take its next step at once.
+    /// Makes the log writer run its next step immediately.
     fn wake(&self);
-    /// Waits for so long, or until [`Host::wake`].
+    /// Sleeps for `duration`, or until [`Host::wake`].
     fn pause(&self, span: Duration);
 }
 
-/// The thread that has a member's files.
+/// The storage thread, which owns a member's files.
 pub struct Storage {
     host: Arc<RealHost>,
     thread: JoinHandle<()>,
@@ -136,10 +141,11 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Begins to load the files. A process that has begun anew says what its engine holds, and loads nothing.
+    /// Starts the storage thread, which loads the files. After an in-process restart, `held` describes the engine's
+    /// data, and nothing is loaded.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The thread cannot be spawned.
     pub fn start(
         config: &StorageConfig,
         driver: &Arc<Driver<RealEnv>>,
@@ -150,7 +156,7 @@ impl Storage {
     ) -> io::Result<Self> {
         let (main, log) = (config.files(&config.directory), config.files(&config.log_directory));
         let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
-        // On a small volume, files of the full size could hardly ever be dropped.
+        // On a small volume, full-size log files could rarely be deleted.
         let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes).min(config.target_bytes);
         let store = StoreConfig {
             volumes,
@@ -183,17 +189,17 @@ impl Storage {
         Ok(Self { host, thread, is_abandoned: Arc::clone(&config.is_abandoned) })
     }
 
-    /// Ends the member's part in its shard, and then closes the files in good order. Does not wait for a disk that is stuck.
+    /// Stops the member's acknowledgements and replies, and then closes the files cleanly. Gives up on a stuck disk.
     pub fn close_for_good(self) {
-        // Until the last word is there the thread has no duty, and waits.
+        // Until `close` stores the final state, the storage thread has no duty and waits.
         let core = self.host.driver.fall_silent();
         self.close(core.as_ref().and_then(last_word), CLOSE_LIMIT);
     }
 
-    /// Closes the files of a process that begins anew, whose tasks have all ended. Does not wait for a disk that is stuck either.
+    /// Closes the files for an in-process restart, after all tasks have stopped. Gives up on a stuck disk.
     pub fn close_to_begin_anew(self) {
         self.close(self.host.driver.inspect(last_word).flatten(), ANEW_LIMIT);
-        // Without a duty the thread ends as soon as its present call returns.
+        // Without a duty, the thread exits as soon as its current system call returns.
         if !self.ends_within(ANEW_LIMIT) {
             self.is_abandoned.store(true, Ordering::Release);
         }
@@ -218,10 +224,10 @@ impl Storage {
     }
 }
 
-/// What the core said when it had acknowledged its last write.
+/// The core's disk duty and data state after it acknowledged its last write.
 type LastWord = (DiskDuty, Option<(u64, Held)>);
 
-/// None while the files are loaded: there is nothing to close then.
+/// Returns `None` while the files are still loading, because there is nothing to close then.
 fn last_word(core: &MemberCore) -> Option<LastWord> {
     Some((core.disk_duty().filter(|_| !core.is_loading())?, core.whole()))
 }
@@ -230,7 +236,7 @@ struct RealHost {
     driver: Arc<Driver<RealEnv>>,
     identity: Identity,
     runtime: tokio::runtime::Handle,
-    /// Once it is set, it counts in place of the core.
+    /// Once set, this is used instead of the core's state.
     last_word: Mutex<Option<Option<LastWord>>>,
     closes: AtomicBool,
 }

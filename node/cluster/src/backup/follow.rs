@@ -1,4 +1,5 @@
-//! A primary's side of following a source: it applies the bridge's pieces, and tells which positions are committed.
+//! A primary's side of following a source: it applies the pieces that the bridge sends, and reports which source
+//! positions are committed.
 
 use ringmaster_engine::{BadPiece, FollowPiece, SourceProgress, UnixMs};
 use ringmaster_ring::{FollowStage, SlotRange};
@@ -8,10 +9,11 @@ use super::restore::{await_commit, is_full, may_write, patiently};
 use super::{PieceError, PieceFence};
 use crate::control::Driver;
 
-/// Blocks until every in-sync copy holds the piece. Repeating a piece is harmless, also at a later primary.
+/// Applies a piece, and blocks until every in-sync copy holds it. Repeating a piece is harmless, even on a later
+/// primary.
 pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Result<(), PieceError> {
     let (engine, piece) = (driver.engine(), FollowPiece::decode(piece).map_err(BadPiece::from)?);
-    // A cut-over relies on the data that it has found here while requests are held.
+    // While a cut-over holds client requests, it relies on the data that it found here, so erasing is not permitted.
     let is_holding = || driver.ring().is_none_or(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
     let permit = |_| !(piece.erases() && is_holding()) && may_write(driver, fence);
     let seq = patiently(driver, fence, || {
@@ -27,7 +29,7 @@ pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Resu
     await_commit(driver, fence, seq)
 }
 
-/// The positions that every in-sync copy has reached, and the number of keys in `counted`.
+/// Returns the source positions that every in-sync copy has reached, and the number of keys in the `counted` slots.
 pub fn positions(
     driver: &Driver<RealEnv>,
     fence: PieceFence,

@@ -1,4 +1,4 @@
-//! Writes the pieces of a restore to a primary's data and log, each once and in their order.
+//! Writes the pieces of a restore to a primary's data and log, in order and each exactly once.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,11 +11,12 @@ use ringmaster_runtime::env::RealEnv;
 use super::{PieceFence, PiecePlace};
 use crate::control::Driver;
 
-/// How long a piece waits for a lease, for memory that is being freed, and for the replicas.
+/// How long a piece may wait for a lease, for free memory, or for the replicas.
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_AGAIN_MIN: Duration = Duration::from_micros(50);
 const LOOK_AGAIN_MAX: Duration = Duration::from_millis(1);
-/// The backup of a full cache may exceed the same `memory.max` by this part. Keys are evicted once the restore is over.
+/// A restore may exceed `memory.max` by the limit divided by this, so that a backup of a full cache fits the same
+/// limit. Keys are evicted once the restore is over.
 const OVERSHOOT_DIVISOR: u64 = 8;
 
 #[derive(Debug, thiserror::Error)]
@@ -36,12 +37,13 @@ pub enum PieceError {
     Follow(#[from] FollowError),
 }
 
-/// The last piece that was written here.
+/// Tracks the last piece that this member restored.
 #[derive(Debug, Default)]
 pub struct Restoring(Mutex<Option<PiecePlace>>);
 
 impl Restoring {
-    /// Blocks until every copy in sync holds the piece. After an error only a later attempt can go on.
+    /// Applies a piece, and blocks until every in-sync copy holds it. After an error, the restore can only continue
+    /// with a new attempt.
     pub fn take(&self, driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<(), PieceError> {
         let mut last = self.0.lock();
         let follows = match place.piece.checked_sub(1) {
@@ -80,7 +82,7 @@ fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Se
     written.ok_or(PieceError::NotPrimary)
 }
 
-/// A disk tier may make room in a moment.
+/// Whether there is no memory for another piece. This may be temporary, because a disk tier can free memory.
 pub(super) fn is_full(engine: &Engine) -> bool {
     let limit = engine.maxmemory_bytes();
     engine.outruns_tier()
@@ -88,7 +90,8 @@ pub(super) fn is_full(engine: &Engine) -> bool {
         || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
 }
 
-/// Tries again for as long as that may help.
+/// Retries `work` until it succeeds or times out. Fails at once if the piece cannot be applied or the fence is
+/// outdated.
 pub(super) fn patiently<T>(
     driver: &Driver<RealEnv>,
     fence: PieceFence,

@@ -1,5 +1,5 @@
-//! Writes a snapshot of a primary's or a replica's data while it serves. Nobody waits for it: where its reader is so slow that the log drops
-//! records which it lacks, it breaks off.
+//! Streams a backup snapshot of a primary's or replica's data while the member keeps serving. Writers never wait for
+//! it: if the reader is so slow that the log drops records that it still needs, the snapshot fails.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use ringmaster_store::{Origin, SnapshotEnd, SnapshotError, SnapshotWalk, Snapsho
 use super::WantedSnapshot;
 use crate::control::{Driver, LogKept};
 
-/// About how much of a lane is read while it is held.
+/// Roughly how many bytes are read per lock of a lane.
 const CHUNK_BYTES: usize = 128 << 10;
-/// The walk works for so long and then rests as long, so that it takes half a processor at most.
+/// The scan alternates between working and sleeping for this long, so that it uses at most half a core.
 const SLICE: Duration = Duration::from_millis(2);
 /// How long the last record of a snapshot may take to be committed.
 const COMMITTED_WITHIN: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub enum Broken {
     Io(#[from] io::Error),
 }
 
-/// A snapshot that this member has agreed to.
+/// A snapshot request that this member has accepted.
 pub struct Snapshot {
     driver: Arc<Driver<RealEnv>>,
     wanted: WantedSnapshot,
@@ -52,7 +52,7 @@ pub struct Snapshot {
 impl Snapshot {
     pub fn begin(driver: Arc<Driver<RealEnv>>, wanted: WantedSnapshot) -> Result<Self, Broken> {
         let (gate, holder @ Holder { member, boot }) = (driver.gate(), driver.holder());
-        // Read first: data that is dropped after the next look is of another lineage.
+        // Read the lineage first, so that it changes if the data is discarded after the checks below.
         let lineage = gate.ticket(Access::ReplicaRead).lineage;
         let is_current = gate.may_execute(Access::ReplicaRead, driver.env().now()) == Admission::Yes;
         let holds = |ring: &Arc<Ring>| ring.shards.get(&wanted.shard).is_some_and(|shard| shard.holds(holder));
@@ -63,7 +63,8 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    /// Blocks until all is written. The summary, without which it is no snapshot, comes once every copy in sync holds what it shows.
+    /// Writes the whole snapshot, blocking. The final summary, which makes the snapshot valid, is written only once
+    /// every in-sync copy holds all writes in the snapshot.
     pub fn write(&self, to: impl Write) -> Result<(), Broken> {
         let engine = self.driver.engine();
         let mut writer = SnapshotWriter::new(to, &self.origin)?;
@@ -83,14 +84,16 @@ impl Snapshot {
         };
         let (keys, wall_ms) = (engine.key_count(), self.driver.env().wall_ms());
         self.await_commit(position)?;
-        // This takes the core's lock. So the gate tells of a decision to drop the data, if there was one before the walk ended.
+        // This takes the core's lock, so the gate then shows any decision to discard the data that was made before the
+        // scan ended.
         let history = self.driver.history();
         self.check()?;
         writer.finish(&SnapshotEnd { position, history, keys, wall_ms })?;
         Ok(())
     }
 
-    /// A replica may have records about slots before it has the ring that explains them: that ring is waited for, too.
+    /// Waits until `position` is committed. A replica may receive a migration's records before the ring that they refer
+    /// to, so this also waits for that ring.
     fn await_commit(&self, position: Position) -> Result<(), Broken> {
         let (gate, began) = (self.driver.gate(), Instant::now());
         while gate.committed().max(gate.replica_mark()) < position.seq || !self.driver.engine().slots().is_current() {

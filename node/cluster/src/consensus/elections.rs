@@ -1,15 +1,16 @@
-//! When this voter stands for election.
+//! Decides when this voter starts an election.
 //!
-//! A voter that was not scheduled for a moment, or waited for its disk, has heard of no leader although there is one.
-//! Its election would depose that leader. A voter that lacks committed entries cannot win, and its ever higher terms
-//! would keep others from winning. So a voter that hears of no leader first asks the others, and stands only if a
-//! majority would vote for it. This is Raft's pre-vote (Ongaro, Consensus: Bridging Theory and Practice, 9.6). openraft
-//! 0.9 does not have it, so its own elections by timeout are switched off.
+//! A voter that was briefly descheduled, or waited for its disk, may miss the heartbeats of a healthy leader. Its
+//! election would depose that leader. A voter that lacks committed entries cannot win, and its rising terms would keep
+//! others from winning. So a voter that misses the leader first asks the others, and starts an election only if a
+//! majority would vote for it. This *canvass* is Raft's pre-vote (Ongaro, Consensus: Bridging Theory and Practice,
+//! 9.6). openraft 0.9 lacks it, so openraft's own election timeout is disabled.
 //!
-//! A leader whose vote is to be taken has another voter elected first, and answers for the leases until then: see
+//! A leader that is about to lose its vote first has another voter elected, and keeps granting leases until then: see
 //! [`Consensus::resign`].
 //!
-//! A voter that knows the leader's process to be gone does not wait until the silence is long: see [`Consensus::leader_is_gone`].
+//! A voter that detects the death of the leader's process does not wait for the election timeout: see
+//! [`Consensus::record_leader_gone`].
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,45 +27,46 @@ use super::ring::{Consensus, Leadership, RaftTiming};
 use super::runtime::ANSWER_LIMIT;
 use crate::peer::RaftRequest;
 
-/// How long a voter may take to say whether it would vote for this process.
+/// How long a voter may take to answer a pre-vote request.
 const CANVASS_LIMIT: Duration = Duration::from_millis(200);
-/// A leader that waits for its disk goes on to confirm leases. After this time without its log, another leader is better.
+/// A leader that waits for its disk still sends quorum confirmations. After this long without a Raft message from it,
+/// they no longer count as heartbeats, so that it is replaced.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// How often a leader that resigns checks whether another process leads.
+/// How often a resigning leader checks whether it has been replaced.
 const RESIGN_LOOK: Duration = Duration::from_millis(10);
 
-/// What this voter has heard of leaders.
+/// This voter's election timing and state.
 #[derive(Debug)]
 pub(super) struct Elections {
     /// For this long after the leader's last message, a voter refuses its vote to other processes.
     lease: Duration,
-    /// A voter that hears nothing for this long asks for votes. It waits longer if the leader's messages come late.
+    /// The minimum election timeout. It grows if the leader's messages arrive with long gaps.
     silence: Duration,
-    /// So long after an entry or a heartbeat of the leader, Raft itself refuses votes.
+    /// For this long after an entry or heartbeat from the leader, openraft itself refuses votes.
     refusal: Duration,
     heard: Mutex<Heard>,
-    /// This process leads, and is letting another one be elected.
+    /// This process leads, and is having a successor elected.
     is_resigning: AtomicBool,
-    /// A round of [`Consensus::stand_in_for_heartbeats`] is under way.
+    /// A round of [`Consensus::stand_in_for_heartbeats`] is in progress.
     is_confirming: AtomicBool,
 }
 
 #[derive(Debug)]
 struct Heard {
-    /// When Raft's own messages last came: entries, snapshots, heartbeats.
+    /// When the last Raft message arrived: entries, a snapshot or a heartbeat.
     log_at: Mono,
-    /// When any message last came of a leader, or of a voter that is about to lead.
+    /// When the last message of any kind arrived from a leader, or from a candidate that is about to lead.
     any_at: Mono,
-    /// How far apart messages are. `None` until the first one: how long it took says nothing about the next.
+    /// The gaps between messages. `None` until the first message, because the wait for it does not predict later gaps.
     gaps: Option<Gaps>,
-    /// How much longer this voter waits, at random: two voters that always asked at once would never win.
+    /// A random addition to the timeout. Two voters that always started elections together would split the vote.
     jitter: Duration,
-    /// The leader's process is known to be gone. Nothing was heard of any leader since.
+    /// Set when the leader's process is known to be gone, and cleared by the next message from any leader.
     gone: Option<Gone>,
-    /// No canvass begins before this time.
+    /// No pre-vote starts before this time.
     next_at: Mono,
     is_asking: bool,
-    /// When this process last checked whether to stand, and whether that check was late.
+    /// When this process last checked whether to start an election, and whether that check was late.
     looked_at: Mono,
     was_late: bool,
 }
@@ -72,14 +74,14 @@ struct Heard {
 #[derive(Clone, Copy, Debug)]
 struct Gone {
     known_at: Mono,
-    /// How long this voter leaves the election to others.
+    /// How long this voter waits so that preferred voters can be elected first.
     leaves_to_others: Duration,
 }
 
-/// The voter should ask for votes.
+/// A decision to start a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Canvass {
-    /// When it last heard of a leader.
+    /// When the last message from a leader arrived.
     last_sign: Mono,
     leader_is_gone: bool,
 }
@@ -94,7 +96,7 @@ impl Heard {
         self.any_at = now;
     }
 
-    /// How long silence is normal.
+    /// The election timeout, adapted to the observed gaps between messages.
     fn patience(&self, least: Duration, now: Mono) -> Duration {
         self.gaps.map_or(least, |gaps| gaps.patience(least, now))
     }
@@ -132,20 +134,22 @@ impl Elections {
         self.is_resigning.load(Ordering::Acquire)
     }
 
-    /// Notes that an entry or a heartbeat of the leader came.
+    /// Records that an entry or heartbeat arrived from the leader.
     pub(super) fn heard_log(&self, now: Mono) {
         let mut heard = self.heard.lock();
         heard.log_at = now;
         heard.sign(now);
     }
 
-    /// Notes that Raft has executed what [`Self::heard_log`] noted. It refuses votes from now on, and not from when the message came.
+    /// Records that Raft has processed the message passed to [`Self::record_append`]. Raft's period of refusing votes
+    /// starts now, and not when the message arrived.
     pub(super) fn log_is_done(&self, now: Mono) {
         let mut heard = self.heard.lock();
         heard.log_at = heard.log_at.max(now);
     }
 
-    /// Notes that this voter gives its vote, perhaps to itself. The candidate gets time to win.
+    /// Records that this voter cast a vote, possibly for itself. Resets the timers, so that the candidate has time to
+    /// win.
     pub(super) fn votes(&self, now: Mono) {
         let mut heard = self.heard.lock();
         heard.gone = None;
@@ -153,7 +157,7 @@ impl Elections {
         heard.any_at = now;
     }
 
-    /// Notes that the leader asked whether it still leads.
+    /// Records that the leader asked this voter to confirm its leadership.
     pub(super) fn heard_confirm(&self, now: Mono) {
         let mut heard = self.heard.lock();
         if now.since(heard.log_at) < STUCK_AFTER {
@@ -161,9 +165,9 @@ impl Elections {
         }
     }
 
-    /// Notes that the process that led is gone. `turn` voters stand for election before this one does.
+    /// Records that the leader's process is gone. `turn` other voters get to start an election before this one.
     fn leader_is_gone(&self, turn: u32, now: Mono) {
-        // Each gets the time to be elected.
+        // Give each of those voters enough time to be elected.
         let leaves_to_others = self.refusal.saturating_mul(turn);
         self.heard.lock().gone = Some(Gone { known_at: now, leaves_to_others });
     }
@@ -173,7 +177,8 @@ impl Elections {
         now.since(heard.any_at) < heard.patience(self.silence, now) + self.lease
     }
 
-    /// Whether this voter would vote for another process. If the leader resigns, its questions about leases do not count as signs of it.
+    /// Whether this voter would vote for another process. If the leader is resigning, its quorum confirmations do not
+    /// count as heartbeats.
     fn may_vote(&self, leader_resigns: bool, now: Mono) -> bool {
         let heard = self.heard.lock();
         match (heard.gone, leader_resigns) {
@@ -183,18 +188,20 @@ impl Elections {
         }
     }
 
-    /// Whether this voter should ask for votes now. Then [`Self::wait_again`] has to follow. A process that votes alone does not have to wait.
+    /// Decides whether to start a pre-vote now. If so, the caller must call [`Self::rearm`] afterwards. A sole voter
+    /// does not wait for the timeout.
     fn begin_canvass(&self, votes_alone: bool, now: Mono) -> Option<Canvass> {
         let mut heard = self.heard.lock();
         let is_late = now.since(heard.looked_at) > self.lease / 2;
         if is_late && !heard.was_late {
-            // This process did not run for a moment: messages that came meanwhile are still to be read.
+            // This process was paused, so messages from the leader may still be waiting to be read.
             heard.next_at = heard.next_at.max(now.plus(self.lease));
         }
         heard.looked_at = now;
         heard.was_late = is_late;
         let is_silent = now.since(heard.any_at) >= heard.patience(self.silence, now) + heard.jitter;
-        // If nobody was elected by then, the others do not know of it, or too few are left.
+        // Use the shortcut for one election timeout only. If there is still no leader, the other voters have not
+        // noticed the loss, or too few are left.
         let gone = heard.gone.filter(|gone| now.since(gone.known_at) < self.silence);
         let votes_given = now.since(heard.log_at).saturating_sub(self.refusal);
         let is_first = gone.is_some_and(|gone| votes_given > gone.leaves_to_others);
@@ -217,7 +224,7 @@ impl Elections {
 }
 
 impl<E: Env> Consensus<E> {
-    /// Stands for election if there is no leader and this voter can win. To be called now and then.
+    /// Starts an election if there is no leader and this voter can win. Call this periodically.
     pub fn mind_elections(&self) {
         let now = self.env.now();
         let (leads, votes_alone) = {
@@ -231,7 +238,7 @@ impl<E: Env> Consensus<E> {
         } else if let Some(Canvass { last_sign, leader_is_gone }) = self.elections.begin_canvass(votes_alone, now) {
             let consensus = self.clone();
             self.env.spawn(async move {
-                // For the others it is as if the leader had resigned.
+                // The other voters treat a dead leader like one that resigned.
                 if consensus.would_win(leader_is_gone).await && consensus.elections.heard_nothing_since(last_sign) {
                     consensus.stand().await;
                     // The others may have to wait for their disks before they answer.
@@ -242,8 +249,8 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Raft sends no heartbeats while the leader waits for its disk, or resigns. The leader then asks the voters to confirm
-    /// it, before they would give their votes to another.
+    /// Raft sends no heartbeats while the leader waits for its disk or resigns. The leader then sends quorum
+    /// confirmations instead, before the voters would be willing to elect another.
     fn stand_in_for_heartbeats(&self) {
         if let Leadership::Leading { term } = self.leadership()
             && !self.majority_has_answered(self.elections.lease * 2 / 3)
@@ -257,13 +264,13 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Takes note that the process of the present leader is gone, so that another voter is elected soon. `turn` other voters are to be preferred.
-    /// Nothing depends on whether it is true: a leader that still reaches a majority stays.
+    /// Records that the current leader's process is gone, so that another voter is elected soon. `turn` other voters go
+    /// first. A false report is harmless: a leader that still reaches a majority stays.
     pub fn leader_is_gone(&self, turn: u32) {
         self.elections.leader_is_gone(turn, self.env.now());
     }
 
-    /// Whether there was a sign of a leader lately.
+    /// Whether a message from a leader arrived recently.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
         self.elections.hears_leader(self.env.now())
@@ -285,7 +292,7 @@ impl<E: Env> Consensus<E> {
 
     async fn stand(&self) {
         self.elections.votes(self.env.now());
-        // This fails only if Raft has ended, which is noticed elsewhere.
+        // This fails only if Raft has stopped, which is handled elsewhere.
         drop(self.raft.trigger().elect().await);
     }
 
@@ -293,7 +300,8 @@ impl<E: Env> Consensus<E> {
     pub(super) fn would_vote(&self, last_log: Option<LogId>, leader_resigns: bool) -> bool {
         let state = self.raft.metrics().borrow().state;
         let may_vote = match state {
-            // A leader leads again after a restart. If the voters that it knew have gone since, nobody ever tells it of a later term.
+            // A restarted leader resumes leading. If the voters in its membership are gone by then, it never learns of
+            // a later term. So a leader that reaches no majority may vote for another.
             ServerState::Leader => leader_resigns && self.elections.is_resigning() || !self.hears_majority(),
             _ => self.elections.may_vote(leader_resigns, self.env.now()),
         };
@@ -309,7 +317,7 @@ impl<E: Env> Consensus<E> {
         would_win
     }
 
-    /// The voter among these that holds the most of this leader's log. This process itself does not count.
+    /// Returns the one of `voters` that has replicated the most of this leader's log, excluding this process.
     #[must_use]
     pub fn most_advanced(&self, voters: &BTreeSet<VoterId>) -> Option<VoterId> {
         let metrics = self.raft.metrics();
@@ -319,12 +327,12 @@ impl<E: Env> Consensus<E> {
         others.max_by_key(|id| metrics.replication.as_ref()?.get(&id.0).copied().flatten())
     }
 
-    /// Has `successor` elected in place of this leader. The leader sends no heartbeats until the others may vote again, and confirms leases
-    /// all the while, so that their holders notice nothing. Returns whether it no longer leads.
+    /// Transfers leadership to `successor`. The leader stops its heartbeats until the others may vote again, but keeps
+    /// confirming leases, so that primaries are unaffected. Returns whether this process no longer leads.
     pub async fn resign(&self, successor: VoterId) -> bool {
         let node = self.raft.metrics().borrow().membership_config.membership().get_node(&successor.0).cloned();
         let Some(node) = node else { return false };
-        // New proposals go to the next leader, because an entry would count as a heartbeat.
+        // Reject new proposals meanwhile, because replicating an entry would count as a heartbeat.
         self.elections.is_resigning.store(true, Ordering::Release);
         self.raft.runtime_config().heartbeat(false);
         self.env.sleep(self.elections.lease + RESIGN_LOOK * 2).await;
@@ -350,7 +358,7 @@ mod tests {
         Mono::ZERO.plus(Duration::from_millis(ms))
     }
 
-    /// Checks every 20 ms, and returns when the voter first asked for votes.
+    /// Polls every 20 ms, and returns when the voter first started a pre-vote.
     fn asks_at(elections: &Elections, ms: std::ops::Range<u64>) -> Option<u64> {
         ms.step_by(20).find(|ms| elections.begin_canvass(false, at(*ms)).is_some())
     }

@@ -1,11 +1,12 @@
 //! Raft's durable state in one file: this voter's identity, its vote, its log, and the last snapshot of the ring.
 //!
-//! The file is a list of records, each with its length and CRC32. A change is appended and synced before it is answered. A snapshot
-//! rewrites the file. A torn record at the end is a change that was never answered, and is cut off when the file is read. The voter's
-//! identity is the first record. It is lost with the disk: a voter that lost its disk comes back as a new voter.
+//! The file is a list of records, each with its length and CRC32. A change is appended and synced before it is
+//! acknowledged. A snapshot rewrites the file. A torn record at the end was never acknowledged, and is cut off when the
+//! file is read. The first record is the voter's identity, so a voter that lost its disk comes back as a new voter.
 //!
-//! **A full disk** makes every change wait until there is space. Meanwhile this voter neither votes nor acknowledges, and says so
-//! ([`RaftStore::is_full`]), but the process goes on. Any other error of the disk is passed to Raft, which ends because of it.
+//! **A full disk** makes every change wait until there is space. Meanwhile this voter neither votes nor acknowledges
+//! entries, and reports that through [`RaftStore::is_full`], but the process keeps running. Any other disk error is
+//! passed to Raft, which then stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -40,14 +41,14 @@ enum Record {
     Identity(StoreIdentity),
     Vote(Vote<u64>),
     Append(Vec<Entry<Types>>),
-    /// Removes the entries from this index on.
+    /// Removes the entries at and after this index.
     Truncate(u64),
-    /// Forgets the entries up to this one.
+    /// Removes the entries up to and including this one.
     Purge(LogId<u64>),
     Snapshot(StoredSnapshot),
 }
 
-/// A snapshot as the file holds it.
+/// A Raft snapshot as stored in the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StoredSnapshot {
     pub(crate) meta: SnapshotMeta<u64, RaftNode>,
@@ -76,21 +77,22 @@ struct Contents {
     snapshot: Option<StoredSnapshot>,
 }
 
-/// One handle on the store; clones share it.
+/// A handle to the store. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct RaftStore {
     disk: Arc<dyn Disk>,
     identity: StoreIdentity,
     contents: Arc<Mutex<Contents>>,
-    /// Held while the file is written, so that the records are in the order of their changes.
+    /// Held while the file is written, so that records are appended in the order of their changes.
     writing: Arc<tokio::sync::Mutex<()>>,
-    /// A change waits for space.
+    /// Set while a write waits for disk space.
     is_full: Arc<AtomicBool>,
     /// How many votes were appended since the file was last rewritten.
     votes: Arc<AtomicU32>,
 }
 
-/// How many votes may be appended before the file is rewritten: without a leader nothing else is appended, for as long as that lasts.
+/// The file is rewritten after this many votes. Without a leader there are no snapshots to compact it, and votes could
+/// pile up indefinitely.
 const VOTES_MAX: u32 = 2_000;
 
 impl RaftStore {
@@ -123,7 +125,7 @@ impl RaftStore {
         let (writing, is_full, votes) = Default::default();
         let store = Self { disk, identity, contents, writing, is_full, votes };
         if whole < bytes.len() || is_anew {
-            // This process serves nothing yet that could go on while it waited for space, so a full disk is an error here.
+            // The process serves nothing yet, so there is no point in waiting for space: a full disk is an error here.
             store.try_rewrite().await?;
         }
         Ok(store)
@@ -138,24 +140,23 @@ impl RaftStore {
         self.is_full.load(Ordering::Acquire)
     }
 
-    /// Whether the voter has not taken part in anything yet.
+    /// Whether the store has no vote, entry or snapshot yet.
     pub(crate) fn is_blank(&self) -> bool {
         let contents = self.contents.lock();
         contents.vote.is_none() && contents.entries.is_empty() && contents.snapshot.is_none()
     }
 
-    /// The vote that is on the disk, or is being written. This voter has told no other process of a newer one.
+    /// The vote that is on disk or being written. This voter has sent no newer vote to any process.
     pub(crate) fn vote(&self) -> Option<Vote<u64>> {
         self.contents.lock().vote
     }
 
-    /// The last entry that was appended and not removed again.
+    /// The ID of the last log entry.
     pub(crate) fn last_log(&self) -> Option<LogId<u64>> {
         self.contents.lock().last_log()
     }
 
-    /// The sets of voters of which a leader needs a majority each, by the last entry that names them; none before this
-    /// voter took part.
+    /// The voter sets of the newest membership: a leader needs a majority in each. Empty until this voter has joined.
     pub(crate) fn electorates(&self) -> Vec<BTreeSet<VoterId>> {
         self.contents.lock().electorates()
     }
@@ -197,7 +198,7 @@ impl RaftStore {
         }
     }
 
-    /// Rewrites the file. While there is no space for that, changes that only append go first.
+    /// Rewrites the file. While it waits for disk space, appends can still proceed.
     async fn rewrite(&self) -> io::Result<()> {
         loop {
             match self.try_rewrite().await {
@@ -220,8 +221,8 @@ impl RaftStore {
     }
 }
 
-/// Removes the log of an earlier generation, for a member that goes on in `generation`: the member comes back as a new voter. A log that
-/// belongs to another cluster, or to no earlier generation, stays.
+/// Clears a log from an earlier generation when the member continues in `generation`, so that it comes back as a new
+/// voter. Leaves the log alone if it belongs to another cluster, or to this or a later generation.
 pub async fn leave_former_generation(
     disk: &dyn Disk,
     cluster: ClusterUuid,
@@ -239,8 +240,8 @@ pub async fn leave_former_generation(
 }
 
 impl Contents {
-    /// Whether a snapshot covers what is purged. Raft purges the log as soon as a snapshot has arrived, while that is
-    /// still being written. Without either, the next entries would lead to another ring.
+    /// Whether the snapshot covers all purged entries. Raft purges the log as soon as a snapshot arrives, possibly
+    /// before the snapshot is on disk. With both missing, applying the next entries would produce a wrong ring.
     fn is_whole(&self) -> bool {
         self.purged <= self.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id)
     }
@@ -275,8 +276,8 @@ impl Contents {
         }
     }
 
-    /// Raft may finish building a snapshot after it installed a newer one that the leader sent, and has purged the log
-    /// up to the newer one by then. The older one would leave a gap before the log.
+    /// Raft may finish building a snapshot after it has installed a newer one from the leader and purged the log up to
+    /// there. Storing the older snapshot would leave a gap before the log.
     fn keep_newest(&mut self, snapshot: StoredSnapshot) {
         let is_older = |kept: &StoredSnapshot| snapshot.meta.last_log_id < kept.meta.last_log_id;
         if !self.snapshot.as_ref().is_some_and(is_older) {
@@ -309,15 +310,15 @@ fn encode(record: &Record) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The whole records, and how many bytes they take. What follows them is a torn tail, unless there are whole records in it. A whole record
-/// of an unknown kind is not a torn tail: it may be a vote that was given.
+/// Returns the intact records and their total size. Any remaining bytes are a torn tail, unless they contain an intact
+/// record. An intact record of an unknown kind is an error and not a torn tail, because it may be a vote that was cast.
 fn decode_all(bytes: &[u8]) -> Result<(Vec<Record>, usize), RaftStoreError> {
     let mut records = Vec::new();
     let mut offset = 0;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
         let Some(body) = body_of(rest) else {
-            // A torn write was the last one, so no record follows it. After a loss of power any page of it may be zeros, the one with its
-            // length, too.
+            // Only the last write can be torn, so no intact record may follow. After a power loss, any page of that
+            // write may be zeros, including the page with its length.
             let mut later = (1..rest.len()).filter_map(|begin| rest.get(begin..));
             let is_last = !later.any(|rest| body_of(rest).is_some());
             return if is_last { Ok((records, offset)) } else { Err(RaftStoreError::Damaged { offset }) };
@@ -328,7 +329,7 @@ fn decode_all(bytes: &[u8]) -> Result<(Vec<Record>, usize), RaftStoreError> {
     Ok((records, offset))
 }
 
-/// The body of the first record, if it is complete. No body is empty.
+/// Returns the body of the first record if it is intact. A valid body is never empty.
 fn body_of(bytes: &[u8]) -> Option<&[u8]> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;

@@ -1,4 +1,4 @@
-//! Raft's messages over the members' connections.
+//! Sends Raft's messages over the connections between members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,24 +19,25 @@ use super::{
 };
 use crate::peer::{CallError, Pool, RaftRequest, RaftResponse, ToVoter};
 
-/// How long the leader leaves a voter alone that has refused, at first and at most. Raft itself would wait for half a second, or not at all.
+/// The bounds of the leader's backoff for an unreachable voter. openraft's default would be half a second, or no wait
+/// at all.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(40);
 
 /// When each voter last answered this process.
 pub(crate) type LastHeard = Arc<Mutex<BTreeMap<VoterId, Mono>>>;
 
-/// Where voters were found that do not listen any more where the ring says: each boot may have another address.
+/// The discovered addresses of voters whose address in the ring is outdated. Each boot may have a new address.
 pub(crate) type Found = Arc<Mutex<BTreeMap<VoterId, FoundAt>>>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct FoundAt {
     address: Address,
-    /// The address in the ring at that time. As soon as the ring has another one, that is newer.
+    /// The ring's address at the time of discovery. The override expires as soon as the ring has a different one.
     instead_of: Option<Address>,
 }
 
-/// What carries requests to voters. Used as `dyn`, as [`Disk`](ringmaster_runtime::env::Disk) is.
+/// Sends requests to voters. Used as `dyn`, like [`Disk`](ringmaster_runtime::env::Disk).
 pub(crate) trait Transport: Send + Sync {
     fn call<'a>(
         &'a self,
@@ -62,7 +63,7 @@ impl<E: Env> Transport for Pool<E, ToVoter, RaftResponse> {
     }
 }
 
-/// The other voters, as Raft gets to them.
+/// Raft's access to the other voters.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) transport: Arc<dyn Transport>,
@@ -71,7 +72,7 @@ pub(crate) struct Network {
     pub(crate) found: Found,
 }
 
-/// One voter, seen from this one.
+/// The Raft client for one other voter.
 pub(crate) struct OtherVoter {
     network: Network,
     voter: VoterId,
@@ -91,13 +92,13 @@ impl Network {
         OtherVoter { network: self.clone(), voter, node: node.clone() }
     }
 
-    /// Says where a voter listens now, whatever the ring says.
+    /// Records a voter's current address, overriding the one in the ring.
     pub(crate) fn found_at(&self, voter: VoterId, address: Address) {
         let instead_of = self.announced(voter);
         self.found.lock().insert(voter, FoundAt { address, instead_of });
     }
 
-    /// Where it was found, unless the ring has said anything else since: each boot announces its own address.
+    /// Returns the voter's discovered address, unless it has announced a new one in the ring since.
     fn address_of(&self, voter: VoterId) -> Option<Address> {
         let announced = self.announced(voter);
         let found = self.found.lock().get(&voter).filter(|found| found.instead_of == announced).cloned();
@@ -116,14 +117,14 @@ impl Network {
 struct NoAnswer;
 
 impl OtherVoter {
-    /// The voter, if it says yes to a question.
+    /// Sends a yes/no request, and returns the voter's ID if it answers yes.
     pub(crate) async fn agrees(self, question: RaftRequest, limit: Duration) -> Option<VoterId> {
         let agreed: Result<(), RPCError<u64, RaftNode, RaftError<u64>>> =
             self.ask(question, limit, |answer| matches!(answer, RaftResponse::Confirmed).then_some(())).await;
         agreed.ok().map(|()| self.voter)
     }
 
-    /// The address in the membership is as old as the vote, so any other goes first.
+    /// The address in the Raft membership dates from when the voter was added, so it is only the fallback.
     fn address(&self) -> Address {
         self.network.address_of(self.voter).unwrap_or_else(|| Address {
             host: self.node.host.clone(),
@@ -142,7 +143,8 @@ impl OtherVoter {
         let request = ToVoter { voter: self.voter, request };
         let answer = self.network.transport.call(&self.address(), &request, limit).await;
         let answer = answer.map_err(|error| match error {
-            // The first has taken its time, and after the second a new connection may well work.
+            // These errors get no backoff: a timeout has already waited, and after a broken connection a new one may
+            // well work.
             CallError::TimedOut | CallError::Broken => RPCError::Network(NetworkError::new(&error)),
             _ => RPCError::Unreachable(Unreachable::new(&error)),
         })?;

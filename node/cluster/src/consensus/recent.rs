@@ -1,5 +1,5 @@
-//! The rings that this voter applied lately, one for each commit. A reader of the newest ring alone may miss some that
-//! did not last, and an auditor wants to see all of them.
+//! The rings that this voter applied recently, one per commit. Polling only the newest ring can miss short-lived ones,
+//! and an auditor needs to see them all.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,15 +7,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use ringmaster_ring::{Ring, RingEpoch};
 
-/// How many are kept.
 const RECENT_RINGS_MAX: usize = 128;
 
-/// Shared between the state machine, which writes, and whoever reports.
+/// Shared between the state machine, which appends, and the code that reports the rings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecentRings(Arc<Mutex<VecDeque<Arc<Ring>>>>);
 
 impl RecentRings {
-    /// Without users: so many rings would hold each change of thousands of them.
+    /// Stores the ring without its users, of which each stored ring could otherwise hold thousands.
     pub(super) fn push(&self, ring: &Ring) {
         let mut rings = self.0.lock();
         if rings.len() == RECENT_RINGS_MAX {
@@ -24,7 +23,7 @@ impl RecentRings {
         rings.push_back(Arc::new(ring.without_users()));
     }
 
-    /// Those above an epoch, in their order.
+    /// Returns the rings after `epoch`, oldest first.
     pub(super) fn after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
         self.0.lock().iter().filter(|ring| ring.epoch > epoch).cloned().collect()
     }

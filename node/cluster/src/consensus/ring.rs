@@ -1,4 +1,5 @@
-//! This process's part in the ring's consensus: it proposes, reads, leads, and moves votes.
+//! This process's Raft node: it proposes commands, exposes the ring and the leadership, and moves votes between
+//! members.
 
 mod pending;
 
@@ -26,14 +27,15 @@ use super::state::StateMachine;
 use super::{AppendResponse, Proposal, RaftNode, Types};
 use crate::peer::{Identity, Pool, Proposed, Purpose, RaftRequest, RaftResponse, ToVoter};
 
-/// A voter that has been silent for this long counts as silent when votes are moved.
+/// When votes are moved, a voter counts as dead if it has not answered for this long.
 const VOTER_SILENT_AFTER: Duration = Duration::from_secs(2);
 /// How long a voter may take to confirm that it still follows the leader.
 const CONFIRM_LIMIT: Duration = Duration::from_millis(200);
 /// How long a proposal waits for its commit.
 const PROPOSAL_LIMIT: Duration = Duration::from_secs(3);
-/// No more proposals are taken while so many entries wait for a quorum. Who gets no answer proposes again, and what is proposed faster than the
-/// disks of others take it would keep them from ever catching up, and every later leader, too.
+/// New proposals are dropped while more than this many entries wait for a quorum. Proposers retry when they get no
+/// answer. If proposals arrived faster than the other voters' disks can write them, those voters would never catch up,
+/// under this leader or any later one.
 const ENTRIES_WAITING_MAX: u64 = 32;
 /// How often the leader checks how much of the log a future voter holds.
 const CATCH_UP_LOOK: Duration = Duration::from_millis(10);
@@ -42,27 +44,27 @@ const CATCH_UP_LOOK: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub struct RaftTiming {
     pub heartbeat_ms: u64,
-    /// A voter that hears of no leader for the sum of both times asks for votes. For the longer time after a sign of a leader, it votes for
-    /// no other process.
+    /// A voter starts a pre-vote after `election_ms_min + election_ms_max` without a message from a leader. For
+    /// `election_ms_max` after such a message, it refuses to vote for another process.
     pub election_ms_min: u64,
     pub election_ms_max: u64,
 }
 
 impl RaftTiming {
-    /// A leader is missed after five to eight heartbeats, or later where its messages came late. That is less than what
-    /// is left of a lease when the leader goes.
+    /// Voters time out after five to eight heartbeat intervals, or later if the leader's messages have been late. That
+    /// is less than the time left on a lease when the leader fails.
     #[must_use]
     pub fn with_heartbeat(heartbeat_ms: u64) -> Self {
         Self { heartbeat_ms, election_ms_min: heartbeat_ms * 2, election_ms_max: heartbeat_ms * 3 }
     }
 
-    /// For so long after a heartbeat, openraft refuses votes. That is as short as it can be: who is elected, and when, is decided by the canvass
-    /// that precedes each election.
+    /// How long openraft refuses votes after a heartbeat. This is as short as possible, because the pre-vote decides
+    /// which voter is elected, and when.
     const fn raft_lease_ms(self) -> u64 {
         self.heartbeat_ms + 2
     }
 
-    /// How long after a heartbeat a vote is surely not refused.
+    /// The time after a heartbeat from which openraft certainly grants votes again.
     pub(super) const fn vote_refusal_ms(self) -> u64 {
         self.raft_lease_ms() + self.heartbeat_ms / 5
     }
@@ -77,7 +79,7 @@ impl Default for RaftTiming {
 /// Whether this process leads the ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// It leads, and has applied an entry of this term.
+    /// This process leads, and has applied an entry of this term.
     Leading {
         term: u64,
     },
@@ -102,7 +104,7 @@ pub enum ConsensusError {
     TooFewLeft,
 }
 
-/// One voter, or a process that may become one.
+/// The Raft node of this process, which is a voter or may become one.
 #[derive(Clone)]
 pub struct Consensus<E: Env> {
     pub(super) env: E,
@@ -115,17 +117,18 @@ pub struct Consensus<E: Env> {
     pub(super) elections: Arc<Elections>,
     last_heard: LastHeard,
     pending: Arc<pending::Pending>,
-    /// Whether Raft's tick runs.
+    /// Whether Raft's tick timer is enabled.
     ticks: watch::Sender<bool>,
-    /// The newest term that this process led, and where its log ended when it first saw itself leading. A leader that
-    /// restarts in its own term leads at once, on a ring that may lack what it committed.
+    /// The newest term that this process led, and its last log index when it first saw itself leading. A leader that
+    /// restarts within its own term leads at once, before it has reapplied the entries that it had committed.
     led_from: Arc<Mutex<Option<(u64, u64)>>>,
-    /// A voter that restarted has forgotten what it promised since its last heartbeat. Until this time it answers no request.
+    /// This voter answers no request until this time. After a restart, it has forgotten its promise not to vote so soon
+    /// after a heartbeat.
     silent_until: Mono,
 }
 
-/// Starts Raft. The future is boxed: the body of an `async fn` would be compiled again, and Raft's core with it, in each crate that has an
-/// [`Env`] of its own.
+/// Starts Raft. The future is boxed: the body of an `async fn` would be compiled again, and Raft's core with it, in
+/// each crate that has an [`Env`] of its own.
 fn start(
     voter: VoterId,
     config: Config,
@@ -151,11 +154,11 @@ impl<E: Env> std::fmt::Debug for Consensus<E> {
 }
 
 impl<E: Env> Consensus<E> {
-    /// Opens the store and joins the other voters. Until this process has a vote it only listens. `supported` is the highest feature level
-    /// of this process: Raft ends once the ring is above it.
+    /// Opens the store and starts Raft. Until this process has a vote, it is passive. `supported` is the highest
+    /// feature level of this process: Raft stops once the ring exceeds it.
     ///
     /// # Errors
-    /// The store cannot be used, belongs to another ring, or to a later version: nothing was changed.
+    /// The store is unusable, belongs to another ring, or was written by a later version. Nothing was changed.
     pub async fn open(
         env: E,
         identity: &Identity,
@@ -218,7 +221,7 @@ impl<E: Env> Consensus<E> {
         self.voter
     }
 
-    /// The sets of voters of which a leader needs a majority each, by this voter's log; none before it took part.
+    /// The voter sets in this voter's log: a leader needs a majority in each. Empty until this voter has joined.
     #[must_use]
     pub fn electorates(&self) -> Vec<BTreeSet<VoterId>> {
         self.store.electorates()
@@ -230,13 +233,14 @@ impl<E: Env> Consensus<E> {
         self.ring.clone()
     }
 
-    /// The ring by all of this voter's log. Nobody may act on it while the ring lives: its last changes may never be committed.
+    /// The ring that results from this voter's entire log. Its last changes may never be committed, so it must not be
+    /// acted on while the ring has a quorum.
     #[must_use]
     pub fn logged_ring(&self, supported: FeatureLevel) -> Option<Arc<Ring>> {
         StateMachine::replay(&self.store, supported)
     }
 
-    /// The rings after an epoch that this voter has applied, one for each commit, as far back as they are kept.
+    /// The rings after `epoch` that this voter has applied, one per commit, as far back as they are retained.
     #[must_use]
     pub fn rings_after(&self, epoch: RingEpoch) -> Vec<Arc<Ring>> {
         self.recent.after(epoch)
@@ -254,7 +258,7 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Proposes a command. Only the ring's leader can.
+    /// Proposes a command. This works only on the leader.
     ///
     /// # Errors
     /// [`ConsensusError::NotLeader`]: the command will not be applied. After any other error it is unknown whether it will be.
@@ -276,8 +280,9 @@ impl<E: Env> Consensus<E> {
         }
         let ring = self.ring.borrow().clone();
         if let Some(Err(rejection @ Rejection::FeatureUnsupported { .. })) = ring.map(|ring| ring.apply(&command)) {
-            // A voter of an older version could not read a command of a later level. And a process that is too old for the ring announces itself
-            // again and again: each entry would be a write to every voter's disk.
+            // Reject this without a log entry. A voter of an older version could not decode a command of a later level.
+            // Also, a process that is too old for the ring keeps announcing itself, and each entry would be a write to
+            // every voter's disk.
             return match self.leadership() {
                 Leadership::Leading { .. } => Ok(Proposed::Rejected(rejection)),
                 Leadership::NotLeading { .. } => Err(ConsensusError::NotLeader),
@@ -311,10 +316,10 @@ impl<E: Env> Consensus<E> {
         self.store.last_log().map_or(0, |id| id.index).saturating_sub(applied)
     }
 
-    /// Returns once a quorum has confirmed, after this call began, that it still follows this leader of `term`. If there is a leader of a
-    /// later term by then, it was elected after the call began.
+    /// Returns once a quorum has confirmed, after this call began, that it still follows this leader of `term`. So any
+    /// leader of a later term was elected after the call began.
     ///
-    /// Raft's own heartbeats would say the same, but a voter does not answer them while it waits for its disk.
+    /// Raft's own heartbeats would prove the same, but a voter does not answer them while it waits for its disk.
     ///
     /// # Errors
     /// No quorum confirmed in time: this process may not lead any more.
@@ -325,12 +330,12 @@ impl<E: Env> Consensus<E> {
         if is_confirmed { Ok(()) } else { Err(ConsensusError::NotLeader) }
     }
 
-    /// Whether a quorum, this process included, agrees to a question.
+    /// Whether a quorum, including this process, answers yes to `question`.
     pub(super) async fn quorum_agrees(&self, question: &RaftRequest, limit: Duration) -> bool {
         self.majority_agrees(None, question, limit).await
     }
 
-    /// The same for a majority of these voters, if any are named.
+    /// Like [`Self::quorum_agrees`], but requires a majority of the voters in `of`, if given.
     async fn majority_agrees(&self, of: Option<&BTreeSet<u64>>, question: &RaftRequest, limit: Duration) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         let configurations = of.map_or(membership.get_joint_config().as_slice(), std::slice::from_ref);
@@ -353,20 +358,21 @@ impl<E: Env> Consensus<E> {
         self.store.vote().map(last) == Some((leader, term))
     }
 
-    /// Whether the disk has no space for this voter's votes and acknowledgements. The voter gives none until there is space.
+    /// Whether the disk is too full to store votes and entries. The voter neither votes nor acknowledges until there is
+    /// space.
     #[must_use]
     pub fn disk_is_full(&self) -> bool {
         self.store.is_full()
     }
 
-    /// Stops Raft's clock while Raft waits for its disk, so that nothing piles up, and while this process has no vote. To be
-    /// called now and then.
+    /// Pauses Raft's tick while the disk is full, so that ticks do not pile up, and while this process has no vote.
+    /// Call this periodically.
     pub fn mind_clock(&self) {
         let runs = !self.disk_is_full() && !self.is_learner();
         self.ticks.send_if_modified(|ran| std::mem::replace(ran, runs) != runs);
     }
 
-    /// Whether this process neither leads nor has a vote by its own log.
+    /// Whether this process neither leads nor is a voter, according to its own log.
     #[must_use]
     pub fn is_learner(&self) -> bool {
         let metrics = self.raft.metrics();
@@ -384,7 +390,7 @@ impl<E: Env> Consensus<E> {
         if self.disk_is_full() && !matches!(request, RaftRequest::Confirm { .. }) {
             return RaftResponse::Unavailable;
         }
-        // Raft may take a while to execute the request, but its leader is there now.
+        // Record contact with the leader on arrival, because Raft may take a while to process the request.
         let is_newest = |vote: Vote<u64>| self.store.vote().is_none_or(|known| vote >= known);
         let answer = match request {
             RaftRequest::Append(request) => {
@@ -429,21 +435,23 @@ impl<E: Env> Consensus<E> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         if self.disk_is_full() && !self.votes_alone(&metrics) {
-            // Raft cannot notice meanwhile that another process leads.
+            // While Raft is blocked on the disk, it cannot notice that another process leads.
             return Leadership::NotLeading { leader: None };
         }
         self.leadership_of(&metrics)
     }
 
-    /// Whether no other process can lead.
+    /// Whether this process is the only voter, so that no other can lead.
     pub(super) fn votes_alone(&self, metrics: &RaftMetrics<u64, RaftNode>) -> bool {
         let mut voters = metrics.membership_config.membership().voter_ids();
         voters.next() == Some(self.voter.0) && voters.next().is_none()
     }
 
-    /// Waits until the leadership differs from `known`. Returns `None` once Raft has ended, as it does when its log cannot be written.
+    /// Waits until the leadership differs from `known`. Returns `None` once Raft has stopped, for example because its
+    /// log cannot be written.
     ///
-    /// For a single caller: a watch wakes several callers in an order that no seed decides, and a simulation has to be repeatable.
+    /// Only one task may call this. A watch channel wakes several waiters in an order that the simulation's seed does
+    /// not control, and simulations must be repeatable.
     pub async fn leadership_changed(&self, known: Leadership) -> Option<Leadership> {
         let mut metrics = self.raft.metrics();
         loop {
@@ -459,7 +467,7 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Whether a voter answered lately. This process itself always counts as alive.
+    /// Whether a voter answered recently. This process itself always counts as alive.
     #[must_use]
     pub fn is_alive(&self, voter: VoterId) -> bool {
         self.has_answered(voter, VOTER_SILENT_AFTER)
@@ -470,8 +478,8 @@ impl<E: Env> Consensus<E> {
         voter == self.voter || heard.is_some_and(|at| self.env.now() < at.plus(within))
     }
 
-    /// Finishes a membership change that was interrupted, by a time limit or by the end of the leader. Until then the former voters are
-    /// needed as well, to no use. Returns whether there was such a change.
+    /// Finishes a membership change that a timeout or a leader failure interrupted. Until then, commits needlessly
+    /// require a majority of the old voters too. Returns whether there was such a change.
     ///
     /// # Errors
     /// As [`Self::move_vote`].
@@ -482,7 +490,7 @@ impl<E: Env> Consensus<E> {
         change.await.map(|_| true).map_err(|error| ConsensusError::Stopped(error.to_string()))
     }
 
-    /// Who votes once the vote has moved that is on its way, if one is.
+    /// The new voter set of the membership change in progress, if any.
     #[must_use]
     pub fn voters_to_come(&self) -> Option<BTreeSet<VoterId>> {
         let metrics = self.raft.metrics();
@@ -491,10 +499,10 @@ impl<E: Env> Consensus<E> {
         Some(voters.iter().copied().map(VoterId).collect())
     }
 
-    /// Moves one vote. Only the ring's leader can.
+    /// Moves one vote. This works only on the leader.
     ///
     /// # Errors
-    /// The membership was not changed, or it is unknown whether it was: the ring's `voters` say which of the two.
+    /// The membership was not changed, or the outcome is unknown. The ring's `voters` show whether it changed.
     pub async fn move_vote(&self, step: VoteMove, address: &Address) -> Result<(), ConsensusError> {
         let (mut voters, mut learners): (BTreeSet<u64>, BTreeSet<u64>) = {
             let metrics = self.raft.metrics();
@@ -507,7 +515,7 @@ impl<E: Env> Consensus<E> {
             learners.remove(&to.0);
         }
         if !learners.is_empty() {
-            // A learner that went away while it caught up would be sent the log for ever.
+            // Remove old learners, or the leader would keep sending its log to one that disappeared while catching up.
             let forget = self.raft.change_membership(ChangeMembers::RemoveNodes(learners), false);
             forget.await.map_err(|e| stopped(&e))?;
         }
@@ -525,8 +533,9 @@ impl<E: Env> Consensus<E> {
                 voters.remove(&from.0);
             }
         }
-        // A voter counts as alive for a while after its end, and seconds may have passed since the step was chosen. From the next entry on the
-        // ring needs a majority of these voters, and cannot go back.
+        // Check again that a majority of the new voters answers. A dead voter counts as alive for a while, and seconds
+        // may have passed since the step was chosen. From the next entry on, the ring needs that majority and cannot
+        // roll back.
         let question = RaftRequest::Confirm { leader: self.voter, term: self.raft.metrics().borrow().current_term };
         if !self.majority_agrees(Some(&voters), &question, CONFIRM_LIMIT).await {
             return Err(ConsensusError::TooFewLeft);
@@ -535,11 +544,11 @@ impl<E: Env> Consensus<E> {
         change.await.map(|_| ()).map_err(|e| stopped(&e))
     }
 
-    /// Waits until a future voter holds the log up to `index`: the vote of a process that holds nothing counts for no
-    /// commit.
+    /// Waits until a future voter holds the log up to `index`. A voter that lacks the log cannot help to commit
+    /// anything.
     ///
-    /// This is not left to Raft, which would accept a voter that lacks a few entries. It would also wait on the watch on which other tasks
-    /// wait, and these are woken in an order that no seed decides.
+    /// openraft's own wait would accept a voter that lacks a few entries. It would also share a watch channel with
+    /// other tasks, whose wake-up order the simulation's seed does not control.
     async fn until_it_holds(&self, voter: VoterId, index: u64) -> Result<(), ConsensusError> {
         loop {
             let held = {
@@ -555,12 +564,12 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Notes where a voter listens now, although the ring says something else. The note counts until the ring changes what it says.
+    /// Records a voter's current address, overriding the one in the ring until that changes.
     pub fn found_at(&self, voter: VoterId, address: Address) {
         self.network.found_at(voter, address);
     }
 
-    /// Whether a majority of the voters that this process knows has answered it lately.
+    /// Whether a majority of the known voters has answered this process recently.
     pub(super) fn hears_majority(&self) -> bool {
         self.majority_has_answered(VOTER_SILENT_AFTER)
     }
@@ -572,7 +581,7 @@ impl<E: Env> Consensus<E> {
         is_quorum(membership.get_joint_config(), &alive)
     }
 
-    /// A leader counts as leading once it has applied what was in its log when it began to lead.
+    /// A leader counts as leading once it has applied all entries that its log held when it began to lead.
     fn leadership_of(&self, metrics: &RaftMetrics<u64, RaftNode>) -> Leadership {
         let term = metrics.current_term;
         if metrics.state != ServerState::Leader {
@@ -591,15 +600,15 @@ impl<E: Env> Consensus<E> {
         }
     }
 
-    /// Why Raft ended by itself. `None` while it runs.
+    /// The error that stopped Raft, or `None` while it runs.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string)
     }
 
-    /// Ends Raft's tasks. The store stays as it is.
+    /// Stops Raft's tasks, and leaves the store unchanged.
     pub async fn stop(&self) {
-        // This fails only if one of the tasks had ended before.
+        // This fails only if one of the tasks has already stopped.
         drop(self.raft.shutdown().await);
     }
 }

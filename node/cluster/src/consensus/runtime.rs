@@ -1,4 +1,4 @@
-//! Tokio for openraft, with more patience, and with a tick that can be stopped.
+//! The Tokio runtime adapter for openraft, with longer timeouts and a tick that can be paused.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,12 +8,12 @@ use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, TokioRuntime};
 use tokio::sync::watch;
 
-/// How long a voter may take to answer. openraft would give it no longer than a heartbeat, and ask again from the
-/// start: a voter with a slow disk would never be done, and nothing would be committed.
+/// How long a voter may take to answer. openraft would time out after one heartbeat interval and resend the request, so
+/// a voter with a slow disk would never finish, and nothing would be committed.
 pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
-    /// Whether Raft's tick runs. openraft's own switch leaves its timer running, which wakes an idle process.
+    /// Whether Raft's tick is enabled. openraft's own switch leaves its timer running, which wakes an idle process.
     pub(super) static TICKS: Option<watch::Receiver<bool>>;
 }
 
@@ -70,7 +70,7 @@ impl AsyncRuntime for PatientTokio {
         TokioRuntime::is_panic(join_error)
     }
 
-    /// Only for openraft's elections by timeout, which are switched off.
+    /// Only used for openraft's election timeout, which is disabled.
     fn thread_rng() -> Self::ThreadLocalRng {
         TokioRuntime::thread_rng()
     }

@@ -1,4 +1,4 @@
-//! Raft's state machine: the ring. Every applied entry leads to a new document, which is published at once.
+//! Raft's state machine, which holds the ring. Each applied entry produces a new ring, which is published at once.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::log::{RaftStore, RaftStoreError, StoredSnapshot};
 use super::recent::RecentRings;
 use super::{CommandOutcome, RaftNode, Types};
 
-/// The ring as it is after the last applied entry.
+/// Receives the ring as of the last applied entry.
 type Newest = watch::Receiver<Option<Arc<Ring>>>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl StateMachine {
         supported: FeatureLevel,
     ) -> Result<(Self, Newest), RaftStoreError> {
         let stored = store.snapshot().map(|snapshot| wire::decode::<State>(&snapshot.data));
-        // Without it the ring would be empty, and the log that led to it is purged.
+        // An unreadable snapshot is an error: the log before it is purged, so the ring could not be rebuilt.
         let state =
             stored.transpose().map_err(|_| RaftStoreError::OtherFormat { what: "snapshot" })?.unwrap_or_default();
         state.check_supported(supported)?;
@@ -59,7 +59,7 @@ impl StateMachine {
         Ok((Self { store, state, published, recent, supported }, ring))
     }
 
-    /// The ring that all of the store's log leads to, whether its last entries were committed or not.
+    /// Builds the ring from all entries in the store, including uncommitted ones.
     pub(crate) fn replay(store: &RaftStore, supported: FeatureLevel) -> Option<Arc<Ring>> {
         let (mut machine, _) = Self::open(store.clone(), RecentRings::default(), supported).ok()?;
         for entry in store.entries_after(machine.state.last_applied.map(|applied| applied.index)) {
@@ -69,7 +69,7 @@ impl StateMachine {
     }
 
     /// # Errors
-    /// The entry leads to a ring that this process does not understand. It is not published.
+    /// The entry produces a ring whose feature level this process does not support. That ring is not published.
     fn apply_entry(&mut self, entry: Entry<Types>) -> Result<CommandOutcome, TooNew> {
         self.state.last_applied = Some(entry.log_id);
         let epoch = self.state.ring.as_ref().map_or(RingEpoch(0), |ring| ring.epoch);
@@ -187,7 +187,7 @@ fn into_snapshot(stored: StoredSnapshot) -> Snapshot<Types> {
     Snapshot { meta: stored.meta, snapshot: Box::new(Cursor::new(stored.data)) }
 }
 
-/// Keeps the state as it was when the builder was made.
+/// Holds the state as of the builder's creation.
 #[derive(Debug)]
 pub(crate) struct SnapshotBuilder {
     store: RaftStore,

@@ -1,7 +1,7 @@
-//! How the leader tells all members of a new ring (ADR 0031).
+//! Sends each new ring from the leader to all members (ADR 0031).
 //!
-//! A member gets the difference from the ring that it was last sent, and the whole ring only if it lacks that one. Each
-//! message is encoded once. One is under way to a member at a time, so a slow member gets several commits in one.
+//! A member gets a delta from the ring that it was last sent, and the whole ring only if it lacks that base. Each
+//! message is encoded once. Only one message per member is in flight, so a slow member gets several commits in one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use crate::peer::{CallError, Request, Response, RingDelta, RingNews};
 
 /// How long a member may take to receive a ring.
 const NEWS_LIMIT: Duration = Duration::from_secs(1);
-/// How often a ring is sent to a member while the connection to it breaks. After that, the member has to pull it.
+/// How many times to try sending a ring when the connection breaks or times out. After that, the member has to pull it.
 const NEWS_TRIES: u8 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Broadcast {
     newest: Option<Arc<Ring>>,
-    /// The messages that carry the newest ring, by the epoch of their base. The whole ring has no base.
+    /// The encoded messages for the newest ring, keyed by the delta's base epoch. `None` is the key of the whole ring.
     encoded: BTreeMap<Option<RingEpoch>, Vec<u8>>,
-    /// The members for which a task is sending.
+    /// The members to which a task is currently sending.
     recipients: BTreeMap<Address, Recipient>,
 }
 
@@ -41,7 +41,7 @@ impl Broadcast {
         self.newest.replace(Arc::clone(ring)).unwrap_or_else(|| Arc::clone(ring))
     }
 
-    /// The newest ring and its message for a member that has `base`. `None` if there is no try left.
+    /// Returns the newest ring and its message for a member that has `base`, or `None` if no tries are left.
     fn next_try(&mut self, to: &Address, base: Option<&Ring>, leader: MemberId) -> Option<(Arc<Ring>, Vec<u8>)> {
         let (recipient, ring) = (self.recipients.get_mut(to)?, self.newest.clone()?);
         recipient.tries_left = recipient.tries_left.checked_sub(1)?;
@@ -64,7 +64,7 @@ impl Broadcast {
 }
 
 impl<E: Env> Control<E> {
-    /// Sends the newest ring to every member, if this one leads. Otherwise notes it as the base of a later delta.
+    /// Sends the newest ring to every member if this one leads. Otherwise only records it as the base of a later delta.
     pub(super) fn tell_everybody(self: &Arc<Self>) {
         let Some(ring) = self.view.ring() else { return };
         let mut broadcast = self.broadcast.lock();
@@ -74,7 +74,7 @@ impl<E: Env> Control<E> {
         }
         let mut members: Vec<&Member> =
             ring.members.iter().filter(|(id, _)| **id != self.identity.member).map(|(_, member)| member).collect();
-        // Clients may be waiting for the members of a shard that has changed.
+        // Send to the members of changed shards first, because clients may be waiting for them.
         members.sort_by_cached_key(|member| member.shard.is_none_or(|id| base.shards.get(&id) == ring.shards.get(&id)));
         for presence in members.into_iter().filter_map(|member| member.present.as_ref()) {
             let reads_deltas = ring.has(Feature::LargeRings) && presence.feature_level.has(Feature::LargeRings);
@@ -85,7 +85,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Sends until a member has the newest ring. This runs on the control thread, as `tell_everybody` does.
+    /// Sends until the member at `to` has the newest ring. This runs on the control thread, like `broadcast_ring`.
     async fn tell(self: Arc<Self>, to: Address, base: Arc<Ring>) {
         let mut base = Some(base);
         while self.leads() {

@@ -1,8 +1,10 @@
-//! Carries out what the replica core decides: every input goes through [`Driver::handle`], which does at once what the core asks for.
+//! The I/O driver of the replica core. Every input goes through [`Driver::handle`], which immediately executes the
+//! core's outputs.
 //!
-//! One lock covers the core and the execution of its outputs: what the core has decided is done before it takes the next input. Serving
-//! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and once per batch of writes and per acknowledgement. No thread
-//! waits for a command to end while it holds the lock, because Raft and the leases need it.
+//! One lock covers the core and the execution of its outputs, so they are executed before the next input. Serving
+//! threads read the gate, and take that lock only for INFO, ROLE and WAIT, and once per batch of writes and per
+//! acknowledgement. No thread waits for a command to finish while it holds the lock, because Raft and the leases need
+//! it.
 
 mod check;
 mod disk;
@@ -30,10 +32,10 @@ use super::moves::Moves;
 use super::view::KnownRing;
 use crate::replication::{CheckCounters, DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 
-/// How long a barrier leaves a lane alone that a suspended script holds.
+/// How long a barrier waits before it retries a lane that a suspended script holds.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 
-/// What the driver asks of the tasks that talk to the ring.
+/// A request from the driver to the ring's leader, sent by a background task.
 #[derive(Debug)]
 pub enum RingRequest {
     AskLease { ask: AskId, shard: ShardId, epoch: ShardEpoch, holder: Holder },
@@ -41,7 +43,7 @@ pub enum RingRequest {
     Suspect(Suspicion),
 }
 
-/// The parts of a driver.
+/// The arguments of [`Driver::new`].
 pub struct DriverParts<E: Env> {
     pub env: E,
     pub holder: Holder,
@@ -55,13 +57,14 @@ pub struct DriverParts<E: Env> {
     /// Makes clients' writes wait for this long.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
     pub errands: mpsc::UnboundedSender<RingRequest>,
-    /// Drops all data of a member that serves nobody, and returns once the memory is free: other data is to take its place.
+    /// Frees all data of a member that is not serving. Returns once the memory is free, because new data will replace
+    /// it.
     pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
-    /// Ends the process, because its data is not what it should be. The next process begins without data.
+    /// Exits the process because its data is inconsistent. The next process starts without data.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
 }
 
-/// One member's replica core, with everything that it controls.
+/// One member's replica core, together with the resources that it controls.
 pub struct Driver<E: Env> {
     env: E,
     holder: Holder,
@@ -75,9 +78,9 @@ pub struct Driver<E: Env> {
     graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
     fatal: Box<dyn Fn(&str) + Send + Sync>,
     following: watch::Sender<Option<Following>>,
-    /// The streams to replicas. The core says which one is in use for each replica; the others are about to end.
+    /// The streams to replicas. The core picks the active one for each replica, and the others are about to close.
     streams: Mutex<BTreeMap<(Holder, StreamId), ReplicaStream>>,
-    /// How many others read the log: see [`LogKept`].
+    /// How many other readers, such as backups and exports, use the log: see [`LogGuard`].
     log_readers: AtomicUsize,
     /// Whether anything but the disk reads the log, or may soon.
     has_readers: AtomicBool,
@@ -85,17 +88,19 @@ pub struct Driver<E: Env> {
     memory: memory::OwnMemory,
     moves: Moves,
     activity: ticks::Activity,
-    /// The stream whose walk may be applied now. It is borrowed while a piece of the walk is applied, so that it cannot change meanwhile.
+    /// The stream whose full sync may be applied now. It is borrowed while a chunk is applied, so that it cannot change
+    /// meanwhile.
     walking: watch::Sender<Option<StreamId>>,
-    /// Where acknowledgements on the stream from the primary go.
+    /// The channel for sending acknowledgements to the primary, and the stream that it belongs to.
     acks: Mutex<Option<(StreamId, mpsc::UnboundedSender<ReplicaFrame>)>>,
     appended: Arc<Notify>,
-    /// The same, only for appends of threads that have no batches.
+    /// Like `appended`, but only for appends by threads that do not batch their writes.
     appended_unbatched: Arc<Notify>,
     committed_moved: Arc<Notify>,
-    /// Replies have begun to wait for replicas. One task listens, so a notification is kept until it does.
+    /// Notified when replies start to depend on replicas' acknowledgements. Only one task waits on it, so the
+    /// notification is stored until it does.
     acks_wait: Notify,
-    /// Whether the log has grown since the core was told of it.
+    /// Whether the log has grown since its end was last reported to the core.
     log_grew: Arc<AtomicBool>,
     /// Whether a serving thread has writes in a batch that it has not announced yet.
     has_batch: Arc<AtomicBool>,
@@ -107,7 +112,7 @@ pub struct Driver<E: Env> {
     myself: Weak<Self>,
 }
 
-/// A stream that the core wants from a primary.
+/// A replication stream that the core wants this member to open to a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Following {
     pub(crate) stream: StreamId,
@@ -117,16 +122,16 @@ pub(crate) struct Following {
     pub(crate) may_discard: bool,
 }
 
-/// What is left to do once the core's lock is released.
+/// Work that remains after the core's lock is released.
 #[derive(Default)]
 struct Left {
-    /// The serving threads that wait have something to look at.
+    /// Serving threads that wait for the gate must be woken.
     wake: bool,
-    /// The caller may apply the records that it described.
+    /// The caller may apply the records that its input described.
     apply: bool,
 }
 
-/// Data that this member receives.
+/// Measures the progress of an incoming full sync or slot import.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SyncMeter {
     started: Mono,
@@ -173,8 +178,8 @@ impl<E: Env> Driver<E> {
         let (acks, batched) = (Arc::clone(&gate), Arc::clone(&has_batch));
         engine.log().on_append(Box::new(move |is_kept| {
             grew.store(true, Ordering::Release);
-            // If no replica reads the log and no reply waits for one, there is no task to wake. If that changed just now, the next tick of
-            // the control plane makes up for it.
+            // If no replica reads the log and no reply waits for a replica, there is no task to wake. If that has just
+            // changed, the control plane's next tick catches up.
             if !is_kept && acks.acks_at_primary() {
                 return;
             }
@@ -222,13 +227,13 @@ impl<E: Env> Driver<E> {
         })
     }
 
-    /// Passes an input to the core and does what the core asks for. Returns whether the caller may apply the records that the input
-    /// described.
+    /// Passes an input to the core and executes its outputs. Returns whether the caller may apply the records that the
+    /// input described.
     pub fn handle(&self, input: Input) -> bool {
         self.handle_with(|| input)
     }
 
-    /// As [`Self::handle`], with an input that is read while the core is locked.
+    /// Like [`Self::handle`], but builds the input while the core is locked.
     fn handle_with(&self, input: impl FnOnce() -> Input) -> bool {
         let mut replica = self.replica.lock();
         let Some(core) = replica.as_mut() else { return false };
@@ -329,7 +334,7 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Does work that has to wait for running commands, on a thread of its own, and passes the outcome to the core.
+    /// Runs `work`, which may wait for running commands, on a blocking thread, and passes its result to the core.
     pub(super) fn apart(&self, work: impl FnOnce(&Self) -> Input + Send + 'static) {
         let myself = Weak::clone(&self.myself);
         self.env.spawn_blocking(move || {
@@ -339,7 +344,7 @@ impl<E: Env> Driver<E> {
         });
     }
 
-    /// Has the requests that wait look again whether they may run.
+    /// Wakes waiting requests, so that they check again whether they may run.
     pub(super) fn wake_clients(&self) {
         (self.wake)();
     }
@@ -352,14 +357,14 @@ impl<E: Env> Driver<E> {
     /// Sends a frame to the primary.
     pub(crate) fn reply(&self, stream: StreamId, frame: ReplicaFrame) {
         if let Some((_, acks)) = self.acks.lock().as_ref().filter(|(of, _)| *of == stream) {
-            // The stream may have broken. The next stream acknowledges anew.
+            // The stream may have broken. The next stream acknowledges again.
             drop(acks.send(frame));
         }
     }
 
     fn order(&self, replica: Holder, stream: StreamId, output: Output) {
         if let Some(stream) = self.streams.lock().get(&(replica, stream)) {
-            // The stream may have broken: the replica connects anew.
+            // The stream may have broken, in which case the replica reconnects.
             drop(stream.orders.send(Order::Core(output)));
         }
     }
@@ -373,14 +378,15 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Tells the core how far the log has grown, if it has.
+    /// Reports the end of the log to the core, if the log has grown.
     pub fn tell_log_end(&self) {
         if self.log_grew.swap(false, Ordering::AcqRel) {
             self.handle_with(|| Input::LogEnd(self.engine.log().end().seq));
         }
     }
 
-    /// Has the writes of serving threads sent to the replicas. Without replicas it commits them, and wakes no other thread for that.
+    /// Triggers the replication of the serving threads' batched writes. Without replicas, commits them directly and
+    /// wakes no other thread.
     pub(crate) fn announce_batch(&self) {
         if !self.has_batch.swap(false, Ordering::AcqRel) {
             return;
@@ -399,17 +405,17 @@ impl<E: Env> Driver<E> {
         news_of(&self.appended)
     }
 
-    /// Completes when the committed mark has moved after the call.
+    /// Completes the next time the committed sequence changes.
     pub(crate) fn committed_news(&self) -> impl Future<Output = ()> + Send + use<E> {
         news_of(&self.committed_moved)
     }
 
-    /// Tells the core of every unbatched append at once, if replies wait for replicas. Otherwise the control plane's tick does. Runs on the thread of
-    /// the streams.
+    /// Reports each unbatched append to the core immediately, while replies wait for replicas. Otherwise the control
+    /// plane's tick reports them. Runs on the replication thread.
     pub async fn watch_log(self: Arc<Self>) {
         loop {
             if self.gate.acks_at_primary() {
-                // Being woken by each write would cost a serving thread more than most writes do.
+                // Waking this task for each write would cost a serving thread more than most writes do.
                 self.acks_wait.notified().await;
                 continue;
             }
@@ -428,26 +434,26 @@ impl<E: Env> Driver<E> {
         self.inspect(|replica| replica.history().clone()).unwrap_or_default()
     }
 
-    // ---- what the stream from the primary needs
+    // ---- used by the stream from the primary
 
     pub(crate) fn following(&self) -> watch::Receiver<Option<Following>> {
         self.following.subscribe()
     }
 
-    /// Completes when the walk of a stream may be applied: the former data is dropped first. Never completes if the core wants another
-    /// stream.
+    /// Completes once the old data is discarded and the stream's full sync may be applied. Never completes if the core
+    /// wants another stream.
     pub(crate) async fn walk_begins(&self, stream: StreamId) {
         // The sender lives as long as this driver.
         drop(self.walking.subscribe().wait_for(|walking| *walking == Some(stream)).await);
     }
 
-    /// Applies a piece of a walk, unless the core has ended that walk meanwhile.
+    /// Applies a chunk of a full sync, unless the core has cancelled that sync.
     pub(crate) fn while_walking<T>(&self, stream: StreamId, apply: impl FnOnce(&Engine) -> T) -> Option<T> {
         let walking = self.walking.borrow();
         (*walking == Some(stream)).then(|| apply(&self.engine))
     }
 
-    /// Ends the process.
+    /// Exits the process.
     pub(crate) fn fail(&self, why: &str) {
         (self.fatal)(why);
     }
@@ -479,8 +485,8 @@ impl<E: Env> Driver<E> {
         *self.sync.lock() = None;
     }
 
-    /// Ends this member's part for good: from here on it serves no client and takes no records. Returns what the data holds. To be called
-    /// once the tasks that apply records have ended. It waits for commands that still run.
+    /// Permanently stops this member from serving clients and applying records, and returns the log history of its
+    /// data. Call this after the tasks that apply records have stopped. Waits for running commands.
     pub fn end(&self) -> Held {
         let Some(core) = self.fall_silent() else { return Held::default() };
         core.into_held(self.wait_for_commands()).unwrap_or_else(|| {
@@ -489,7 +495,7 @@ impl<E: Env> Driver<E> {
         })
     }
 
-    /// Returns the end of the log once every command has ended that ran when this was called.
+    /// Waits for all currently running commands, and returns the end of the log.
     fn wait_for_commands(&self) -> Seq {
         loop {
             match self.engine.barrier() {
@@ -499,7 +505,7 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    // ---- what every thread may read
+    // ---- accessors for any thread
 
     pub fn env(&self) -> &E {
         &self.env
@@ -525,12 +531,12 @@ impl<E: Env> Driver<E> {
         &self.moves
     }
 
-    /// The shard of which this member holds a copy, by the ring.
+    /// The shard of which this member holds a copy, according to the ring.
     pub(crate) fn shard(&self) -> Option<ShardId> {
         self.view.ring()?.members.get(&self.holder.member)?.shard
     }
 
-    /// Reads from the core; `None` at a witness. The read must be short, because everything else waits meanwhile.
+    /// Reads from the core, or returns `None` on a witness. `read` must be quick, because it holds the core's lock.
     pub fn inspect<T>(&self, read: impl FnOnce(&MemberCore) -> T) -> Option<T> {
         self.replica.lock().as_ref().map(read)
     }
@@ -540,7 +546,7 @@ impl<E: Env> Driver<E> {
         self.sync.lock().map(|sync| sync.progress(self.env.now()))
     }
 
-    /// What INFO, ROLE and WAIT tell clients of replication.
+    /// The replication state that INFO, ROLE and WAIT report.
     pub fn replication(&self) -> Replication {
         self.tell_log_end();
         let of_shard = self.inspect(|replica| (replica.replicas(), replica.sync_state() == SyncState::Following));
@@ -601,7 +607,7 @@ mod tests {
         let ((runs, running), (end, ended)) = (channel(), channel::<()>());
         let executing = Arc::clone(&engine);
         let command = std::thread::spawn(move || {
-            // The permit is asked for while the lane is held.
+            // The engine calls `permit` while it holds the lane.
             let permit = |_| {
                 runs.send(()).unwrap();
                 ended.recv().is_ok()

@@ -1,4 +1,5 @@
-//! The replica core's errands: leases, reports and proposals, each a task of its own, none of which waits for another.
+//! Sends the replica core's lease requests, failure reports and proposals to the leader. Each runs in its own task, so
+//! that none waits for another.
 
 mod throttle;
 
@@ -14,7 +15,8 @@ use self::throttle::{REPEAT_AFTER, Throttle, backoff_max};
 use super::{Control, RingRequest};
 use crate::peer::{LeaseAsk, Request, Response};
 
-/// How often one request for a lease is sent, and the pause between. Together less than the core waits before the next.
+/// How many times a lease request is sent, and the delay between tries. In total they take less time than the core
+/// waits before its next request.
 const LEASE_TRIES: usize = 3;
 const LEASE_PAUSE: Duration = Duration::from_millis(5);
 
@@ -35,7 +37,7 @@ impl<E: Env> Control<E> {
                 let _under_way = under_way;
                 match errand {
                     RingRequest::Propose(command) => {
-                        // What came of it shows in the ring; an answer alone would not be an outcome.
+                        // The core learns the outcome from the ring. The reply alone does not count as an outcome.
                         let proposed = control.propose_once(command.clone()).await;
                         tracing::info!(?command, ?proposed, "proposed");
                     }
@@ -46,7 +48,7 @@ impl<E: Env> Control<E> {
                     RingRequest::Suspect(suspicion) => {
                         if control.ask_leader(&Request::Suspect(suspicion)).await.is_some() {
                             throttle.lock().end_backoff();
-                            // The leader remembers it for longer than this.
+                            // Suppress repeats for a while. The leader remembers the report for longer than this.
                             control.env.sleep(REPEAT_AFTER).await;
                         }
                     }
@@ -61,9 +63,9 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Asks the ring's leader, and again at once where nobody leads at the moment or the leader has not caught up: clients
-    /// wait. A lease runs from when its request was made, so what comes late is only shorter. None if no lease was
-    /// granted, and then the core asks anew.
+    /// Requests a lease from the leader. Retries quickly if there is no leader or it has not caught up, because clients
+    /// are waiting. A lease counts from the time of the request, so a late grant is merely shorter. Returns `None` if
+    /// no lease was granted, and the core then asks again.
     async fn ask_for_lease(self: &Arc<Self>, ask: AskId, request: LeaseAsk) -> Option<Input> {
         for _ in 0..LEASE_TRIES {
             let answer = if self.leads() {

@@ -1,5 +1,6 @@
-//! FLUSHALL and FLUSHDB of slots that have just left this shard. A client flushes one primary after the other, and slots that move in between would
-//! keep their keys. So their former primary has their new one flush them, unless a client has flushed them there.
+//! Extends FLUSHALL and FLUSHDB to slots that recently migrated away from this shard. A client flushes the primaries
+//! one by one, so a slot that migrates in between would keep its keys. The old primary therefore asks the new one to
+//! flush those slots, unless a client has already flushed them there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,27 +16,28 @@ use tokio::sync::oneshot;
 use super::{Control, Driver};
 use crate::peer::{FlushSlots, Request, Response};
 
-/// How long a shard may take to flush slots for another one, how long all of them may take, and the pause before one is asked again.
+/// The timeout for one shard's flush, the timeout for all shards together, and the delay before a retry.
 pub(super) const FLUSH_LIMIT: Duration = Duration::from_millis(500);
 pub(super) const FLUSHES_LIMIT: Duration = Duration::from_secs(5);
 pub(super) const FLUSH_AGAIN: Duration = Duration::from_millis(5);
 
-/// Requests have numbers, so that one that comes late removes nothing that was written since.
+/// Numbers flush requests, so that a delayed request cannot delete data that was written since.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
     last_asked: AtomicU64,
-    /// The last that was carried out for each process of other shards.
+    /// The number of the last executed request, for each requesting process.
     last_done: Mutex<BTreeMap<Holder, u64>>,
 }
 
 impl<E: Env> Driver<E> {
-    /// Slots that a client means, too, which flushes this shard: they left it a moment ago.
+    /// The slots that recently left this shard, which a client's flush must cover too.
     pub fn slots_that_left(&self) -> Vec<SlotRange> {
         let now = self.env().now();
         self.inspect(|replica| replica.slots_that_left(now)).unwrap_or_default()
     }
 
-    /// Flushes slots, if this member serves them in the epoch that the request names. Returns the record that has to be kept.
+    /// Flushes slots, if this member serves them in the request's epoch. Returns the sequence that must be committed
+    /// before replying.
     fn flush_slots(&self, from: Holder, asked: &FlushSlots) -> Option<Seq> {
         let FlushSlots { slots, db, epoch, number } = asked;
         let mut flushed_for = self.moves().flushes.last_done.lock();
@@ -61,8 +63,8 @@ impl<E: Env> Driver<E> {
 }
 
 impl<E: Env> Control<E> {
-    /// Flushes databases (`None` for all) in slots that have left this shard, wherever they are now. Returns whether
-    /// that is done.
+    /// Flushes databases (`None` for all) in slots that have left this shard, on their current owners. Returns whether
+    /// that succeeded.
     pub async fn flush_elsewhere(&self, left: Vec<SlotRange>, databases: Vec<Option<Database>>) -> bool {
         for db in databases {
             if !self.flush_one_elsewhere(left.clone(), db).await {
@@ -95,7 +97,7 @@ impl<E: Env> Control<E> {
         let number = self.driver.moves().flushes.last_asked.fetch_add(1, Ordering::Relaxed) + 1;
         let asked = FlushSlots { slots, db, epoch: shard.epoch, number };
         if shard.primary == self.driver.holder() {
-            // They have come back.
+            // The slots have migrated back to this shard.
             return self.flush_for(shard.primary, asked).await;
         }
         let Some(address) = self.address_of(shard.primary.member) else { return false };
@@ -103,18 +105,20 @@ impl<E: Env> Control<E> {
         matches!(answer, Ok(Response::Flushed(true)))
     }
 
-    /// Flushes slots of this shard for a member of another one. Says whether that was done and is kept.
+    /// Flushes slots of this shard on behalf of another shard's member. Returns whether the flush was executed and
+    /// committed.
     pub(super) async fn flush_for(&self, from: Holder, asked: FlushSlots) -> bool {
         let (epoch, driver, (tell, told)) = (asked.epoch, Arc::clone(&self.driver), oneshot::channel());
         self.env.spawn_blocking(move || {
-            // Whoever asked may have hung up.
+            // The requester may have disconnected.
             let _ = tell.send(driver.flush_slots(from, &asked));
         });
         let Ok(Some(seq)) = told.await else { return false };
         self.is_kept(seq, epoch).await
     }
 
-    /// Waits until every copy in sync holds a record, or this member serves the epoch no more. Says whether the record is kept.
+    /// Waits until every in-sync copy holds the record, or this member stops serving `epoch`. Returns whether the
+    /// record was committed while this member still serves.
     pub(super) async fn is_kept(&self, seq: Seq, epoch: ShardEpoch) -> bool {
         loop {
             let news = self.driver.committed_news();

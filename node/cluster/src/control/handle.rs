@@ -1,4 +1,4 @@
-//! The control plane for serving threads: their calls become tasks of the control thread.
+//! The serving threads' handle to the control plane. Their calls run as tasks on the control thread.
 
 use std::sync::{Arc, Weak};
 
@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::Control;
 
-/// It does not keep the member alive, because the member holds the server.
+/// Holds only a weak reference to the member, because the member owns the server that owns this handle.
 #[derive(Debug)]
 pub struct ControlHandle {
     control: Weak<Control<RealEnv>>,
@@ -19,7 +19,7 @@ pub struct ControlHandle {
 }
 
 impl ControlHandle {
-    /// `runtime` is the control thread's.
+    /// `runtime` must be the control thread's runtime.
     pub fn new(control: &Arc<Control<RealEnv>>, runtime: Handle) -> Self {
         Self { control: Arc::downgrade(control), runtime }
     }

@@ -1,4 +1,4 @@
-//! What a member answers to its peers.
+//! Handles requests from other members.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,7 +69,7 @@ impl<E: Env> Control<E> {
         ProbeReport::Alive { boot: self.identity.boot, shard_epoch, position }
     }
 
-    /// Asks a member how it is.
+    /// Checks whether a member is alive, and gets its log position.
     pub(super) async fn probe(&self, member: MemberId) -> ProbeReport {
         if member == self.identity.member {
             return self.own_report();
@@ -82,7 +82,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Asks another member to probe one.
+    /// Asks `other` to probe `member`.
     pub(super) async fn probe_through(&self, other: MemberId, member: MemberId) -> ProbeReport {
         let Some(address) = self.address_of(other) else { return ProbeReport::Silent };
         match self.peers.call(&address, &Request::ProbeFor { member }, PROBE_LIMIT * 2).await {

@@ -9,7 +9,7 @@ use ringmaster_runtime::env::Env;
 use super::{Control, TICK};
 
 impl<E: Env> Control<E> {
-    /// Called for each new ring. Every member keeps the time, because any may lead when it is over.
+    /// Called for each new ring. Every member runs the timer, because any of them may be the leader when it expires.
     pub(super) fn limit_hold(self: &Arc<Self>, ring: &Ring) {
         let Some(following) =
             ring.settings.following.as_ref().filter(|following| following.stage == FollowStage::Holding)

@@ -1,6 +1,7 @@
-//! The duty of the ring's leader: grant leases, notice the dead, promote, move votes, and tell everybody the ring.
+//! The leader's work: granting leases, detecting dead members, promoting replicas, moving votes, and broadcasting the
+//! ring.
 //!
-//! Any voter may come to lead. The leader core of a member that does not lead does nothing.
+//! Any voter may become the leader, so each has a leader core. The core does nothing while its member does not lead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,22 +18,22 @@ use super::Control;
 use crate::consensus::Leadership;
 use crate::peer::{LeaseAsk, ProbeReport, Response};
 
-/// How long a primary may wait for the answer to its ask.
+/// How long a lease request waits for the leader core's answer.
 const LEASE_ANSWER_LIMIT: Duration = Duration::from_millis(500);
-/// How often the leader looks whether a vote should move.
+/// How often the leader checks whether a vote should move.
 const VOTES_EVERY: Duration = Duration::from_millis(250);
-/// How long the moving of a vote may take: the new voter has to receive the ring.
+/// How long moving a vote may take. This includes sending the ring to the new voter.
 const VOTE_LIMIT: Duration = Duration::from_secs(5);
-/// How often a leader that is to go, or whose vote is to be taken, tries to have another one elected before.
+/// How many times a leader tries to transfer leadership before it leaves or loses its vote.
 const RESIGN_TRIES: u32 = 8;
-/// How many others probe a member that does not answer the leader.
+/// How many other members probe a member that does not answer the leader.
 const PROBERS: usize = 2;
 
-/// The leader core and the asks that wait for it.
+/// The leader core, and the lease requests that wait for its answer.
 #[derive(Debug)]
 pub(super) struct LeaderDuty {
     core: Mutex<Lead>,
-    /// The term of the leadership that the core was told of last.
+    /// The term in which the core was last notified that it leads.
     term: AtomicU64,
     waiting: Mutex<PendingAsks>,
 }
@@ -50,7 +51,7 @@ impl LeaderDuty {
 }
 
 impl<E: Env> Control<E> {
-    /// Leads while the consensus says so, and ends with it.
+    /// Passes Raft's leadership changes to the leader core. Exits the process if Raft stops unexpectedly.
     pub(super) async fn watch_leadership(self: Arc<Self>) {
         let mut leadership = Some(self.consensus.leadership());
         while let Some(known) = leadership {
@@ -75,7 +76,7 @@ impl<E: Env> Control<E> {
         }
         self.lead(LeadInput::NotLeading);
         if !self.is_stopping.load(Ordering::Acquire) {
-            // Without Raft this process would only look as if it took part.
+            // Without Raft, this process would look healthy but take no part in the ring.
             let why = self.consensus.failure().unwrap_or_default();
             self.driver.fail(&format!("Raft ended: {why}"));
         }
@@ -86,7 +87,7 @@ impl<E: Env> Control<E> {
         self.tell_everybody();
     }
 
-    /// To be called once in every `period`.
+    /// Call this once per `period`.
     pub(super) fn lead_tick(self: &Arc<Self>, period: Duration) {
         self.lead(LeadInput::Tick);
         let now = self.env.now();
@@ -120,7 +121,7 @@ impl<E: Env> Control<E> {
             }),
             LeadOutput::Answer { route, granted, prev_over, is_long, .. } => {
                 if let Some(asker) = self.leader.waiting.lock().asks.remove(&route) {
-                    // The asker may have given up.
+                    // The requester may have timed out.
                     let _ = asker.send(if is_long {
                         Response::LongLease { prev_over }
                     } else {
@@ -142,7 +143,7 @@ impl<E: Env> Control<E> {
     async fn probe_directly_and_through_others(self: &Arc<Self>, member: MemberId) -> Probe {
         let mut report = self.probe(member).await;
         if report == ProbeReport::Silent {
-            // It may be this member that is cut off from it.
+            // The problem may be a partition between this leader and that member, so probe through other members too.
             let ring = self.view.ring();
             let others: Vec<MemberId> = ring
                 .iter()
@@ -167,7 +168,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Answers a primary that asks for its lease; None where this process does not lead.
+    /// Answers a primary's lease request. Returns `None` if this process does not lead.
     pub(super) async fn answer_lease(&self, ask: LeaseAsk) -> Option<Response> {
         if !self.leads() {
             return None;
@@ -192,20 +193,20 @@ impl<E: Env> Control<E> {
         answer?.ok()
     }
 
-    /// Answers a replica that reports its primary.
+    /// Handles a replica's report that its primary may have failed.
     pub(super) fn note_suspicion(&self, suspicion: Suspicion) -> Response {
         self.lead_now(LeadInput::Suspected(suspicion));
         if self.leads() { Response::Done } else { Response::NotLeader }
     }
 
-    /// As [`Self::lead`], from a place that holds no `Arc`.
+    /// Like [`Self::lead`], for callers that have no `Arc<Self>`.
     fn lead_now(&self, input: LeadInput) {
         if let Some(control) = self.myself.upgrade() {
             control.lead(input);
         }
     }
 
-    /// Moves votes one at a time towards where the ring wants them.
+    /// Moves votes, one at a time, until the voters match the ring's desired set.
     pub(super) async fn move_votes(self: Arc<Self>) {
         let mut resigned_in_vain = 0;
         loop {
@@ -213,7 +214,8 @@ impl<E: Env> Control<E> {
             if !self.leads() {
                 continue;
             }
-            // A leader that took its own vote and crashed before others had the entry could not be elected, and would vote for nobody.
+            // Resign before finishing a change that removes this leader's vote. If it crashed before the others had
+            // that entry, it could neither be elected nor vote for another.
             let others = self.consensus.voters_to_come().filter(|voters| !voters.contains(&self.consensus.voter()));
             if let Some(others) = others
                 && self.let_lead(&others, &mut resigned_in_vain).await
@@ -230,8 +232,9 @@ impl<E: Env> Control<E> {
             let rings = self.consensus.ring();
             let ring = rings.borrow().clone();
             let Some(ring) = ring else { continue };
-            // An election by timeout takes longer than a lease: clients would wait for it once this process is killed. Of a retired member
-            // that restarted, the ring does not say where it listens: the others could propose nothing to it.
+            // A leaving or retired leader resigns early. An election after a timeout takes longer than a lease, so
+            // clients would wait for it once this process is killed. Also, the ring lacks the new address of a retired
+            // member that restarted, so the others could not send it proposals.
             if (self.is_retired(&ring) || self.is_leaving())
                 && self.let_lead(&staying_voters(&ring), &mut resigned_in_vain).await
             {
@@ -240,7 +243,8 @@ impl<E: Env> Control<E> {
             let reachable = self.reachable_candidates(&ring).await;
             let is_alive = |voter| self.consensus.is_alive(voter) || reachable.contains(&voter);
             let Some(step) = next_vote_move(&ring, self.consensus.voter(), is_alive) else {
-                // Where the others cannot reach this leader, only another one helps. They may have yet to find each other.
+                // The others cannot reach this leader, so keep trying to resign. They may still have to discover each
+                // other.
                 if self.is_retired(&ring)
                     && self.address_of(self.identity.member).as_ref() != Some(&self.config.address)
                 {
@@ -267,8 +271,8 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Has one of these voters elected in this member's place. Says whether that was tried: there may be none, and after some attempts in vain it
-    /// goes on to lead.
+    /// Tries to transfer leadership to one of `successors`. Returns whether it tried, which it does not if there is no
+    /// candidate or too many attempts have failed.
     async fn let_lead(&self, successors: &BTreeSet<VoterId>, in_vain: &mut u32) -> bool {
         let successor = self.consensus.most_advanced(successors).filter(|_| *in_vain < RESIGN_TRIES);
         let Some(successor) = successor else { return false };
@@ -280,7 +284,8 @@ impl<E: Env> Control<E> {
         true
     }
 
-    /// The wanted voters that have no vote yet and answer. Raft itself has not spoken to them.
+    /// The desired voters that have no vote yet and answer a probe. Raft has not contacted them, so it cannot tell
+    /// whether they are alive.
     async fn reachable_candidates(&self, ring: &Ring) -> BTreeSet<VoterId> {
         let mut reachable = BTreeSet::new();
         for voter in wanted_voters(ring).difference(&ring.voters) {
@@ -293,7 +298,7 @@ impl<E: Env> Control<E> {
     }
 }
 
-/// The voters that were neither retired nor asked to end.
+/// The voters that are neither retired nor shutting down.
 fn staying_voters(ring: &Ring) -> BTreeSet<VoterId> {
     let stays =
         |voter: &VoterId| ring.member_of_voter(*voter).is_some_and(|(_, member)| member.is_active() && !member.leaving);

@@ -1,8 +1,9 @@
-//! What a voter does when it loses the connection on which the ring's leader talks to it.
+//! Starts an early election when the leader's Raft connection closes.
 //!
-//! The kernel ends the connections of a process that dies, and refuses new ones. A voter that sees both asks for an election at once, and does not
-//! wait until the silence is long. This proves nothing: a proxy, a firewall or another pod with the same address looks the same. An election is
-//! harmless where the leader lives, so it needs no proof. The end of a lease does need one: see docs/internals/adr/0008-a-lease-ends-by-time-alone.md.
+//! When a process dies, the kernel closes its connections and refuses new ones. A voter that sees both starts an
+//! election without waiting for the timeout. This is no proof of death: a proxy, a firewall or another pod with the
+//! same address looks the same. But an election is harmless if the leader is alive. Ending a lease early would need
+//! proof: see docs/internals/adr/0008-a-lease-ends-by-time-alone.md.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -13,12 +14,13 @@ use ringmaster_runtime::env::Env;
 use super::Control;
 use crate::peer::{Peer, ProbeReport};
 
-/// How often the process is looked for. The first attempt may still go to a connection that is about to break.
+/// How many times to probe the process. The first probe may still use a connection that is about to break.
 const TRIES: usize = 4;
 const PAUSE: Duration = Duration::from_millis(4);
 
 impl<E: Env> Control<E> {
-    /// `peer` ended a connection for Raft. If it led the ring and its process is not there any more, another voter is elected soon.
+    /// Handles a closed Raft connection from `peer`. If `peer` was the leader and its process is gone, triggers an
+    /// early election.
     pub(super) async fn look_after(&self, peer: Peer) {
         for _ in 0..TRIES {
             if self.leads() || self.ring_leader() != Some(peer.member) {
@@ -38,8 +40,9 @@ impl<E: Env> Control<E> {
     }
 }
 
-/// How many voters stand for election before `me` once `gone` does not lead any more. A member that is no primary comes first: the next crash then
-/// takes either the ring's leader or a primary, and not both. Of equals the highest comes first, because Raft prefers it, too.
+/// How many voters may start an election before `me`, now that the leader `gone` is dead. Members that are not
+/// primaries go first, so that the next crash does not hit the leader and a primary at once. Ties go to the highest
+/// voter ID, which Raft prefers too.
 fn turn(ring: &Ring, me: VoterId, gone: MemberId) -> u32 {
     let rank = |voter: VoterId| {
         let member = ring.member_of_voter(voter).map(|(id, _)| id);

@@ -1,4 +1,4 @@
-//! Taking part: find the ring, announce this process, hear of newer rings, and leave in good order.
+//! Keeps this process in the ring: finds the ring, announces the process, pulls newer rings, and leaves gracefully.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,32 +11,33 @@ use super::Control;
 use super::seeds::Search;
 use crate::peer::{Pool, Proposed, Request, Response};
 
-/// How often a process that holds no announced place in the ring looks for one.
+/// How often a process retries while it has no ring, or the ring lacks its announcement.
 const SEEK_EVERY: Duration = Duration::from_millis(100);
-/// How often a member asks somebody for a newer ring, in case that it missed one.
+/// How often a member asks another for a newer ring, in case it missed a broadcast.
 const PULL_EVERY: Duration = Duration::from_millis(500);
-/// A large ring pulls less often: it leaves out one turn for so many members, and so many turns in a row at most.
+/// A large ring pulls less often: it skips one pull per this many members, up to `SKIPPED_PULLS_MAX` in a row.
 const MEMBERS_PER_SKIPPED_PULL: usize = 16;
 const SKIPPED_PULLS_MAX: usize = 3;
-/// How many members one pulls from beside the voters and its own shard.
+/// How many members to pull from, besides the voters and this member's own shard.
 const NEIGHBOURS: usize = 2;
-/// How long nobody may answer, or lead, before the seeds are asked where the others are.
+/// After this long without an answer or without a leader, a member searches the seeds for the others.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 /// How long a peer may take to answer.
 pub(super) const PULL_LIMIT: Duration = Duration::from_secs(1);
-/// How long another process of this member may take to answer. The address of a pod that is gone mostly stays silent, and this one waits meanwhile.
+/// How long another process of this member may take to answer. A deleted pod's address usually stays silent, so this
+/// timeout delays the announcement.
 const ASK_OTHER_LIMIT: Duration = Duration::from_millis(400);
-/// Why a process ends that has outlived its successor.
+/// The exit message of a process that has outlived the process that superseded it.
 const DISPLACED: &str =
     "a process in a deleted pod took the place of this one, which can take part only after a restart";
 
 impl<E: Env> Control<E> {
-    /// Looks for the ring until it knows it, announces itself until the ring says so, then keeps up to date.
+    /// Finds the ring, announces this process until the ring lists it, and then keeps pulling newer rings.
     pub(super) async fn take_part(self: Arc<Self>) {
-        // Members start at different turns, so that they do not all ask the same voter at once.
+        // Members start at different offsets, so that they do not all ask the same voter at once.
         let (mut turn, mut skipped) = (self.identity.member.0 as usize, 0);
         let mut search = Search::default();
-        // When somebody answered, and somebody led, last.
+        // The last time that a peer answered and a leader was known.
         let mut connected_at = self.env.now();
         let mut answered = true;
         loop {
@@ -64,18 +65,19 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Proposes what the ring does not know of this process yet. Says whether there was nothing to propose.
+    /// Proposes any change to this process's entry that the ring lacks. Returns whether the entry is up to date.
     async fn announce(self: &Arc<Self>, ring: &Ring) -> bool {
         let id = self.identity.member;
         let Some(member) = ring.members.get(&id).filter(|member| member.is_active()) else { return true };
         if let Err(error) = ring.check_supported(self.config.feature_level) {
-            // The ring would refuse it for ever.
+            // The ring would never accept this process.
             self.driver.fail(&error.to_string());
             return true;
         }
         let is_loading = self.driver.inspect(MemberCore::is_loading) == Some(true);
         let presence = self.presence().at(ring.feature_level);
-        // The core has gone once this member's part has ended, and with it the claim: the disk would count as lost.
+        // After shutdown, the core and its disk claim are gone. An announcement without the claim would make the disk
+        // count as lost.
         if self.config.shard.is_some() && self.driver.inspect(|_| ()).is_none() {
             return false;
         }
@@ -93,7 +95,8 @@ impl<E: Env> Control<E> {
             let proposed = self.propose(announce).await;
             tracing::info!(?proposed, "announced");
             if let Proposed::Applied(epoch) = proposed {
-                // The ring that said so may have been followed by another at once, and never come here.
+                // Record the epoch here, because this process may never see that ring if another commit follows at
+                // once.
                 self.announced_in.get_or_init(|| epoch);
             }
             return false;
@@ -108,13 +111,14 @@ impl<E: Env> Control<E> {
             tracing::info!(?proposed, "asked to be replaced");
             return false;
         }
-        // What the disk held is to be announced soon.
+        // While the disk loads, another announcement is due soon, with the disk's contents.
         !is_loading
     }
 
-    /// Whether the member's announced process is a copy in sync that runs in another pod, and answers. One of the two pods was deleted by force, and
-    /// only the operator can tell which. Until it does, the process with the data keeps its place.
-    /// This check is all that protects the copy at feature levels where the ring has no rule for it.
+    /// Whether the member's announced process is an in-sync copy that runs in another pod and still answers. Then one
+    /// of the two pods was force-deleted, and only the operator can tell which. Until it does, the process with the
+    /// data stays in the ring. At feature levels where the ring has no rule for this, only this check protects the
+    /// copy.
     async fn copy_answers(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
         let Some(other) = member.present.as_ref().filter(|other| other.pod != own.pod) else { return false };
         let holder = Holder { member: self.identity.member, boot: other.boot };
@@ -126,14 +130,15 @@ impl<E: Env> Control<E> {
         matches!(answer, Ok(Response::Identified(found)) if found.boot == other.boot)
     }
 
-    /// Whether a later process of this member has announced itself. This one holds no role any more, and proposes nothing.
+    /// Whether a later process of this member has announced itself. If so, this process has no role and proposes
+    /// nothing.
     fn is_superseded(&self, ring: &Ring) -> bool {
         self.announced_in.get().is_some()
             && ring.members.get(&self.identity.member).and_then(|m| m.boot()) != Some(self.identity.boot)
     }
 
-    /// Whether the process that superseded this one is proven to be gone. It ran in a pod that was deleted by force, and announced itself late.
-    /// A superseded boot never counts again, so only a restart brings the member back.
+    /// Whether the process that superseded this one is proven gone. That happens when a force-deleted pod announced
+    /// itself late. A superseded boot never counts again, so only a restart brings the member back.
     fn has_outlived_successor(&self, ring: &Ring, member: &Member) -> bool {
         // A ring from before the announcement names the predecessor of this process, which may be gone as well.
         let is_later = self.announced_in.get().is_some_and(|announced_in| ring.epoch > *announced_in);
@@ -144,7 +149,8 @@ impl<E: Env> Control<E> {
         address.host == self.config.address.host && address.peer_port == self.config.address.peer_port
     }
 
-    /// Asks one member for a newer ring, another one each turn. Says whether it answered, or there is none to ask.
+    /// Asks one member for a newer ring, rotating with `turn`. Returns true if it answered, or if there is no member to
+    /// ask.
     async fn pull_from_ring(&self, ring: &Ring, turn: usize) -> bool {
         let others = self.contacts(ring);
         let next = turn.checked_rem(others.len()).and_then(|index| others.get(index));
@@ -154,8 +160,9 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// The members to pull from: the voters, this member's shard, and the next others by id, which relay the ring around
-    /// a partial partition. Their number does not grow with the ring, and so neither do a member's connections.
+    /// The members to pull from: the voters, this member's shard, and the next few members by ID, which relay the ring
+    /// around a partial partition. Their number does not grow with the ring, so neither does a member's connection
+    /// count.
     fn contacts<'a>(&self, ring: &'a Ring) -> Vec<&'a Address> {
         let me = self.identity.member;
         let (close, others): (Vec<_>, Vec<_>) = (ring.members.range(me..).chain(ring.members.range(..me)))
@@ -165,8 +172,9 @@ impl<E: Env> Control<E> {
         close.into_iter().chain(others.into_iter().take(NEIGHBOURS)).map(|(_, presence)| &presence.address).collect()
     }
 
-    /// Asks the member that refused a lease for a newer ring, without waiting for the answer. Another member may serve the shard already. A
-    /// primary whose machine stood still, and its clock with it, takes its lease for a valid one until it hears so.
+    /// Pulls a newer ring in the background from the member that refused a lease, because another member may already
+    /// serve the shard. A primary whose machine and clock were paused considers its lease valid until it sees that
+    /// ring.
     pub(super) fn catch_up_with(&self, address: Address) {
         if let Some(control) = self.myself.upgrade() {
             self.env.spawn(async move {
@@ -175,7 +183,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Asks for a newer ring. None where nobody answered, else whether there was one.
+    /// Asks for a newer ring. Returns whether there was one, or `None` if the peer did not answer.
     pub(super) async fn pull_from(&self, pool: &Pool<E, Request, Response>, address: &Address) -> Option<bool> {
         let request = Request::Pull { known: self.view.version() };
         let Ok(Response::News(news)) = pool.call(address, &request, PULL_LIMIT).await else { return None };
@@ -187,7 +195,7 @@ impl<E: Env> Control<E> {
         Some(newer)
     }
 
-    /// Remembers that the ring once knew this very process.
+    /// Records the first ring epoch in which this process saw its own boot.
     pub(super) fn note_announced(&self, ring: &Ring) {
         if ring.members.get(&self.identity.member).and_then(|m| m.boot()) == Some(self.identity.boot) {
             self.announced_in.get_or_init(|| ring.epoch);

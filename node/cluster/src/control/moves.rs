@@ -1,7 +1,8 @@
-//! What the driver does for slots that move: the streams to their targets, what is taken in from their sources, and whose the slots are.
+//! The driver's part in slot migrations: it tracks the streams to targets, writes the data from sources, and updates
+//! slot ownership.
 //!
-//! The replica core decides; the tasks in `replication::moves` carry the data. What a target takes in is written here, each piece as one record of the
-//! own log, while the member serves in the epoch in which the core asked for it.
+//! The replica core decides, and the tasks in `replication::moves` transfer the data. A target writes each incoming
+//! piece as one record of its own log, and only while it serves in the epoch in which the core requested the import.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,28 +20,29 @@ use super::driver::SyncMeter;
 use super::flushes::Flushes;
 use crate::replication::{Order, ReplicaStream};
 
-/// How much the own replicas may lack before nothing more is taken in. What clients write has to reach them soon.
+/// The import pauses while this shard's replicas lag by more than this, so that client writes still reach them quickly.
 const AHEAD_BYTES_MAX: usize = 2 << 20;
-/// Up to this part of the limit the data may go beyond it while slots are taken in: the evictor may be a little late.
+/// During an import, the data may exceed the memory limit by the limit divided by this, because eviction can lag a
+/// little.
 const OVERSHOOT_DIVISOR: u64 = 16;
 
-/// Slots that move from this shard and to it.
+/// The state of this shard's outgoing and incoming slot migrations.
 #[derive(Debug)]
 pub(super) struct Moves {
     /// The streams to other shards' primaries.
     streams: Mutex<BTreeMap<(Holder, StreamId), MoveStream>>,
-    /// What the core wants from other shards.
+    /// The imports that the core has requested from other shards.
     imports: watch::Sender<Imports>,
-    /// How far those have come that are under way.
+    /// The progress of each running import.
     progress: Mutex<BTreeMap<StreamId, SyncMeter>>,
-    /// Held while a piece is written. Whoever takes the other side of it knows that nothing more comes of streams that were stopped before.
+    /// Read-locked while a piece is written. Taking the write lock ensures that stopped streams write nothing more.
     writing: RwLock<()>,
-    /// Until when clients' writes wait for replicas.
+    /// The time until which client writes are throttled for replicas.
     writers_wait_until: Mutex<Mono>,
     pub(super) flushes: Flushes,
 }
 
-/// The task of a stream to a target.
+/// The handle of the task that streams slots to a target.
 #[derive(Debug)]
 struct MoveStream {
     slots: SlotRange,
@@ -49,7 +51,7 @@ struct MoveStream {
 
 pub(crate) type Imports = BTreeMap<StreamId, Importing>;
 
-/// Slots that the core wants from another shard.
+/// An import of slots from another shard, as requested by the core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Importing {
     pub(crate) stream: StreamId,
@@ -57,18 +59,18 @@ pub(crate) struct Importing {
     pub(crate) begun: RingEpoch,
     pub(crate) from: ShardId,
     pub(crate) source: Holder,
-    /// Of the source's shard.
+    /// The epoch of the source's shard.
     pub(crate) epoch: ShardEpoch,
-    /// The slots may be emptied, for an import that begins anew.
+    /// Whether the slots may be emptied to restart the import.
     pub(crate) may_begin: bool,
     /// The epoch in which this member serves its own shard.
     own_epoch: ShardEpoch,
 }
 
-/// What a target writes at a time.
+/// The unit of data that a target writes as one record.
 #[derive(Clone, Debug)]
 pub(crate) enum Piece {
-    /// Nothing: slots that are not whole are emptied.
+    /// Carries no data, and empties the slots that were only partly imported.
     Beginning,
     Walk(Bytes),
     Log(Batch),
@@ -102,12 +104,12 @@ impl Moves {
 
     fn order(&self, to: Holder, stream: StreamId, output: Output) {
         if let Some(sent) = self.streams.lock().get(&(to, stream)) {
-            // The stream may have broken: the target connects anew.
+            // The stream may have broken, in which case the target reconnects.
             drop(sent.stream.orders.send(Order::Core(output)));
         }
     }
 
-    /// Of the streams of the same slots only one goes on.
+    /// Closes all streams for `slots` except `active`.
     fn end_others(&self, stays: (Holder, StreamId), slots: SlotRange) {
         for (of, sent) in self.streams.lock().iter() {
             if *of != stays && sent.slots == slots {
@@ -117,15 +119,15 @@ impl Moves {
         }
     }
 
-    /// Returns once nothing is written any more for streams that were stopped before the call.
+    /// Waits for writes in progress, so that streams stopped before this call write nothing more.
     fn settle(&self) {
         drop(self.writing.write());
     }
 }
 
 impl<E: Env> Driver<E> {
-    /// Carries out what the core decided about slots. `own_epoch` is the epoch that this member served when it did. Says whether requests that
-    /// wait have something to look at.
+    /// Executes one of the core's migration outputs. `own_epoch` is the epoch that this member served at the time.
+    /// Returns whether waiting requests must be woken.
     pub(super) fn perform_move(&self, output: Output, own_epoch: ShardEpoch) -> bool {
         match output {
             Output::Slots(SlotShares { ring, served, parked }) => {
@@ -160,7 +162,7 @@ impl<E: Env> Driver<E> {
         false
     }
 
-    /// Whether this member may write what the core asked for while it served in this epoch.
+    /// Whether this member currently serves as the primary of `epoch`, and so may write.
     pub fn serves_in(&self, epoch: ShardEpoch) -> bool {
         let gate = self.gate();
         gate.may_execute(Access::Write, self.env().now()) == Admission::Yes && gate.ticket(Access::Write).epoch == epoch
@@ -179,7 +181,7 @@ impl<E: Env> Driver<E> {
         Input::Emptied { is_done: is_done.get() }
     }
 
-    // ---- what the streams to targets need
+    // ---- used by the streams to targets
 
     pub(crate) fn register_move(&self, of: (Holder, StreamId), slots: SlotRange, stream: ReplicaStream) {
         self.moves().streams.lock().insert(of, MoveStream { slots, stream });
@@ -192,19 +194,20 @@ impl<E: Env> Driver<E> {
         self.handle(Input::MoveLost { stream, from });
     }
 
-    /// Has clients write nothing into slots until the end of this pause, which is to be dropped within milliseconds.
+    /// Pauses client writes to `slots` until the returned guard is dropped, which must happen within milliseconds.
     pub(crate) fn pause_writes(&self, slots: SlotRange) -> WritePause<'_, E> {
         self.engine().slots().pause_writes(slots, true);
         WritePause { driver: self, slots }
     }
 
-    // ---- what the streams from sources need
+    // ---- used by the streams from sources
 
     pub(crate) fn imports(&self) -> watch::Receiver<Imports> {
         self.moves().imports.subscribe()
     }
 
-    /// What the data holds of an import that the core wants, by its own notes. Waits until nothing more comes of earlier streams.
+    /// Returns the engine's stored progress for a requested import. First waits until earlier streams have stopped
+    /// writing.
     pub(crate) fn taken_in(&self, stream: StreamId) -> Option<Import> {
         self.moves().settle();
         let Importing { slots, begun, from, .. } = self.moves().imports.borrow().get(&stream).copied()?;
@@ -212,16 +215,18 @@ impl<E: Env> Driver<E> {
         self.engine().imports().into_iter().find(is_meant)
     }
 
-    /// Whether more may be taken in. It waits as clients' writes do, and for as long as the own replicas are behind or memory is short.
+    /// Whether the next piece may be imported. Imports wait while client writes are throttled, while this shard's
+    /// replicas lag, and while memory is short.
     pub(crate) fn has_room_for_import(&self) -> bool {
         let (engine, limit) = (self.engine(), self.engine().maxmemory_bytes());
         let part = limit / OVERSHOOT_DIVISOR;
-        // What is taken in counts for clients, too: where nothing is evicted, their writes would be refused for it.
+        // Imported data counts against the limit for clients too. Without eviction, leave a margin so that their writes
+        // are not rejected.
         let most = match engine.eviction() {
             Eviction::NoEviction if engine.is_tier_running_out() => return false,
             Eviction::NoEviction => limit - part,
             policy if policy.takes_any_key() => limit.saturating_add(part),
-            // Beyond the limit there may be no key left that could make room.
+            // Above the limit, this policy may find no key to evict.
             _ => limit,
         };
         (limit == 0 || engine.counted_bytes() <= most)
@@ -231,11 +236,12 @@ impl<E: Env> Driver<E> {
             && self.env().now() >= *self.moves().writers_wait_until.lock()
     }
 
-    /// Writes a piece, and tells the core. Says whether it was written: not if the core does not want it any more, or if the gate does not permit
-    /// it now.
+    /// Writes a piece and reports it to the core. Returns false if the core has stopped the import, or if the gate does
+    /// not permit the write now.
     ///
     /// # Errors
-    /// The piece does not fit what is there. The import has to begin anew, and the data's notes say so.
+    /// The piece does not fit the existing data. The import must restart, and the engine's stored progress reflects
+    /// that.
     pub(crate) fn write_import(
         &self,
         stream: StreamId,
@@ -247,8 +253,9 @@ impl<E: Env> Driver<E> {
         let Importing { slots, begun, from, own_epoch, .. } = importing;
         let ring = self.ring().map_or(begun, |ring| ring.epoch);
         let import = Import { slots, begun, from, position, whole, ring };
-        // Slots that this member asked to take are parked. They stay as they are until it is known what became of that (rule M6): the source may
-        // have seen that they were taken, and have emptied them. Once they are served, a piece that still waits for its lane comes too late.
+        // Once this member has proposed `TakeSlots`, the slots are parked and must not change until the outcome is
+        // known (rule M6). The source may already have seen the commit and emptied them. Once the slots are served, a
+        // piece that is still waiting for its lane is too late as well.
         let stands_still =
             || self.engine().slots().of(slots.first) != SlotState::Elsewhere && Rule::ImportStandsWhileTaking.holds();
         let permit = |_| self.serves_in(own_epoch) && !stands_still();
@@ -273,7 +280,7 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// The slots that this member takes in.
+    /// The progress of each of this member's imports.
     pub fn import_progress(&self) -> Vec<ImportProgress> {
         let (imports, progress, now) = (self.moves().imports.borrow(), self.moves().progress.lock(), self.env().now());
         let of = |(stream, sync): (&StreamId, &SyncMeter)| {
@@ -283,13 +290,14 @@ impl<E: Env> Driver<E> {
         progress.iter().filter_map(of).collect()
     }
 
-    /// Tells the core how far an import is. `own` is the record that brought it there, or a later one.
+    /// Reports an import's progress to the core. `own` is the record of this shard's log that holds that progress, or a
+    /// later one.
     pub(crate) fn note_imported(&self, stream: StreamId, position: Position, is_whole: bool, own: Seq) {
         self.tell_log_end();
         self.handle(Input::Imported { stream, position, is_whole, own });
     }
 
-    /// The stream of an import is over. The core asks for another one if it still wants the slots.
+    /// Handles the end of an import stream. The core requests a new stream if it still wants the slots.
     pub(crate) fn import_ended(&self, stream: StreamId) {
         self.moves().progress.lock().remove(&stream);
         if self.forget_import(stream) {
@@ -297,13 +305,13 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Says whether the core still wanted it.
+    /// Removes an import, and returns whether it was still requested.
     fn forget_import(&self, stream: StreamId) -> bool {
         self.moves().imports.send_if_modified(|imports| imports.remove(&stream).is_some())
     }
 }
 
-/// Slots of which the target lacks too much: see [`Driver::pause_writes`].
+/// Pauses writes to slots whose migration target lags too much: see [`Driver::pause_writes`].
 pub(crate) struct WritePause<'a, E: Env> {
     driver: &'a Driver<E>,
     slots: SlotRange,
@@ -316,7 +324,7 @@ impl<E: Env> Drop for WritePause<'_, E> {
     }
 }
 
-/// Whether the walk has brought so many slots that none is left.
+/// Whether `whole` completely scanned slots cover all of `slots`.
 pub(crate) fn is_whole(slots: SlotRange, whole: u16) -> bool {
     u32::from(slots.first.number()) + u32::from(whole) > u32::from(slots.last.number())
 }
@@ -339,7 +347,7 @@ mod tests {
     const TARGET: ShardId = ShardId(1);
     const OTHER: Holder = Holder { member: MemberId(2), boot: BootId(2) };
 
-    /// The primary of a shard, with a lease, in a ring of which some slots move.
+    /// The primary of a shard, with a lease, in a ring that has a slot migration in progress.
     struct Primary {
         driver: Arc<Driver<RealEnv>>,
         view: KnownRing,
@@ -377,7 +385,7 @@ mod tests {
             self.proposals();
         }
 
-        /// What it asks of the ring but for leases, which it gets.
+        /// Grants the primary's lease requests, and returns its proposals.
         fn proposals(&mut self) -> Vec<Command> {
             let mut proposals = Vec::new();
             while let Ok(request) = self.requests.try_recv() {
@@ -407,7 +415,8 @@ mod tests {
         );
     }
 
-    /// The source empties the slots once it sees that they were taken. Its stream may carry that to a target which has not seen it yet.
+    /// The source empties the slots once it sees `TakeSlots` commit. Its stream may carry that deletion to a target
+    /// that has not seen the commit yet.
     #[tokio::test]
     async fn nothing_is_written_to_slots_that_this_member_asked_to_take() {
         let mut target = Primary::of(TARGET);
@@ -440,12 +449,12 @@ mod tests {
         assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
         assert_eq!(driver.engine().key_count(), 1);
 
-        // Slots that were taken are served a moment before their import is stopped.
+        // After `TakeSlots`, the slots are served shortly before their import is stopped.
         driver.engine().slots().set(ring.epoch, &[moving()], &[]);
         assert!(!driver.write_import(stream, (at(2), 100), &emptied).unwrap());
         assert_eq!(driver.engine().key_count(), 1);
 
-        // The freeze has ended, and with it the proposal: what comes now are changes by clients.
+        // The freeze has ended and voided the proposal, so further records count as client changes.
         target.learn(ring.apply(&Command::MoveSlots { slots: moving(), from: SOURCE, to: TARGET }).unwrap());
         assert!(driver.write_import(stream, (at(2), 100), &emptied).unwrap());
         assert_eq!(driver.engine().key_count(), 0);
@@ -456,7 +465,7 @@ mod tests {
         let mut source = Primary::of(SOURCE);
         let (driver, of) = (Arc::clone(&source.driver), (OTHER, StreamId(1)));
         driver.register_move(of, moving(), ReplicaStream::open().0);
-        // In a slot of the source: another one would be emptied, which is a record, too.
+        // Write to a slot that the source owns. Any other slot would be emptied, which adds a record.
         write(driver.engine(), "b");
         driver.unregister_move(of);
         write(driver.engine(), "b");

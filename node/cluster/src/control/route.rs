@@ -1,4 +1,4 @@
-//! The way to the ring's leader: first the member that is known to lead, then any voter.
+//! Routes requests to the ring's leader, trying the last known leader first and then each voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,20 +12,20 @@ use crate::peer::{Proposed, Request, Response};
 
 /// How long a request to the ring's leader may take.
 const CALL_LIMIT: Duration = Duration::from_millis(500);
-/// How long a proposal looks for a leader.
+/// How long a proposal keeps trying to reach a leader.
 const PROPOSAL_LIMIT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(20);
 
-/// Where a member was found through the seeds.
+/// A member's address as discovered through the seeds.
 #[derive(Debug)]
 pub(super) struct Moved {
-    /// What the ring said of the member then. Anything else that it says later is newer.
+    /// The member's entry in the ring at the time of discovery. Once that entry changes, the ring takes precedence.
     announced: Presence,
     address: Address,
 }
 
 impl<E: Env> Control<E> {
-    /// Whether this process leads the ring now, by its own belief.
+    /// Whether this process believes that it is the leader.
     pub(super) fn leads(&self) -> bool {
         matches!(self.consensus.leadership(), Leadership::Leading { .. })
     }
@@ -36,19 +36,20 @@ impl<E: Env> Control<E> {
             Leadership::Leading { .. } => Some(self.identity.member),
             Leadership::NotLeading { leader } => {
                 let ring = self.view.ring()?;
-                // A member that has lost its vote hears no more from Raft, which goes on to name the last leader that it heard of.
+                // A member that has lost its vote gets no more Raft messages, so its Raft node keeps reporting an
+                // outdated leader.
                 let leader = leader.filter(|_| self.votes_in(&ring)).and_then(|voter| ring.member_of_voter(voter));
                 leader.map(|(id, _)| id).or_else(|| self.view.leader())
             }
         }
     }
 
-    /// Whether this process votes, or has no ring yet and may be asked to found one.
+    /// Whether this process is a voter, or has no ring yet and may be asked to form one.
     pub(super) fn may_lead(&self) -> bool {
         self.view.ring().is_none() || self.has_vote()
     }
 
-    /// By the ring or, where that is missing or behind, by its own log.
+    /// Whether this process is a voter according to the ring or, since that may be missing or outdated, to its own log.
     pub(super) fn has_vote(&self) -> bool {
         !self.consensus.is_learner() || self.view.ring().is_some_and(|ring| self.votes_in(&ring))
     }
@@ -62,7 +63,7 @@ impl<E: Env> Control<E> {
         self.consensus.rings_after(epoch)
     }
 
-    /// Whether somebody leads the ring, as far as this process's Raft or anybody else said lately.
+    /// Whether a leader is known, from this process's Raft node if it votes, and otherwise from other members.
     pub(crate) fn ring_leader_is_known(&self) -> bool {
         match self.consensus.leadership() {
             Leadership::Leading { .. } => true,
@@ -73,7 +74,7 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Proposes a command once: its proposer proposes again what is still wanted.
+    /// Proposes a command without retrying. The caller proposes it again if it is still needed.
     pub(super) async fn propose_once(&self, command: Command) -> Option<Proposed> {
         if self.leads() {
             return self.consensus.propose(command).await.ok();
@@ -84,14 +85,14 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// Sends a request to the ring's leader, wherever it is. None when nobody answered as such.
+    /// Sends a request to the leader, trying each candidate. Returns `None` if no member answered as the leader.
     pub(super) async fn ask_leader(&self, request: &Request) -> Option<Response> {
         let mut refused = None;
         for member in self.leader_candidates() {
             let Some(address) = self.newest_address_of(member) else { continue };
             match self.peers.call(&address, request, CALL_LIMIT).await {
                 Ok(Response::NotLeader) => {}
-                // A leader that was deposed and does not know it refuses too.
+                // A deposed leader that has not noticed yet also refuses, so try the other candidates.
                 Ok(answer @ Response::Lease { granted: false, .. }) => {
                     self.catch_up_with(address);
                     refused = Some(answer);
@@ -100,8 +101,8 @@ impl<E: Env> Control<E> {
                     self.view.set_leader(Some(member));
                     return Some(answer);
                 }
-                // It may have done what was asked. Asking another is harmless: commands name the versions that they
-                // were decided on, and an ask for a lease changes nothing but a time.
+                // The member may have executed the request. Retrying elsewhere is harmless: commands are conditional on
+                // versions, and a lease request only changes a time.
                 Err(_) => {
                     if self.view.leader() == Some(member) {
                         self.view.set_leader(None);
@@ -112,7 +113,8 @@ impl<E: Env> Control<E> {
         refused
     }
 
-    /// Notes where a voter listens now. A leader may be unable to announce its address, for example once it is retired.
+    /// Records a voter's discovered address. A leader may be unable to announce its address, for example once it is
+    /// retired.
     pub(super) fn note_found(&self, found: &Presence) {
         let Some(ring) = self.view.ring() else { return };
         let mut moved = self.moved.lock();
@@ -132,7 +134,7 @@ impl<E: Env> Control<E> {
         Some(found.map_or(&announced.address, |moved| &moved.address).clone())
     }
 
-    /// Who may lead, the likeliest first. This process is asked by other means.
+    /// The members that may be the leader, most likely first. Excludes this process, which callers check directly.
     fn leader_candidates(&self) -> Vec<MemberId> {
         let mut candidates: Vec<MemberId> = self.ring_leader().into_iter().collect();
         if let Some(ring) = self.view.ring() {
@@ -144,8 +146,8 @@ impl<E: Env> Control<E> {
         candidates
     }
 
-    /// Proposes a command, here or at whoever leads the ring. Repeated until somebody answers: commands name the
-    /// versions they were decided on, and so take effect once.
+    /// Proposes a command locally or through the leader, retrying until a leader answers or the timeout expires.
+    /// Commands are conditional on versions, so they take effect at most once.
     pub async fn propose(self: &Arc<Self>, command: Command) -> Proposed {
         let until = self.env.now().plus(PROPOSAL_LIMIT);
         let mut tried = false;
@@ -169,7 +171,7 @@ impl<E: Env> Control<E> {
         Proposed::Unknown
     }
 
-    /// A rejection of the second attempt may be due to the first having been applied.
+    /// Turns the rejection of a retry into `Unknown`, because the first attempt may have been applied.
     fn unless_repeated(&self, proposed: Proposed, tried: bool) -> Proposed {
         match proposed {
             Proposed::Rejected(_) if tried => Proposed::Unknown,

@@ -1,7 +1,7 @@
-//! How a member that has no ring, or no leader, searches the addresses behind its seeds.
+//! Searches the seeds' addresses for other members, when this member has no ring or no leader.
 //!
-//! All members may search at once: before the ring is formed, or while it has no quorum. So in a large cluster each asks
-//! only a few others at random, and the ring spreads as in gossip. Only the voters look at every address.
+//! All members may search at once: before the ring is formed, or while it has no quorum. So in a large cluster each
+//! asks only a few others at random, and the ring spreads as in gossip. Only voters query every address.
 
 use std::future::ready;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use super::Control;
 use super::membership::PULL_LIMIT;
 use crate::peer::{Pool, Purpose, Request, Response};
 
-/// Up to so many addresses are all asked in each round. Of more, a sample is.
+/// With up to this many addresses, each round queries all of them. With more, it queries a random sample.
 const ASKED_ALL_MAX: usize = 8;
 const SAMPLE: usize = 3;
-/// The pause after a sample grows by this in each round, up to so much for each address.
+/// The delay between sampled rounds grows by this step, up to `PAUSE_PER_ADDRESS` times the number of addresses.
 const PAUSE_STEP: Duration = Duration::from_millis(250);
 const PAUSE_PER_ADDRESS: Duration = Duration::from_millis(15);
 /// How many addresses a voter tries at a time.
@@ -32,7 +32,7 @@ pub(super) struct Search {
 }
 
 impl<E: Env> Control<E> {
-    /// Runs a round of the search, if one is due. A member that `is_cut_off` looks for the voters, too.
+    /// Runs a round of the search, if one is due. With `is_cut_off`, it also discovers the voters' addresses.
     pub(super) async fn search_seeds(&self, search: &mut Search, is_cut_off: bool) {
         if self.env.now() < search.next_at {
             return;
@@ -59,8 +59,8 @@ impl<E: Env> Control<E> {
         pulls.any(|newer| ready(newer == Some(true))).await;
     }
 
-    /// Without a leader no new address can be committed, and the known ones may all be wrong, as after a power cut. So
-    /// the members at these addresses are asked who they are.
+    /// Asks the members at these addresses to identify themselves. Without a leader, no new address can be committed,
+    /// and those in the ring may all be outdated, as after a power cut.
     async fn look_for_voters(&self, pool: &Pool<E, Request, Response>, addresses: &[Address]) {
         let request = Request::Identify;
         let calls: Vec<_> = addresses.iter().map(|address| pool.call(address, &request, PULL_LIMIT)).collect();
@@ -73,7 +73,8 @@ impl<E: Env> Control<E> {
         }
     }
 
-    /// The other members' addresses. A name that does not resolve in time has none, so that it delays no announcement.
+    /// Resolves the seeds to the other members' addresses. Skips a name that does not resolve in time, so that it
+    /// cannot delay an announcement.
     async fn seed_addresses(&self) -> Vec<Address> {
         let mut addresses = Vec::new();
         for (name, port) in &self.config.seeds {

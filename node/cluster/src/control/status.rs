@@ -1,4 +1,4 @@
-//! What a member reports of its role, its replication and its clients.
+//! Builds a member's status report: its role, replication state and clients.
 
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Holder, MemberStatus, Position, Ring, Role};
@@ -8,7 +8,6 @@ use ringmaster_runtime::stats::ClientStats;
 use super::Control;
 
 impl<E: Env> Control<E> {
-    /// What this member says of itself.
     pub fn status(&self, clients: &dyn ClientStats) -> MemberStatus {
         let (driver, ring) = (self.driver(), self.view().ring());
         driver.tell_log_end();

@@ -1,4 +1,5 @@
-//! The end of a ring that lost its majority for good, as its survivors see it: each begins anew in the next generation, and one forms that.
+//! The survivors' side of recovery from permanent quorum loss: each restarts in the next generation, and one of them
+//! forms its ring.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use super::Control;
 use crate::consensus::ConsensusError;
 use crate::peer::Proposed;
 
-/// Why a process does not begin anew.
+/// Why a process refuses to restart in a later generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StaysError {
     #[error("it belongs to generation {0} already, which is later")]
@@ -21,10 +22,11 @@ pub enum StaysError {
 }
 
 impl<E: Env> Control<E> {
-    /// Forms the next generation from what survived the last one, as its founder. Repeating it with the same succession is harmless.
+    /// Forms the next generation from the survivors of the last one, as its founder. Repeating it with the same
+    /// succession is harmless.
     ///
     /// # Errors
-    /// The ring refused it, or the consensus did not answer.
+    /// The ring rejected the succession, or Raft did not answer.
     pub async fn succeed(self: &Arc<Self>, succession: Succession) -> Result<Proposed, ConsensusError> {
         let me = succession.survivors.get(&self.identity.member).map(|survivor| &survivor.presence);
         let is_founder = me.is_some_and(|me| (me.voter, me.boot) == (self.consensus.voter(), self.identity.boot));
@@ -35,8 +37,9 @@ impl<E: Env> Control<E> {
         self.found(Command::Succeed(Box::new(succession))).await
     }
 
-    /// The last ring in this voter's log, where members have disks and this process began after the ring had lost its majority. Only a leader could
-    /// tell it how much of its log is committed, so it knows no ring, or an old one. The disks that are left are judged by this one.
+    /// The last ring in this voter's log, if members have disks and this process started after the quorum was lost.
+    /// Without a leader, it cannot learn how much of its log is committed, so it knows no ring or an old one. Recovery
+    /// uses this ring to judge the remaining disks.
     pub fn logged_ring(&self) -> Option<Arc<Ring>> {
         if self.announced_in.get().is_some() {
             return None;
@@ -44,11 +47,11 @@ impl<E: Env> Control<E> {
         self.consensus.logged_ring(self.config.feature_level).filter(|ring| ring.members.values().any(Member::has_disk))
     }
 
-    /// Whether this process may leave its ring, with its data, for a later generation. Others have proven that the majority is gone: this only keeps a
-    /// mistake from ending a ring that lives.
+    /// Checks whether this process may move, with its data, to a later generation. The caller has already proven that
+    /// the majority is gone, so this only guards against ending a working ring by mistake.
     ///
     /// # Errors
-    /// Why it stays.
+    /// The reason why the process must stay in its ring.
     pub fn may_leave_ring(&self, generation: Generation) -> Result<(), StaysError> {
         let votes = self.view.ring().is_some_and(|ring| ring.voters.contains(&self.consensus.voter()));
         if generation < self.identity.generation {
@@ -56,7 +59,7 @@ impl<E: Env> Control<E> {
         } else if votes && self.ring_leader_is_known() {
             Err(StaysError::Led)
         } else if self.driver.engine().barrier().is_err() {
-            // Its data could not be taken over for as long as that lasts.
+            // The data cannot be carried over while a script runs.
             Err(StaysError::Busy)
         } else {
             Ok(())

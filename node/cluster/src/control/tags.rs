@@ -1,10 +1,11 @@
-//! FLUSHTAG in all shards. The member that a client asks has each primary flush the tag in its slots.
+//! Runs FLUSHTAG on all shards. The member that receives the command asks each primary to flush the tag in its slots.
 //!
-//! A primary does so only while it serves all slots that it is asked for. Slots that it refuses are asked for again by the newest ring, until none
-//! is left. So each slot is flushed at its owner of that moment, however slots move meanwhile: from there the flush travels with the slot's log.
+//! A primary flushes only while it serves all requested slots. Refused slots are retried with the newest ring until
+//! none is left. So each slot is flushed on its current owner, and if it migrates afterwards, the flush follows it
+//! through the log.
 //!
-//! Clients decide how many flushes there are, and these share the control plane's connections and blocking threads with leases and Raft. So flushes
-//! take turns, at the member that asks and at each primary.
+//! Clients control the number of flushes, which share the control plane's connections and blocking threads with leases
+//! and Raft. So their concurrency is limited, both on the requesting member and on each primary.
 
 use std::sync::Arc;
 
@@ -18,11 +19,11 @@ use super::Control;
 use super::flushes::{FLUSH_AGAIN, FLUSH_LIMIT, FLUSHES_LIMIT};
 use crate::peer::{FlushTag, Request, Response};
 
-/// How many flushes a member asks for at a time: of one database, and of all.
+/// How many flushes a member may have in flight: per database, and in total.
 const ASKED_OF_DATABASE_MAX: usize = 8;
 const ASKED_MAX: usize = 32;
 
-/// Each kind of turn is given in the order in which it was asked for.
+/// Concurrency limits for flushes. Each semaphore grants permits in FIFO order.
 #[derive(Debug)]
 pub(super) struct FlushTurns {
     asking_of_database: [Semaphore; 256],
@@ -40,7 +41,8 @@ impl FlushTurns {
         }
     }
 
-    /// The database's turn comes first, so that its further flushes do not stand in line before those of others.
+    /// Acquires the database's permit first, so that a busy database's flushes do not queue ahead of those of other
+    /// databases.
     async fn ask(&self, db: Database) -> Option<[SemaphorePermit<'_>; 2]> {
         let own = self.asking_of_database.get(usize::from(db.account()))?.acquire().await.ok()?;
         Some([own, self.asking.acquire().await.ok()?])
@@ -48,7 +50,7 @@ impl FlushTurns {
 }
 
 impl<E: Env> Control<E> {
-    /// Has a tag of a database flushed in every slot. Says whether that is done and kept.
+    /// Flushes a database's tag in every slot. Returns whether the flush was executed and committed everywhere.
     pub async fn flush_tag(&self, db: Database, tag: Tag) -> bool {
         let mut left = vec![SlotRange { first: Slot::FIRST, last: Slot::LAST }];
         let until = self.env.now().plus(FLUSHES_LIMIT);
@@ -71,7 +73,7 @@ impl<E: Env> Control<E> {
         false
     }
 
-    /// Returns the slots that were flushed: all of those asked for, or none.
+    /// Returns the slots that were flushed: either all requested slots, or none.
     async fn ask_to_flush_tag(&self, shard: &Shard, asked: FlushTag) -> Vec<SlotRange> {
         let slots = asked.slots.clone();
         let is_done = match self.address_of(shard.primary.member) {
@@ -85,9 +87,9 @@ impl<E: Env> Control<E> {
         if is_done { slots } else { Vec::new() }
     }
 
-    /// Flushes a tag in slots of this shard. Says whether that was done and is kept.
+    /// Flushes a tag in slots of this shard. Returns whether the flush was executed and committed.
     pub(super) async fn flush_tag_here(&self, FlushTag { slots, db, tag, epoch }: FlushTag) -> bool {
-        // After this time the member that asked has given up, and asks anew.
+        // After this timeout, the requesting member has given up and retries.
         let Some(Ok(turn)) =
             within(&self.env, FLUSH_LIMIT, Arc::clone(&self.flush_turns.flushing).acquire_owned()).await
         else {
@@ -98,7 +100,7 @@ impl<E: Env> Control<E> {
             let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch), fetches: None };
             let executed = driver.engine().flush_tag(&slots, tag, &ctx);
             drop(turn);
-            // Whoever asked may have hung up.
+            // The requester may have disconnected.
             let _ = tell.send(executed);
         });
         let Ok(Executed::Replied { after, .. }) = told.await else { return false };

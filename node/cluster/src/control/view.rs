@@ -1,4 +1,4 @@
-//! The newest committed ring that this process knows, from whichever side it came.
+//! The newest committed ring that this process knows, whether it came from Raft or from a peer.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use ringmaster_ring::{Generation, MemberId, Ring, RingEpoch};
 use tokio::sync::watch;
 
-/// A handle on it; clones share it.
+/// A handle to that ring and its leader. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct KnownRing {
     ring: Arc<watch::Sender<Option<Arc<Ring>>>>,
@@ -20,7 +20,7 @@ impl Default for KnownRing {
 }
 
 impl KnownRing {
-    /// Takes a committed ring, if it is newer than the one known. Says whether it was.
+    /// Stores a committed ring if it is newer than the known one, and returns whether it was.
     pub fn offer(&self, ring: &Arc<Ring>) -> bool {
         self.ring.send_if_modified(|known| {
             let newer = known.as_ref().is_none_or(|known| version(known) < version(ring));
@@ -41,13 +41,13 @@ impl KnownRing {
         self.ring.subscribe()
     }
 
-    /// What is known of the ring's age.
+    /// The generation and epoch of the known ring.
     #[must_use]
     pub fn version(&self) -> Option<(Generation, RingEpoch)> {
         self.ring.borrow().as_deref().map(version)
     }
 
-    /// The member that leads the ring, as far as anybody said.
+    /// The ring's leader, as last reported by Raft or a peer.
     #[must_use]
     pub fn leader(&self) -> Option<MemberId> {
         *self.leader.lock()

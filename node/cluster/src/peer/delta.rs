@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RingDelta {
     base: RingEpoch,
-    /// The new ring without the parts below. A field that is added to [`Ring`] travels here.
+    /// The new ring without the fields below. Any field that is added to [`Ring`] is sent here automatically.
     rest: Ring,
     members: Changes<MemberId, Member>,
     shards: Changes<ShardId, Shard>,

@@ -1,4 +1,4 @@
-//! What members ask each other.
+//! The requests and responses between members.
 
 use std::sync::Arc;
 
@@ -18,36 +18,37 @@ use crate::consensus::{
 pub enum Request {
     /// A newer ring. The sender knows it to be committed.
     News(RingNews),
-    /// Asks for the ring, if it is newer than this.
+    /// Asks for the ring, if it is newer than `known`.
     Pull { known: Option<(Generation, RingEpoch)> },
-    /// A command for the ring. Only its leader takes it.
+    /// A command for the ring. Only the leader accepts it.
     Propose(Command),
     /// A primary asks for its lease. Only the ring's leader answers.
     AskLease(LeaseAsk),
-    /// Asks who listens here.
+    /// Asks the process at this address to identify itself.
     Identify,
     /// Asks a member how much of its shard's log it holds.
     Probe,
     /// Asks a member to probe another one.
     ProbeFor { member: MemberId },
-    /// The cluster is being deleted: nobody needs to wait for a replacement.
+    /// The cluster is being deleted, so members need not wait for replacements.
     Disband,
-    /// A client of another shard flushes slots that have moved from there to this member's. From the level of slot moves on.
+    /// A client flushed another shard, from which these slots recently migrated to the receiver's shard. Requires the
+    /// feature level of slot migration.
     FlushSlots(FlushSlots),
-    /// A client flushes a tag. From the level of extensions on.
+    /// A client flushes a tag. Requires the feature level of extensions.
     FlushTag(FlushTag),
-    /// A replica reports its primary to the leader. Of level `ReplicaLeases`.
+    /// A replica reports to the leader that its primary may have failed. Requires the feature `ReplicaLeases`.
     Suspect(ringmaster_replica::Suspicion),
-    /// The leader's newest ring, as its difference from an earlier one. Of level `LargeRings`.
+    /// The leader's newest ring, as a delta from an earlier one. Requires the feature `LargeRings`.
     Delta(Box<RingDelta>),
-    /// Only the ring's leader answers `Done`. Of level `LargeRings`.
+    /// Only the ring's leader answers `Done`. Requires the feature `LargeRings`.
     FindLeader,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
     Done,
-    /// None where the asker knows the newest ring that this member knows.
+    /// `None` if the responder has no newer ring than the requester.
     News(Option<RingNews>),
     Proposed(Proposed),
     Lease {
@@ -58,9 +59,9 @@ pub enum Response {
     Probed(ProbeReport),
     /// This member is not the ring's leader.
     NotLeader,
-    /// Whether the slots were flushed, and every copy in sync holds that.
+    /// Whether the slots were flushed and the flush is committed.
     Flushed(bool),
-    /// A granted `Lease`, together with the long lease. Of level `ReplicaLeases`.
+    /// A granted `Lease`, together with the long lease. Requires the feature `ReplicaLeases`.
     LongLease {
         prev_over: bool,
     },
@@ -73,9 +74,10 @@ pub struct FlushSlots {
     pub slots: Vec<SlotRange>,
     /// None for all databases.
     pub db: Option<Database>,
-    /// Of the shard that has the slots.
+    /// The epoch of the shard that owns the slots.
     pub epoch: ShardEpoch,
-    /// Grows with each request of a process. One that comes after a later one is refused: it would remove what was written since.
+    /// Increases with each request of a process. A request that arrives out of order is refused, because it would
+    /// delete data written since.
     pub number: u64,
 }
 
@@ -83,13 +85,13 @@ pub struct FlushSlots {
 pub struct FlushTag {
     pub slots: Vec<SlotRange>,
     pub db: Database,
-    /// The hash of its name.
+    /// The hash of the tag's name.
     pub tag: [u8; 8],
-    /// Of the shard that has the slots.
+    /// The epoch of the shard that owns the slots.
     pub epoch: ShardEpoch,
 }
 
-/// A ring that was committed, and who leads it as far as the sender knows.
+/// A committed ring, and its leader as far as the sender knows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RingNews {
     pub ring: Arc<Ring>,
@@ -110,12 +112,12 @@ pub enum ProbeReport {
         shard_epoch: ShardEpoch,
         position: Position,
     },
-    /// Its host answers that no such process is there.
+    /// The member's host refused the connection.
     Refused,
     Silent,
 }
 
-/// A message for one voter. Another process may listen at its address by now.
+/// A Raft request that names its recipient, because another process may have taken over the voter's address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ToVoter {
     pub voter: VoterId,
@@ -127,18 +129,18 @@ pub enum RaftRequest {
     Append(AppendRequest),
     Vote(VoteRequest),
     Snapshot(SnapshotRequest),
-    /// Asks whether the voter still follows this leader: whether it has voted for nobody since.
+    /// Asks whether the voter still follows this leader, meaning that it has cast no later vote.
     Confirm {
         leader: VoterId,
         term: u64,
     },
-    /// Asks whether the voter would vote for one whose log ends here.
+    /// A pre-vote: asks whether the voter would vote for a candidate whose log ends at `last_log`.
     Canvass {
         last_log: Option<LogId>,
-        /// The present leader asked for this election.
+        /// The current leader resigned or is known to be gone.
         leader_resigns: bool,
     },
-    /// The leader resigns: the voter is to stand for election.
+    /// The leader is resigning, and asks this voter to start an election.
     Stand,
 }
 
@@ -147,8 +149,8 @@ pub enum RaftResponse {
     Append(AppendResponse),
     Vote(VoteResponse),
     Snapshot(SnapshotResponse),
-    /// Yes, to a question.
+    /// The positive answer to `Confirm`, `Canvass` or `Stand`.
     Confirmed,
-    /// No; or this process is not that voter, or does not take part: it has just started, or failed.
+    /// The negative answer. Also sent if this process is not the addressed voter, has just started, or has failed.
     Unavailable,
 }

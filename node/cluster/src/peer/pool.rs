@@ -1,4 +1,4 @@
-//! Connections to other members, kept open, with many requests under way on each.
+//! A pool of persistent connections to other members, each with many requests in flight.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,17 +23,16 @@ use tokio::sync::{mpsc, oneshot};
 
 /// How many requests may wait to be sent to one member.
 const QUEUE_MAX: usize = 1_024;
-/// How long making a connection may take.
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
-/// A connection on which calls wait and nothing came for so long leads nowhere.
+/// A connection counts as dead if calls are waiting and nothing has arrived for this long.
 const SILENCE_MAX: Duration = Duration::from_millis(400);
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Nothing listens at its address.
+    /// Nothing listens at the peer's address.
     #[error("its host refuses the connection")]
     Refused,
-    /// Whether it did what was asked is unknown.
+    /// It is unknown whether the peer executed the request.
     #[error("no answer in time")]
     TimedOut,
     #[error("the connection broke before an answer came")]
@@ -47,7 +46,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// The same for another call that waited for the same connection.
+    /// Copies the error for another call that waited for the same connection.
     fn again(&self) -> Self {
         match self {
             Self::Refused => Self::Refused,
@@ -88,15 +87,14 @@ impl<E: Env, Q, A> std::fmt::Debug for Pool<E, Q, A> {
     }
 }
 
-/// A connection is found by its address; a broken one is replaced at the next call.
+/// The pool's entry for one address. The next call replaces a broken connection.
 enum Pooled<A> {
-    /// It is being made. Calls wait for it, and may give up without ending it. They go on in the order in which they
-    /// came, so that a simulation replays.
+    /// The connection is being established. Waiting calls can time out without cancelling it. They resume in FIFO
+    /// order, so that simulations are repeatable.
     Connecting(Shared<oneshot::Receiver<Made<A>>>),
     Open(Arc<Connection<A>>),
 }
 
-/// What came of making a connection.
 type Made<A> = Result<Arc<Connection<A>>, Arc<CallError>>;
 
 struct Connection<A> {
@@ -110,8 +108,8 @@ impl<A> Connection<A> {
         !self.queue.is_closed() && self.waiting.lock().is_some()
     }
 
-    /// A call that began at `began` timed out. Calls that wait on a connection that leads nowhere fail, and the next one
-    /// connects anew: after a cut the system may take minutes to try an old connection again.
+    /// Records that a call started at `began` timed out. If the connection counts as dead, all waiting calls fail and
+    /// the next one reconnects. After a partition, the kernel may take minutes to retransmit on an old connection.
     fn timed_out(&self, began: Mono, now: Mono) {
         let mut silence = self.silence.lock();
         let began = began.max(silence.heard_at);
@@ -123,13 +121,13 @@ impl<A> Connection<A> {
 
 #[derive(Debug)]
 struct Silence {
-    /// When anything came last.
+    /// When the last reply arrived.
     heard_at: Mono,
-    /// Since when calls have waited in vain, with nothing heard in between.
+    /// Since when calls have been timing out with no reply in between.
     began: Option<Mono>,
 }
 
-/// The calls without an answer; none once the connection broke.
+/// The unanswered calls, or `None` once the connection is broken.
 type PendingAnswers<A> = Option<BTreeMap<u64, oneshot::Sender<A>>>;
 
 impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<E, Q, A> {
@@ -139,10 +137,11 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         Self { env, identity, purpose, connections, next_id, asks: PhantomData }
     }
 
-    /// Asks the process at `address`. Cancelling the call leaves the connection whole.
+    /// Sends a request to the process at `address`. Cancelling the call leaves the connection intact.
     ///
     /// # Errors
-    /// No answer came within `limit`; [`CallError::Refused`] says that nothing listens there.
+    /// The call failed, or got no answer within `timeout`. [`CallError::Refused`] means that nothing listens at the
+    /// address.
     pub async fn call(&self, address: &Address, request: &Q, limit: Duration) -> Result<A, CallError> {
         self.call_encoded(address, wire::encode(request)?, limit).await
     }
@@ -178,7 +177,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         answer.await.map_err(|_| CallError::Broken)
     }
 
-    /// The open connection to `address`, or the one that is being made, or a new one.
+    /// Returns the open connection to `address`, waits for the pending one, or opens a new one.
     async fn connection(&self, address: &Address) -> Result<Arc<Connection<A>>, CallError> {
         let made = {
             let mut connections = self.connections.lock();
@@ -186,7 +185,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
                 Some(Pooled::Open(connection)) if connection.is_open() => return Ok(Arc::clone(connection)),
                 Some(Pooled::Connecting(made)) if made.peek().is_none() => made.clone(),
                 _ => {
-                    // Nobody calls the address of a replaced member again.
+                    // Drop all broken connections here, because a replaced member's address is never called again.
                     connections.retain(|_, pooled| !matches!(pooled, Pooled::Open(other) if !other.is_open()));
                     let (making, made) = oneshot::channel();
                     let made = made.shared();
@@ -211,7 +210,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
             Err(_) => drop(connections.remove(&address)),
         }
         drop(connections);
-        // Every call may have given up meanwhile.
+        // All waiting calls may have timed out.
         drop(making.send(made.map_err(Arc::new)));
     }
 
@@ -247,11 +246,11 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
                     *heard.lock() = Silence { heard_at: env.now(), began: None };
                     let asker = match asking.lock().as_mut() {
                         Some(waiting) => waiting.remove(&id),
-                        // Somebody gave this connection up.
+                        // A call that timed out has marked this connection as dead.
                         None => break,
                     };
                     if let Some(asker) = asker {
-                        // The asker may have given up meanwhile.
+                        // The caller may have timed out.
                         drop(asker.send(answer));
                     }
                 }

@@ -1,4 +1,4 @@
-//! The answering side: one task a connection, one task a request.
+//! The server side of peer requests, with one task per connection and one per request.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ where
         env.spawn(async move {
             let answer = handler.handle(from, request).await;
             if let Ok(bytes) = wire::encode(&answer) {
-                // The asker may have gone meanwhile.
+                // The requester may have disconnected.
                 drop(answers.send((id, bytes)).await);
             }
         });

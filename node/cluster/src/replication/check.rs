@@ -21,10 +21,10 @@ const STEP_BYTES: usize = 128 << 10;
 const PAUSE_FACTOR: u32 = 140;
 const REQUESTED_PAUSE_FACTOR: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// One slow step, such as that of a huge element, must not stall the check.
+/// Caps the pause, so that one slow step, such as over a huge element, does not stall the check.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
-/// A new stream has a backlog to send first.
+/// Delays the first pass, because a new stream has a backlog to send first.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(30);
 /// The time between the starts of two passes, as a multiple of a pass's duration, and its bounds. A shard without
 /// writes has the longest interval.
@@ -62,7 +62,7 @@ pub(super) struct Checker<E: Env> {
     idle_until: Option<(Seq, Mono)>,
     /// Callers that wait for a whole pass. Each receives whether the replica differs.
     requests: Vec<oneshot::Sender<bool>>,
-    /// Whether the replica differs, until the ring reflects that, and when to propose it next.
+    /// The last result (whether the replica differs) and when to propose it next. Cleared once the ring has it.
     unreported: Option<(bool, Mono)>,
 }
 
@@ -148,7 +148,7 @@ impl<E: Env> Checker<E> {
 
     pub(super) fn receive(&mut self, comparison: Comparison, replica_took: Duration) {
         let (now, is_requested) = (self.driver.env().now(), self.is_requested());
-        // Without a pass, a request has restarted it since the probe was sent.
+        // If there is no pass, a request restarted the check after this probe was sent.
         let (Some(step), Some(pass)) = (self.in_flight.take(), &mut self.pass) else { return };
         let took = step.took.saturating_mul(self.driver.stream_count()).max(replica_took);
         self.next_step_at = now.plus(pause_after(took, is_requested));

@@ -1,16 +1,17 @@
-//! How a stream reads the next chunk of a walk while commands run.
+//! Reads the next chunk of a keyspace scan for a stream, while commands keep running.
 
 use std::time::Duration;
 
 use ringmaster_engine::{Engine, Scan, ScanStep, WalkError};
 
-/// How many times in a row a walk tries to lock a lane in which a command runs. Blocking there would delay the acknowledgements of all replicas,
-/// and most commands end soon.
+/// How many times in a row a scan tries to lock a lane that a command holds. Blocking would delay all replicas'
+/// acknowledgements, and most commands finish soon.
 const BUSY_LOOKS: u32 = 20;
-/// How long a walk then leaves that lane alone.
+/// How long the scan then waits before it tries that lane again.
 pub(super) const LANE_BUSY: Duration = Duration::from_millis(1);
 
-/// Takes a step. If the next lane stays busy, the stream sends the log for [`LANE_BUSY`], and then tries again.
+/// Advances the scan by one step. If the next lane stays busy, the stream sends the log for [`BUSY_LANE_DELAY`], and
+/// then retries.
 pub(super) async fn next_step(scan: &mut Scan, engine: &Engine, bytes_max: usize) -> Result<ScanStep, WalkError> {
     for _ in 0..BUSY_LOOKS {
         // Other streams continue while the disk tier reads.

@@ -1,5 +1,6 @@
-//! What a shard's streams have to do with disks. A member that loads its own asks the primary which of its last records still count. A primary
-//! reads from its disk what a replica lacks and the log in memory has dropped. Where a disk is behind, streams and writers may wait for it.
+//! The interaction of replication streams with disks. A member that loads its disk asks the primary which of its last
+//! records are still valid. A primary reads from its disk the records that a replica lacks and the in-memory log has
+//! dropped. Streams and writers may wait for a lagging disk.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,22 +22,22 @@ use super::receive::{Lost, reach, read_whole};
 use crate::control::Driver;
 use crate::peer::{FrameError, Identity, Purpose, write_frame};
 
-/// How long a member that loads waits for a primary: a failover from its own former process takes less.
+/// How long a loading member waits for a primary. A failover from its own previous process takes less time.
 const PRIMARY_LIMIT: Duration = Duration::from_secs(3);
-/// The same once it knows the ring, while no process of the in-sync set answers, as after a power cut.
+/// The shorter timeout for when the ring is known but no in-sync process answers, as after a power cut.
 const ANYBODY_LIMIT: Duration = Duration::from_millis(600);
 const ASK_EVERY: Duration = Duration::from_millis(25);
-/// Nobody waits for a disk that has taken nothing for so long, and how often one is looked at that somebody waits for.
+/// Streams and writers stop waiting for a disk that has made no progress for this long.
 const STILL_MAX: Duration = Duration::from_secs(1);
 const DISK_LOOK: Duration = Duration::from_millis(1);
-/// A replica that is not in sync yet gives its disk longer: one fsync of all that it has missed may take seconds.
+/// An out-of-sync replica waits longer for its disk, because one fsync of everything that it missed can take seconds.
 const STILL_MAX_BEHIND: Duration = Duration::from_secs(5);
 /// About how many bytes of records are read from the disk at a time.
 const READ_BYTES: usize = 1 << 20;
-/// A replica that lacks more of the log than the data has, and more than this, gets the data.
+/// A replica gets a full sync instead of the disk's log if the missing records exceed both the data size and this.
 const REPLAY_BYTES_MIN: u64 = 64 << 20;
 
-/// What the streams and the storage thread tell each other. Without a disk it stays empty.
+/// State shared between the streams and the storage thread. Without a disk it stays empty.
 #[derive(Debug, Default)]
 pub(crate) struct DiskLink {
     /// The durable records, and the lineage of the data that they belong to.
@@ -46,21 +47,21 @@ pub(crate) struct DiskLink {
     appended: Mutex<Option<Appended>>,
     pace: Mutex<Pace>,
     thread: OnceLock<Thread>,
-    /// The storage thread sleeps, and somebody will wait for the next record to be synced.
+    /// Set while the storage thread sleeps and the next record should wake it.
     awaits_records: AtomicBool,
 }
 
-/// How far a disk has come that follows the log.
+/// How far the storage thread has appended the log to the disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Appended {
     pub(crate) seq: Seq,
     pub(crate) at: Mono,
-    /// Somebody waits for its fsyncs.
+    /// Whether anything, such as a reply, waits for the disk's fsyncs.
     pub(crate) is_urgent: bool,
 }
 
 impl DiskLink {
-    /// Makes the caller the thread that is woken.
+    /// Registers the calling thread as the storage thread, which [`Self::wake`] unparks.
     pub(crate) fn attach(&self) {
         let _once = self.thread.set(std::thread::current());
     }
@@ -73,8 +74,9 @@ impl DiskLink {
         *self.appended.lock() = appended;
     }
 
-    /// The last record that the disk has taken, and for how much of the next `period` writers wait for it. They do as for a replica in sync
-    /// where their replies wait for the disk in any case, and otherwise never.
+    /// Returns the last record appended to the disk, and how much of the next `period` writers must wait for the disk.
+    /// They are throttled as for an in-sync replica if their replies wait for the disk anyway, and otherwise not at
+    /// all.
     pub(crate) fn pace(
         &self,
         log: &ShardLog,
@@ -87,7 +89,8 @@ impl DiskLink {
         Some((seq, wait.unwrap_or_default()))
     }
 
-    /// None for a disk that has stopped, lost touch or is stuck: nobody waits for that.
+    /// Returns the disk's progress, or `None` if it has stopped, is stuck, or lacks records that the log has dropped.
+    /// Such a disk is not waited for.
     fn follows(&self, log: &ShardLog, now: Mono, still_max: Duration) -> Option<Appended> {
         let appended = (*self.appended.lock())?;
         (now.since(appended.at) < still_max && appended.seq >= log.kept_after()).then_some(appended)
@@ -99,12 +102,12 @@ impl DiskLink {
         }
     }
 
-    /// The storage thread calls this before its last look at the log. The log's lock orders the two against an append.
+    /// The storage thread calls this before its last check of the log. The log's lock orders both against an append.
     pub(crate) fn await_records(&self, awaits: bool) {
         self.awaits_records.store(awaits, Ordering::Relaxed);
     }
 
-    /// To be called after the log has grown. Of all writes between two fsyncs only the first pays for waking the thread.
+    /// Call this after the log has grown. Only the first write between two fsyncs pays for waking the storage thread.
     pub(crate) fn note_records(&self) {
         if self.awaits_records.load(Ordering::Relaxed) && self.awaits_records.swap(false, Ordering::Relaxed) {
             self.wake();
@@ -112,14 +115,15 @@ impl DiskLink {
     }
 }
 
-/// Waits while data comes faster than the disk tier takes it. A replica cannot refuse it, and would run out of memory.
+/// Waits while data arrives faster than the disk tier can store it. A replica cannot reject writes, and would run out
+/// of memory.
 pub(super) async fn await_tier<E: Env>(driver: &Driver<E>) {
     while driver.engine().outruns_tier() {
         driver.env().sleep(DISK_LOOK).await;
     }
 }
 
-/// Brings the values back from the disk tier that a batch builds on. Other streams go on meanwhile.
+/// Prefetches from the disk tier the values that a batch modifies. Other streams keep running meanwhile.
 pub(super) async fn read_ahead<E: Env>(driver: &Driver<E>, batch: &Batch) {
     if let Some(ahead) = driver.engine().read_ahead(batch) {
         std::future::poll_fn(|cx| ahead.poll(cx)).await;
@@ -127,8 +131,9 @@ pub(super) async fn read_ahead<E: Env>(driver: &Driver<E>, batch: &Batch) {
     }
 }
 
-/// Waits while `bytes` more would push records out of this replica's log that its disk lacks: a replica that catches up gets them faster than a
-/// disk may take them. It does not wait where that would delay replies which do not wait for the disk.
+/// Waits while appending `bytes` would evict records from this replica's log that its disk still lacks. A replica that
+/// catches up can receive records faster than its disk writes them. Does not wait if that would delay replies that do
+/// not depend on the disk.
 pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
     let (link, log, env) = (driver.disk_link(), driver.engine().log(), driver.env());
     if link.thread.get().is_none() {
@@ -146,7 +151,7 @@ pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
     }
 }
 
-/// The log on this member's disk, if a replica that ends at `after` is best served from there.
+/// Returns this member's log files, if they are the best way to catch up a replica whose log ends at `after`.
 pub(super) fn logs_after<E: Env>(driver: &Driver<E>, after: Seq) -> Option<Logs> {
     let link = driver.disk_link();
     let (lineage, logs) = link.logs.lock().clone()?;
@@ -155,7 +160,7 @@ pub(super) fn logs_after<E: Env>(driver: &Driver<E>, after: Seq) -> Option<Logs>
     (is_there && is_worth_it && driver.disk_duty()?.lineage == lineage).then_some(logs)
 }
 
-/// Reads the next records, those after `after`, on a thread that may block. None are returned once the reader has no more.
+/// Reads the next records after `after` on a blocking thread. The list is empty once the reader has no more.
 pub(super) async fn read_some<E: Env>(
     driver: &Driver<E>,
     mut reader: LogReader,
@@ -187,7 +192,8 @@ pub(super) async fn read_some<E: Env>(
     Some((reader, batches))
 }
 
-/// Answers [`ReplicaFrame::AskHistory`]. Only a primary with a lease does: the ring may yet undo any other history.
+/// Answers [`ReplicaFrame::AskHistory`]. Only a primary with a lease sends its history, because any other member's may
+/// still be rolled back.
 pub(super) async fn tell_history<E: Env>(driver: &Driver<E>, to: &mut (impl AsyncWrite + Unpin)) {
     let history = driver.history();
     let serves = driver.gate().may_execute(Access::Read, driver.env().now()) == Admission::Yes;
@@ -195,13 +201,13 @@ pub(super) async fn tell_history<E: Env>(driver: &Driver<E>, to: &mut (impl Asyn
         true => PrimaryFrame::History { history },
         false => PrimaryFrame::Refused { reason: RefuseReason::NotPrimary },
     };
-    // Whoever asked may have gone.
+    // The requester may have disconnected.
     if write_with_payload(to, &frame, &[]).await.is_ok() {
         drop(to.flush().await);
     }
 }
 
-/// The history of the process that serves this member's shard. None if no process does so soon.
+/// Fetches the history of the primary of this member's shard. Returns `None` if no primary answers in time.
 pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Identity) -> Option<History> {
     let (env, began) = (driver.env(), driver.env().now());
     let asking = async {

@@ -1,5 +1,5 @@
-//! The replica's side of a stream: it connects to the primary that the replica core names, applies what the primary sends, and acknowledges
-//! it.
+//! The replica's side of a replication stream: it connects to the primary that the replica core names, applies the
+//! primary's records, and acknowledges them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use crate::peer::{Identity, Purpose, write_frame};
 
 /// How often a replica reports that it is still applying a long record: several times within the shortest `copyLagMs`.
 const STILL_APPLIES: Duration = Duration::from_millis(50);
-/// How often a replica without memory checks for it again.
+/// How often a replica that is out of memory checks whether it can continue.
 const MEMORY_CHECK: Duration = Duration::from_millis(10);
-/// How many bytes are read at a time: a frame and its records take one system call, unless they are longer.
+/// The size of the read buffer. A frame and its records take one system call if they fit.
 const READ_BYTES: usize = 64 << 10;
-/// A request for a grant behind a frame is no backlog.
+/// The largest size of a grant request. One that is buffered after a frame does not count as a backlog.
 const GRANT_REQUEST_BYTES_MAX: usize = 17;
 
 type Reading<E> = BufReader<ReadHalf<<E as Env>::Stream>>;
@@ -43,7 +43,7 @@ enum Broken {
     Refused(ringmaster_replica::RefuseReason),
 }
 
-/// Opens each stream that the replica core asks for, and tells the core how the stream ended.
+/// Opens each stream that the replica core requests, and reports to the core how it ended.
 pub async fn follow<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
     let mut wanted = driver.following();
     loop {
@@ -93,7 +93,7 @@ struct Session<E: Env> {
 }
 
 impl<E: Env> Session<E> {
-    /// Runs until the stream breaks. Returns why it did.
+    /// Runs until the stream breaks, and returns the reason.
     async fn run(&self, identity: &Identity) -> Broken {
         match self.try_run(identity).await {
             Ok(never) => match never {},
@@ -108,7 +108,7 @@ impl<E: Env> Session<E> {
         let (say, said) = mpsc::unbounded_channel();
         self.driver.env().spawn(write_frames(writing, said));
         let from = self.driver.holder();
-        // The task that writes ends with the connection, and then the task that reads does, too.
+        // This fails only if the connection broke, which the next read reports.
         drop(say.send(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard }));
         self.driver.acks_go_to(id, say);
         match self.read(&mut reading).await?.0 {
@@ -139,7 +139,8 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Takes the walk and the records between its pieces. None of it is acknowledged before all of it has arrived.
+    /// Receives a full sync: the scan's chunks and the records between them. Nothing is acknowledged until all of it
+    /// has arrived.
     async fn receive_walk(&self, reading: &mut Reading<E>) -> Result<(), Broken> {
         let Following { stream, primary, .. } = self.following;
         let driver = &self.driver;
@@ -227,19 +228,20 @@ impl<E: Env> Session<E> {
         UnixMs(self.driver.env().wall_ms())
     }
 
-    /// The last resort of a replica whose container is full: it takes no more data, and so falls out of sync.
+    /// Waits while the container is out of memory. As a last resort, the replica stops reading data, and so falls out
+    /// of sync.
     async fn await_memory(&self) {
         while self.driver.has_no_room_for_data() {
             self.driver.env().sleep(MEMORY_CHECK).await;
         }
     }
 
-    /// Applies a long record on a thread of its own. Meanwhile it tells the primary that the work goes on.
+    /// Applies a long record on a blocking thread, and meanwhile reports progress to the primary.
     async fn apply_apart(&self, batch: Batch, epoch: ShardEpoch) -> Result<(), Broken> {
         let (tell, mut told) = oneshot::channel();
         let driver = Arc::clone(&self.driver);
         self.driver.env().spawn_blocking(move || {
-            // The stream may end before the record is applied. The core waits for the outcome all the same.
+            // The stream may end before the record is applied, but the core still waits for the result.
             let applied = driver.engine().apply(&batch);
             if applied.is_ok() {
                 driver.disk_link().note_records();
@@ -248,7 +250,7 @@ impl<E: Env> Session<E> {
             if let Err(Err(error)) = tell.send(applied) {
                 driver.fail(&format!("what the primary sent cannot be applied: {error}"));
             }
-            // The record's data is in this thread's heap.
+            // The record's data was allocated in this thread's heap, so this thread must defragment it.
             defrag::finish();
         });
         let mut steps = self.driver.engine().steps_applied();
@@ -275,8 +277,8 @@ impl<E: Env> Session<E> {
         .await
     }
 
-    /// Tells the core, in the middle of a long record, that the primary is there. The core then tells the primary that this replica is
-    /// there.
+    /// Feeds the core a synthetic heartbeat in the middle of a long record. The core then answers the primary, which
+    /// shows that this replica is alive.
     fn still_there(&self, epoch: ShardEpoch) {
         let stream = self.following.stream;
         self.driver.handle(Input::Heartbeat { stream, epoch, end: Seq(0), committed: Seq(0) });

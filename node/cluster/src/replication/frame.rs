@@ -16,22 +16,23 @@ use crate::peer::{FrameError, encode_frame, read_frame};
 /// From a replica to its primary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ReplicaFrame {
-    /// The first frame: where the replica stands.
+    /// The first frame, with the replica's position.
     Subscribe { stream: StreamId, from: Holder, epoch: ShardEpoch, last: Position, may_discard: bool },
     /// The replica holds everything up to `seq`, in this epoch.
     Ack { epoch: ShardEpoch, seq: Seq },
-    /// The same from a replica that has a disk. Of level [`Feature::Storage`](ringmaster_ring::Feature::Storage).
+    /// Like `Ack`, from a replica that has a disk. Requires [`Feature::Storage`](ringmaster_ring::Feature::Storage).
     AckWithDisk { epoch: ShardEpoch, seq: Seq, disk: DiskAck },
-    /// In place of `Subscribe`, from a member that loads its disk. Answered by [`PrimaryFrame::History`], or refused. Of the same level.
+    /// Sent instead of `Subscribe` by a member that is loading its disk. Answered by [`PrimaryFrame::History`], or
+    /// refused. Requires `Feature::Storage`.
     AskHistory,
-    /// What the replica's container needs of the primary, repeated while it needs anything. Of level
+    /// The replica's memory demand, repeated while it is under memory pressure. Requires
     /// [`Feature::MemoryPressure`](ringmaster_ring::Feature::MemoryPressure).
     Memory(Demand),
     /// Answers [`PrimaryFrame::AskGrant`].
     Grant { epoch: ShardEpoch, asked_at: Mono },
     /// Answers [`PrimaryFrame::Probe`].
     Compared { comparison: Comparison, took: Duration },
-    /// Which keys clients have read at the replica. Of level
+    /// The keys that clients have read on the replica. Requires
     /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Hints(Vec<u8>),
 }
@@ -61,34 +62,35 @@ pub(crate) enum PrimaryFrame {
         end: Seq,
         committed: Seq,
     },
-    /// Entries of the walk, up to `next`; the payload holds them.
+    /// A chunk of a full sync's scan, up to the cursor `next`. The payload holds the entries.
     Walk {
         epoch: ShardEpoch,
         next: Cursor,
     },
-    /// The walk is complete: the replica holds everything up to `end`.
+    /// The full sync is complete: the replica holds everything up to `end`.
     WalkDone {
         epoch: ShardEpoch,
         end: Position,
         history: History,
     },
-    /// The primary of the epoch before will execute nothing more. `last` is the last record that it wrote.
+    /// In a handover, the old primary will execute nothing more. `last` is the last record that it wrote.
     Release {
         epoch: ShardEpoch,
         last: Position,
     },
-    /// Where the epochs began in the log of the process that serves.
+    /// Where each epoch began in the primary's log.
     History {
         history: History,
     },
-    /// Of level [`Feature::ReplicaLeases`](ringmaster_ring::Feature::ReplicaLeases).
+    /// Asks the replica for a lease grant. Requires
+    /// [`Feature::ReplicaLeases`](ringmaster_ring::Feature::ReplicaLeases).
     AskGrant(GrantRequest),
-    /// Digests of some data as of the record `at`; the payload holds them. Of level
+    /// The payload holds digests of some data as of the record `at`. Requires
     /// [`Feature::CopyChecks`](ringmaster_ring::Feature::CopyChecks).
     Probe {
         at: Seq,
     },
-    /// The usage of keys that clients have read; the payload holds it. Of level
+    /// The payload holds the usage of keys that clients have read. Requires
     /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
     Hints,
 }
@@ -106,7 +108,7 @@ pub(crate) async fn write_with_payload(
     let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= PAYLOAD_BYTES_MAX);
     let length = length.ok_or(FrameError::TooLong { bytes: payload.len() })?;
     let head = encode_frame(&(frame, length))?;
-    // Both in one call: a head that went ahead of a long payload would wake the receiver for nothing.
+    // Write both in one call. A header sent ahead of a long payload would wake the receiver needlessly.
     to.write_all_buf(&mut Buf::chain(&head[..], payload)).await?;
     Ok(())
 }
@@ -131,7 +133,7 @@ pub(crate) async fn read_piece(
 ) -> Result<(), FrameError> {
     let piece_bytes = length.saturating_sub(payload.len()).min(PIECE_BYTES);
     payload.reserve(piece_bytes);
-    // `read_exact` would want the piece filled with zeroes first.
+    // `read_exact` would require zeroing the buffer first.
     let mut piece = payload.limit(piece_bytes);
     while piece.has_remaining_mut() {
         if from.read_buf(&mut piece).await? == 0 {
@@ -163,9 +165,9 @@ mod tests {
         assert_eq!(cut, bytes[length..]);
     }
 
-    /// Frames are written without the names of their fields. Neighbouring releases copy each other's data, so what level 1 writes never
-    /// changes. A new frame is a new variant behind the others. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a release
-    /// that nobody runs yet.
+    /// Frames are encoded without field names, and adjacent releases replicate to each other, so the encoding of level
+    /// 1 must never change. Add a new frame as the last variant. `WRITE_GOLDEN=1` regenerates the file, which is
+    /// allowed only for an unreleased format.
     #[tokio::test]
     async fn the_frames_of_0_1_are_these_bytes() {
         let (epoch, seq) = (ShardEpoch(2), Seq(300));

@@ -1,6 +1,6 @@
 //! Paces the usage hints of one stream, in either direction (ADR 0036).
 //!
-//! It has no timer or task. The stream polls it whenever it wakes for records or a heartbeat.
+//! The feed has no timer or task. The stream polls it whenever it wakes for records or a heartbeat.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use ringmaster_engine::{Engine, HintCursor, UnixMs};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::Env;
 
-/// The pause after a poll. Writes get their turn in between, and most wake-ups take no lock.
+/// The minimum time between polls. It leaves room for writes, and lets most wake-ups skip the lock.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The most batches in one poll. An idle stream wakes only for heartbeats, and must still drain a burst of reads.
 const BATCHES_MAX: usize = 4;
@@ -28,7 +28,8 @@ impl HintFeed {
             return Vec::new();
         }
         self.due_at = Some(now.plus(PAUSE));
-        // A replica executes few commands, and dates the keys that it receives by this time.
+        // Refresh the engine's clock: a replica executes few commands, and uses this time for the keys that it
+        // receives.
         let wall = UnixMs(env.wall_ms());
         engine.set_now(wall);
         std::iter::from_fn(|| engine.next_hints(&mut self.cursor, wall)).take(BATCHES_MAX).collect()

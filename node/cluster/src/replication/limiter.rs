@@ -1,4 +1,4 @@
-//! How fast full syncs may go, all of a member's together, and slots that move to other shards.
+//! Limits the combined bandwidth of a member's full syncs and slot migrations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,35 +6,35 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
 
-/// A budget of bytes per second. It may be overdrawn by one chunk, which the next one waits for.
+/// A budget of bytes per second. One chunk may overdraw it, and the next chunk then waits.
 #[derive(Clone, Debug)]
 pub struct Bandwidth {
     bytes_per_second: Option<u64>,
-    /// When what was sent so far is paid for.
+    /// The time at which the budget will have covered all bytes sent so far.
     paid_at: Arc<Mutex<Mono>>,
-    /// The budget of which this is a part.
+    /// The larger budget that this one is a share of.
     whole: Option<Box<Bandwidth>>,
 }
 
-/// Slots that move get this part of the bandwidth. A full sync gives a shard back a copy that it lacks, and goes first.
+/// Slot migrations get the bandwidth divided by this. Full syncs have priority, because they restore a missing copy.
 const SLOTS_DIVISOR: u64 = 2;
 
 impl Bandwidth {
-    /// 0 for no limit.
+    /// A rate of 0 means unlimited.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
         let bytes_per_second = (bytes_per_second > 0).then_some(bytes_per_second);
         Self { bytes_per_second, paid_at: Arc::default(), whole: None }
     }
 
-    /// The part for slots that move. What is booked there counts here, too.
+    /// Returns the share for slot migrations. Bytes charged to it also count against this budget.
     #[must_use]
     pub fn for_slots(&self) -> Self {
         let part = self.bytes_per_second.map(|whole| (whole / SLOTS_DIVISOR).max(1));
         Self { bytes_per_second: part, paid_at: Arc::default(), whole: Some(Box::new(self.clone())) }
     }
 
-    /// Books `bytes` at `now`, and says how long to wait before the next chunk.
+    /// Charges `bytes` to the budget, and returns how long to wait before the next chunk.
     #[must_use]
     pub fn book(&self, bytes: usize, now: Mono) -> Duration {
         let Some(rate) = self.bytes_per_second else { return Duration::ZERO };
@@ -43,7 +43,8 @@ impl Bandwidth {
         let from = (*paid_at).max(now);
         *paid_at = from.plus(cost);
         let wait = paid_at.since(now);
-        // Whoever shares the whole waits for this, and not the other way round: else full syncs would leave nothing.
+        // Charge the parent but ignore its wait. Full syncs then wait for migrations and not the reverse, which would
+        // starve migrations.
         if let Some(whole) = &self.whole {
             let _for_others = whole.book(bytes, now);
         }

@@ -1,18 +1,20 @@
-//! The stream of slots that move between shards, from the primary that has them to the primary that gets them.
+//! The slot migration stream, from the primary that owns the slots (the source) to the primary that receives them (the
+//! target).
 //!
-//! It is made as a full sync is: a walk over the slots, with the log between the walk's chunks, then the log alone. Only changes of these slots
-//! travel. The target writes each piece to its own log, together with how far that brought it. So whoever is the target's primary later goes on
-//! from there, and what is left of a broken stream is never sent twice but for the slot that the walk stood in.
+//! It works like a full sync: a scan of the slots, with log records between its chunks, and then only the log. Only
+//! changes to these slots are sent. The target writes each piece to its own log, together with its progress. So any
+//! later primary of the target can resume, and only the partly scanned slot is sent again.
 //!
 //! ```text
-//! target ── Ask: slots, what it has of them ──▶ source
+//! target ── Ask: slots, progress so far ──▶ source
 //!        ◀── Accepted, Walk…, Records…, Passed… ──        Passed: nothing else changed in the slots
 //!        ── Reached… ──▶
-//!        ◀── Released ──                                  the source has stopped the slots, and everything was sent
+//!        ◀── Released ──                                  the source has frozen the slots, and sent everything
 //! ```
-//! Clients' writes into the slots pause for a moment where the target would never catch up with them.
+//! Client writes to the slots pause briefly if the target would otherwise never catch up.
 //!
-//! Which stream may be opened, and when the source stops the slots, is decided by the replica core on either side; this module moves bytes.
+//! The replica cores on both sides decide which stream may open and when the source freezes the slots. This module only
+//! transfers data.
 
 mod arrival;
 mod frame;

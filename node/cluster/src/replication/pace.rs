@@ -1,10 +1,10 @@
-//! How long clients' writes wait for replicas that are behind.
+//! Computes how long client writes wait for lagging replicas.
 //!
-//! A replica that takes records faster than clients write them catches up by itself, however much it lacks: nobody waits for it. Where clients
-//! are faster, the log would one day drop what the replica lacks, and a replica that is being made would begin anew, for ever. There writers get
-//! only a share of the time, as large as the replica's speed allows.
+//! A replica that is faster than the writers catches up by itself, however large its lag, so writers do not wait for
+//! it. If the writers are faster, the log would eventually drop records that the replica lacks, and a new replica would
+//! restart its full sync forever. Writers then get only the share of time that the replica's speed allows.
 //!
-//! In: once in every period, how far each replica has come in the log. Out: for how much of the next period writers wait.
+//! In: each replica's log position, once per period. Out: how much of the next period writers must wait.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,41 +15,45 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Seq;
 use ringmaster_runtime::memory::Demand;
 
-/// How far a replica may be behind during the walk before writers wait all of the time. Up to a quarter of that they do not wait at all. The
-/// walk goes on only once its stream has sent the log: this leaves the walk a part of the stream.
+/// During a full sync's scan, writers stop completely at this lag, and are not slowed up to a quarter of it. The scan
+/// advances only once the stream has sent the log, so this limit reserves part of the stream for the scan.
 const BEHIND_IN_WALK_BYTES_MAX: usize = 4 << 20;
-/// Where writers are slowed, they get this part of the replica's speed, and it gains on them by the rest. When a walk ends, the kernel's buffers
-/// may hold seconds of a slow line: with a small gain the replica would need many times as long.
+/// Throttled writers get this fraction of the replica's speed, and the rest reduces its lag. At the end of a scan, the
+/// kernel's buffers may hold seconds of data for a slow network. With a small margin, catching up would take many times
+/// as long.
 const WRITERS_PART: f64 = 0.5;
-/// A replica is nearly there if it would have everything within this time, did nobody write.
+/// A replica has nearly caught up if, without further writes, it would do so within this time.
 const NEARLY: Duration = Duration::from_millis(50);
-/// What counts as nearly there at any speed: the log tells what a replica lacks no more exactly.
+/// A lag this small counts as nearly caught up at any speed, because the log cannot measure lag more precisely.
 const NEARLY_BYTES_MIN: usize = 4 << 10;
-/// To be in sync a replica has to have the last record of all for a moment. Writers that leave it none wait: once in so long, for so long.
+/// To get in sync, a replica must briefly hold the very last record. If writers never allow that, they are paused once
+/// per this interval, for `LAST_RECORD_WAIT`.
 const LAST_RECORD_EVERY: Duration = Duration::from_secs(1);
 const LAST_RECORD_WAIT: Duration = Duration::from_millis(100);
-/// Nobody waits for a replica that has taken nothing for so long: it may have stopped for good.
+/// Writers do not wait for a replica that has made no progress for this long, because it may have stopped permanently.
 const STILL_MAX: Duration = Duration::from_secs(1);
-/// Speeds are averages over about so long.
+/// Speeds are averaged over roughly this long.
 const AVERAGED: Duration = Duration::from_millis(200);
-/// Writers with a smaller share of the time than this have none.
+/// A smaller share of time than this pauses writers completely.
 const SHARE_MIN: f64 = 0.05;
 
-/// How far a stream has come, as its tasks note it for others.
+/// A stream's progress, written by its tasks and read by others.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// The last record that the replica acknowledged. It acknowledges nothing before it has the whole walk: until then the last that was sent.
+    /// The last record that the replica acknowledged. It acknowledges nothing during a scan, so until then this is the
+    /// last record sent.
     reached: AtomicU64,
-    /// When that last moved; 0 for never.
+    /// When `reached` was last updated, or 0 if never.
     moved_at: AtomicU64,
     walks: AtomicBool,
-    /// The replica is sent records from the disk. Writers cannot push those out of the log, so they do not wait for it.
+    /// The replica is being sent records from the disk. Writers cannot push those out of the log, so they do not wait
+    /// for it.
     reads_disk: AtomicBool,
-    /// What the replica last said of its memory.
+    /// The replica's last reported memory demand.
     pub(crate) memory_demand: Mutex<Demand>,
 }
 
-/// The same at one instant, of a replica that takes what it is sent.
+/// A snapshot of the [`Progress`] of a replica that is not stalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reached {
     pub(crate) seq: Seq,
@@ -65,14 +69,15 @@ impl Progress {
         self.reads_disk.store(reads, Ordering::Relaxed);
     }
 
-    /// Counts during the walk alone: of a peer that is gone the kernel says nothing for long, and takes what is sent.
+    /// Sent records count as progress only during the scan, because the kernel keeps accepting data for a dead peer for
+    /// a long time.
     pub(super) fn note_sent(&self, seq: Seq, now: Mono) {
         if self.walks.load(Ordering::Relaxed) {
             self.move_to(seq, now);
         }
     }
 
-    /// Says whether the replica has come no further.
+    /// Records an acknowledgement, and returns whether it repeats the previous position.
     pub(super) fn note_acknowledged(&self, seq: Seq, now: Mono) -> bool {
         self.walks.store(false, Ordering::Relaxed);
         let is_repeated = self.reached.load(Ordering::Relaxed) == seq.0;
@@ -92,20 +97,20 @@ impl Progress {
     }
 }
 
-/// What a replica still has to do.
+/// A stream's stage, which determines how writers are throttled for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// It receives a walk over all data.
+    /// The replica is receiving a full sync's scan.
     Walks,
-    /// It lacks nothing but records, and is not in sync yet.
+    /// The replica lacks only log records, and is not in sync yet.
     CatchesUp,
-    /// Replies wait for it in any case. It is not to lose its place because the log drops what it lacks.
+    /// Replies wait for this replica anyway. Throttling only keeps the log from dropping records that it lacks.
     InSync,
-    /// It is the target of slots that move. Writes into these slots alone pause for it: see `moves::pause`.
+    /// The receiver is the target of a slot migration. Only writes to those slots pause for it: see `moves::pause`.
     TakesSlots,
 }
 
-/// How fast clients write while nobody holds them.
+/// Measures how fast clients write while they are not paused.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
     speed: Speed,
@@ -114,42 +119,42 @@ pub(crate) struct Writers {
 }
 
 impl Writers {
-    /// Takes in how many bytes the log was ever given. To be called once in every period, before [`Pace::wait`].
+    /// Records the total bytes ever appended to the log. Call this once per period, before [`Pace::wait`].
     pub(crate) fn note(&mut self, appended_bytes: u64, now: Mono) {
         let free = now.since(self.looked_at).saturating_sub(std::mem::take(&mut self.held));
         self.looked_at = now;
         self.speed.note(appended_bytes, free);
     }
 
-    /// They wait for so long from now on.
+    /// Records that writers are paused for `duration` from now.
     pub(crate) fn note_held(&mut self, span: Duration) {
         self.held = span;
     }
 
-    /// The share of the time in which they write so much in a period.
+    /// The share of a period that writers need to write `bytes`.
     fn share_for(&self, bytes: f64, period: Duration) -> f64 {
         let writes = self.speed.average.max(self.speed.latest) * period.as_secs_f64();
         if writes > bytes { bytes / writes } else { 1.0 }
     }
 }
 
-/// What is known of one replica beside how far it is.
+/// The throttling state for one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     speed: Speed,
     looked_at: Mono,
-    /// When writers next wait for it to have the last record, and until when they do.
+    /// When writers next pause so that the replica gets the last record, and when the current such pause ends.
     last_record_at: Option<Mono>,
     last_record_until: Mono,
 }
 
 impl Pace {
-    /// For how much of the next `period` writers wait for this replica. To be asked once in every period.
+    /// Returns how much of the next `period` writers must wait for this replica. Call this once per period.
     pub(crate) fn wait(&mut self, stage: Stage, lag: Lag, writers: &Writers, now: Mono, period: Duration) -> Duration {
         let Lag { taken_bytes, lacks_bytes, room_bytes } = lag;
         self.note_speed(stage, taken_bytes, lacks_bytes, now);
         let log_bytes_max = lacks_bytes.saturating_add(room_bytes);
-        // Whatever else: what writers write until the next look must not push out of the log what the replica lacks.
+        // In every stage, the writes of one period must not push records that the replica lacks out of the log.
         let safe = writers.share_for(room_bytes as f64 / 2.0, period);
         let share = match stage {
             Stage::Walks => share_in_walk(lacks_bytes, BEHIND_IN_WALK_BYTES_MAX.min(log_bytes_max / 2)),
@@ -164,16 +169,18 @@ impl Pace {
                 }
             }
         };
-        // Writers that have no time cannot show that they have become slower, and a replica that has everything makes no more room.
+        // Always leave writers some time if the replica has no lag. It cannot free more of the log, and fully paused
+        // writers cannot show that they have slowed down.
         let share = share.min(safe).max(if lacks_bytes == 0 { SHARE_MIN } else { 0.0 });
-        // All of it is a little more: whoever asks for the next period may be late.
+        // A full pause lasts slightly longer than the period, because the next call may be late.
         if share < SHARE_MIN { period * 5 / 4 } else { period.mul_f64(1.0 - share) }
     }
 
     fn note_speed(&mut self, stage: Stage, taken_bytes: u64, lacks_bytes: usize, now: Mono) {
         let span = now.since(std::mem::replace(&mut self.looked_at, now));
         if lacks_bytes == 0 || stage == Stage::Walks {
-            // It is as fast as the writers, or has most of the stream for the walk: that says nothing of how fast it can be.
+            // The replica is limited by the writers, or the scan uses most of the stream. Neither shows how fast it can
+            // apply records.
             self.speed.begin(taken_bytes);
         } else {
             self.speed.note_if_grown(taken_bytes, span);
@@ -184,16 +191,17 @@ impl Pace {
         lacks_bytes as f64 <= self.speed.average * NEARLY.as_secs_f64() || lacks_bytes <= NEARLY_BYTES_MIN
     }
 
-    /// The share of the time that leaves writers behind the replica's speed.
+    /// The share of time that keeps writers slower than the replica.
     fn share_to_gain(&self, writers: &Writers, period: Duration) -> f64 {
         if self.speed.average == 0.0 {
-            // It has only just begun.
+            // The replica's speed is not measured yet.
             return 1.0;
         }
         writers.share_for(self.speed.average * WRITERS_PART * period.as_secs_f64(), period)
     }
 
-    /// Whether writers wait for the replica to have the last record: only if it was nearly there before and did not get in sync by itself.
+    /// Whether writers must pause so that the replica gets the last record. They do only if it nearly caught up earlier
+    /// and still is not in sync.
     fn waits_for_last_record(&mut self, is_nearly_there: bool, now: Mono) -> bool {
         if now < self.last_record_until {
             return true;
@@ -209,14 +217,14 @@ impl Pace {
     }
 }
 
-/// During the walk writers wait the longer the further the replica is behind.
+/// During the scan, the writers' share of time falls linearly with the replica's lag.
 fn share_in_walk(lacks_bytes: usize, most: usize) -> f64 {
     let least = most / 4;
     let beyond = lacks_bytes.saturating_sub(least) as f64 / (most - least).max(1) as f64;
     (1.0 - beyond).max(0.0)
 }
 
-/// How fast a count of bytes grows, per second.
+/// Measures the growth of a byte counter, per second.
 #[derive(Debug, Default)]
 struct Speed {
     count: Option<u64>,
@@ -226,12 +234,12 @@ struct Speed {
 }
 
 impl Speed {
-    /// What the count did so far says nothing.
+    /// Starts a new sample at `count`, ignoring the growth since the last one.
     fn begin(&mut self, count: u64) {
         (self.count, self.span) = (Some(count), Duration::ZERO);
     }
 
-    /// Takes in the count after another `span` in which it could grow.
+    /// Records the counter's value after another `duration` in which it could grow.
     fn note(&mut self, count: u64, span: Duration) {
         self.span += span;
         let Some(before) = self.count else { return self.begin(count) };
@@ -244,7 +252,8 @@ impl Speed {
         self.begin(count);
     }
 
-    /// The same where a count that stands still says nothing: the next record may be long.
+    /// Like [`Self::record`], but takes no sample while the counter is unchanged, because a long record may be in
+    /// transit.
     fn note_if_grown(&mut self, count: u64, span: Duration) {
         if self.count == Some(count) {
             self.span += span;
@@ -263,7 +272,7 @@ mod tests {
     const LOG_BYTES_MAX: u64 = 64 << 20;
     const RECORD_BYTES: u64 = 1_000;
 
-    /// A stream in virtual time, a millisecond a step. Speeds are in bytes per second.
+    /// A simulated stream that advances in 1 ms steps. Speeds are in bytes per second.
     struct Simulated {
         log_bytes_max: u64,
         writers: u64,
@@ -272,7 +281,7 @@ mod tests {
         stage: Stage,
     }
 
-    /// What came of it.
+    /// The result of a simulation.
     #[derive(Debug)]
     struct Course {
         ms: u64,
@@ -281,7 +290,7 @@ mod tests {
     }
 
     impl Simulated {
-        /// Runs until the replica has the last record, or for so long.
+        /// Runs until the replica has the last record, or for at most `ms_max`.
         fn run(&self, ms_max: u64) -> Course {
             let Self { log_bytes_max, writers, replica, mut lacks, stage } = *self;
             let (mut pace, mut speed, mut held_until) = (Pace::default(), Writers::default(), Mono::ZERO);
@@ -327,7 +336,7 @@ mod tests {
                     Simulated { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks, stage: Stage::CatchesUp };
                 let course = stream.run(10_000);
                 assert!(course.ms < 3_000, "{lacks} bytes behind writers of {writers}: {course:?}");
-                // Writers that never pause leave it no moment to have the last record.
+                // Writers that never pause give the replica no chance to hold the last record.
                 let for_last_record = if writers > MB { LAST_RECORD_WAIT.as_millis() as u64 } else { 0 };
                 assert!(course.held_ms <= for_last_record, "{lacks} bytes behind writers of {writers}: {course:?}");
             }
@@ -389,7 +398,7 @@ mod tests {
         assert!(wait(501, 1_000) > PERIOD, "before a small log drops anything");
     }
 
-    /// The kernel has taken more than a small log holds when the walk is sent.
+    /// At the end of a scan, the kernel's buffers can hold more than a small log does.
     #[test]
     fn a_replica_that_lacks_more_than_the_log_holds_is_waited_for_until_it_has_that() {
         let mut pace = Pace::default();

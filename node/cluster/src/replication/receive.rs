@@ -1,4 +1,4 @@
-//! What receiving a stream takes, whatever it carries: the connection to the process that sends it, and its frames with their payloads.
+//! Helpers for the receiving side of any stream: connecting to the sender, and reading frames with their payloads.
 
 use std::future::Future;
 use std::time::Duration;
@@ -13,12 +13,11 @@ use super::frame::{read_head, read_piece};
 use crate::control::Driver;
 use crate::peer::{FrameError, HandshakeError, Identity, Purpose, connect};
 
-/// How long making a connection may take.
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
 /// How long the sender may be silent before the connection counts as broken.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// Why nothing more comes of a sender.
+/// Why the connection to a sender failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Lost {
     #[error(transparent)]
@@ -35,7 +34,7 @@ pub(super) enum Lost {
     NoAddress,
 }
 
-/// Connects to a process whose address the ring knows.
+/// Connects to a process at its address in the ring.
 pub(super) async fn reach<E: Env>(
     driver: &Driver<E>,
     identity: &Identity,
@@ -54,7 +53,8 @@ pub(super) async fn reach<E: Env>(
     Ok(split(stream))
 }
 
-/// Reads a frame and its payload. `goes_on` is told of the frame whenever a piece of a long payload has come and more is to follow.
+/// Reads a frame and its payload. Calls `on_progress` with the frame after each piece of a long payload, except the
+/// last.
 pub(super) async fn read_whole<E: Env, F: DeserializeOwned>(
     env: &E,
     reading: &mut (impl AsyncRead + Unpin),
@@ -64,7 +64,7 @@ pub(super) async fn read_whole<E: Env, F: DeserializeOwned>(
     // Unwritten capacity costs no memory. A buffer that grows with a long payload would take twice as much.
     let mut payload = BytesMut::with_capacity(length);
     while payload.len() < length {
-        // A long payload takes its time. The sender is silent only when not even a piece of it comes.
+        // The timeout applies to each piece, because a long payload can take longer as a whole.
         unless_silent(env, read_piece(reading, &mut payload, length)).await?;
         if payload.len() < length {
             goes_on(&frame);

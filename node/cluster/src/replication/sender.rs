@@ -1,11 +1,11 @@
-//! The primary's side of a stream to a replica: one task reads the replica's acknowledgements, one sends.
+//! The primary's side of a replication stream: it concurrently sends records and reads the replica's acknowledgements.
 //!
-//! A replica that needs all data gets a walk over the data, with the log between the walk's chunks. Before a chunk that was read at log
-//! position `at`, the stream sends every record up to `at`, without the changes that are ahead of the walk. So the replica needs no other
-//! buffer, and the log has to be kept only as far back as the stream is behind.
+//! A full sync is a scan of the data, with log records between its chunks. Before a chunk that was read at log position
+//! `at`, the stream sends every record up to `at`, omitting changes to data that the scan has not reached. So the
+//! replica needs no extra buffer, and the log only has to cover the stream's lag.
 //!
-//! A stream that follows the log is a [shared task](SharedTask): the serving thread sends its own small writes and reads
-//! their acknowledgements, without waking the thread of the streams.
+//! A stream that follows the log is a [shared task](SharedTask): the serving thread sends its own small writes and
+//! reads their acknowledgements, without waking the replication thread.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -32,21 +32,21 @@ use crate::peer::{FrameError, Peer, read_frame};
 
 /// About how many bytes of records go into one frame.
 const RECORDS_BYTES_MAX: usize = 256 << 10;
-/// How many bytes of a walk go into one frame: as many as the stream sent of the log since the frame before, within these bounds. So
-/// writers never have the stream to themselves.
+/// The bounds of a scan chunk's size. Within them, a chunk is as large as the log data sent since the previous chunk,
+/// so that writers cannot starve the scan.
 const WALK_BYTES_MIN: usize = 128 << 10;
 const WALK_BYTES_MAX: usize = 1 << 20;
 /// How many bytes of acknowledgements are read at a time.
 const ACKS_BYTES: usize = 1 << 10;
 /// How often an idle stream sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_millis(60);
-/// After this long, the next record or heartbeat takes a request for a grant along.
+/// After this long, a lease grant request is sent along with the next record or heartbeat.
 const GRANT_EVERY: Duration = Duration::from_millis(30);
-/// The committed mark travels with the next record. After a period of this length without one, a heartbeat carries it.
+/// The committed sequence is sent with the next record. If no record follows within this time, a heartbeat carries it.
 const MARK_DELAY: Duration = Duration::from_millis(2);
 /// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
 const SHARED_BYTES_MAX: usize = 128 << 10;
-/// How long a replica may take to say where it stands.
+/// How long a replica may take to send its first frame.
 const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +112,7 @@ async fn serve<E: Env>(
         checker: Checker::new(Arc::clone(&driver), from),
         hints: HintFeed::default(),
     };
-    // Whichever side ends first ends the connection, so that the replica learns of it at once.
+    // When either half ends, close the connection, so that the replica notices at once.
     let reason = tokio::select! {
         biased;
         broken = read_acknowledgements(&driver, &mut reading, id, from, &progress, &to_sender) => broken.to_string(),
@@ -132,7 +132,8 @@ async fn read_acknowledgements<E: Env>(
     progress: &Progress,
     to_sender: &mpsc::WeakUnboundedSender<Order>,
 ) -> Ended {
-    // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no more has come.
+    // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no
+    // more has come.
     let mut reading = BufReader::with_capacity(ACKS_BYTES, reading);
     loop {
         let (epoch, seq, disk) = match read_frame::<ReplicaFrame>(&mut reading).await {
@@ -170,7 +171,7 @@ async fn read_acknowledgements<E: Env>(
     }
 }
 
-/// The task of a stream, as other tasks see it.
+/// The handle through which other tasks control and observe a stream.
 #[derive(Debug)]
 pub(crate) struct ReplicaStream {
     pub(crate) orders: mpsc::UnboundedSender<Order>,
@@ -179,7 +180,7 @@ pub(crate) struct ReplicaStream {
 }
 
 impl ReplicaStream {
-    /// With the orders that its task gets.
+    /// Returns the handle, and the receiver from which the stream's task reads its orders.
     pub(crate) fn open() -> (Self, mpsc::UnboundedReceiver<Order>) {
         let (orders, received) = mpsc::unbounded_channel();
         (Self { orders, progress: Arc::default(), pace: Pace::default() }, received)
@@ -189,7 +190,7 @@ impl ReplicaStream {
 /// An order to the task of a stream.
 #[derive(Debug)]
 pub(crate) enum Order {
-    /// What the replica core decided about this stream.
+    /// An output of the replica core for this stream.
     Core(Output),
     /// Compare all data now, and answer whether the replica differs.
     Check(oneshot::Sender<bool>),
@@ -211,7 +212,7 @@ struct Sender<E: Env> {
     /// The shard epoch that this stream's frames carry.
     epoch: ShardEpoch,
     sent: Seq,
-    /// How many bytes of the log were sent since the last piece of the walk.
+    /// How many bytes of the log were sent since the last scan chunk.
     log_bytes: usize,
     progress: Arc<Progress>,
     told_committed: Seq,
@@ -248,8 +249,8 @@ impl<E: Env> Sender<E> {
         self.follow_log().await
     }
 
-    /// Sends the records after `after` from the disk, if the log in memory has dropped them. It goes on until that log has what follows and is
-    /// not about to drop it, or until the disk has no more.
+    /// Sends the records after `after` from the disk, if the in-memory log has dropped them. Continues until that log
+    /// holds the next records and is not about to drop them, or until the disk has no more.
     async fn send_from_disk(&mut self, after: Seq) -> Result<(), Ended> {
         let (driver, engine) = (Arc::clone(&self.driver), Arc::clone(self.driver.engine()));
         let is_kept_well = |after| {
@@ -265,7 +266,7 @@ impl<E: Env> Sender<E> {
             self.to.flush().await.map_err(FrameError::from)?;
             let Some((reading, batches)) = disk::read_some(&driver, reading, self.sent).await else { break };
             self.obey_pending().await?;
-            // A release has sent the rest from memory.
+            // A handover's release has already sent the remaining records from memory.
             if batches.first().is_some_and(|batch| batch.first != self.sent.next()) {
                 break;
             }
@@ -278,7 +279,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    /// Sends all data, and the changes of what was sent already.
+    /// Sends a full sync: all data, interleaved with changes to the data that was already sent.
     async fn walk(&mut self) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
         self.progress.note_disk(false);
@@ -324,7 +325,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    /// Pauses the walk, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
+    /// Pauses the scan, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
     async fn drain_log_for(&mut self, pause: Duration, scan: &mut Scan) -> Result<(), Ended> {
         let env = self.driver.env().clone();
         let until = env.now().plus(pause);
@@ -344,13 +345,13 @@ impl<E: Env> Sender<E> {
         let env = self.driver.env().clone();
         self.grant_due_at = Some(Mono::ZERO);
         self.ask_for_grant(env.now()).await?;
-        // One timer spans many writes, because setting an earlier one costs a system call.
+        // One timer covers many writes, because moving a timer to an earlier time costs a system call.
         let mut timer = pin!(env.sleep(HEARTBEAT));
         let (mut is_idle, mut sent_before) = (true, self.sent);
         loop {
             let news = self.driver.log_news();
             let moved = OptionFuture::from(is_idle.then(|| self.driver.committed_news()));
-            // The end is read first, so that no record from after an order to close is sent.
+            // Read the log's end before the orders, so that no record written after a close order is sent.
             let end = self.driver.engine().log().end().seq;
             self.obey_pending().await?;
             self.send_log_through(end).await?;
@@ -374,7 +375,8 @@ impl<E: Env> Sender<E> {
                         self.heartbeat().await?;
                     }
                     timer.set(env.sleep(if is_idle && !self.checker.is_requested() { HEARTBEAT } else { MARK_DELAY }));
-                    // If no reply waits for the replica, sending would only take time from clients.
+                    // If replies do not wait for the replica, sending from a serving thread would only take time from
+                    // clients.
                     if self.driver.gate().acks_at_primary() {
                         self.task.go_home().await;
                     } else {
@@ -392,7 +394,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    /// Sends the next probe of the check right behind the record at which it was taken.
+    /// Sends the consistency check's next probe, directly after the record at which its digests were computed.
     async fn send_probe(&mut self) -> Result<(), Ended> {
         self.task.go_home().await;
         let Some((at, items)) = self.checker.probe() else { return Ok(()) };
@@ -479,7 +481,7 @@ impl<E: Env> Sender<E> {
         self.ask_for_grant(now).await
     }
 
-    /// Adds a request for a grant to what is about to be flushed, if one is due.
+    /// Adds a lease grant request to the write buffer, if one is due.
     async fn ask_for_grant(&mut self, now: Mono) -> Result<(), Ended> {
         let Some(due_at) = self.grant_due_at.as_mut().filter(|due_at| now >= **due_at) else { return Ok(()) };
         *due_at = now.plus(GRANT_EVERY);

@@ -1,4 +1,5 @@
-//! From the files to the engine, when a member starts. The ring waits for this disk meanwhile, and the member has no role.
+//! Loads the files into the engine when a member starts. Meanwhile the ring waits for this disk, and the member has no
+//! role.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -14,17 +15,18 @@ use super::log_writer::{FileState, LogWriter};
 use super::report::problem;
 use super::{Host, StorageReport};
 
-/// For how long a disk that returns errors is read again, and how often. The shard may have no other copy. But the shard may wait for this disk
-/// meanwhile, and not go on from another one.
+/// For how long, and how often, failed reads are retried. This disk may be the shard's only copy. The timeout is
+/// limited because the shard may be waiting for this disk instead of recovering from another.
 const READ_LIMIT: Duration = Duration::from_secs(60);
 const READ_EVERY: Duration = Duration::from_secs(2);
-/// How often a load looks whether the disk tier has made room.
+/// How often the loader checks whether the disk tier has freed memory.
 const TIER_LOOK: Duration = Duration::from_millis(1);
 
-/// Loads the files, claims them, and tells the core what they held. `in_memory` is what the engine of a process holds that has begun anew.
-/// Returns none if the process ends meanwhile.
+/// Loads the files, claims them for this boot, and reports their contents to the core. After an in-process restart,
+/// `in_memory` describes the engine's data. Returns `None` if the process shuts down meanwhile.
 ///
-/// Files that are damaged, foreign, unreadable or of a later version stay as they are, and the member goes on without them.
+/// Files that are damaged, unreadable, from another member or from a later version are left untouched, and the member
+/// runs without them.
 pub(super) fn load(
     host: Arc<dyn Host>,
     config: StoreConfig,
@@ -32,7 +34,7 @@ pub(super) fn load(
     in_memory: Option<Held>,
 ) -> Option<LogWriter> {
     let (volumes, began, duty) = (config.volumes.clone(), host.now(), host.duty()?);
-    // A process may have begun anew in the middle of a load. If it holds no record, its disk may hold more.
+    // The restart may have interrupted a load. If the engine holds no record, the disk may hold more, so load it.
     let in_memory = in_memory.filter(|held| held.end > Seq(0));
     let found = match read(&*host, &config, &report, in_memory.is_none())? {
         Ok(found) => found,
@@ -54,13 +56,14 @@ pub(super) fn load(
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
     let files = FileState::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };
     let mut keeper = LogWriter::new(Arc::clone(&host), volumes, files, report);
-    // The ring may have the shard go on from this disk as soon as it hears of it. By then the disk has to list this process.
+    // The ring may recover the shard from this disk as soon as it is announced, so the manifest must list this boot
+    // first.
     keeper.claim(duty);
     host.tell(Input::Loaded { held, boots, written_ms });
     Some(keeper)
 }
 
-/// Tells the core that the disk holds nothing, and takes nothing.
+/// Runs the member without its disk: reports to the core that the disk is empty and stopped.
 pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: StorageProblem, in_memory: Option<Held>) {
     tracing::error!(
         why = problem.message,
@@ -75,7 +78,8 @@ pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: Stora
     host.tell(Input::DiskStopped);
 }
 
-/// Opens the files, and puts their data into the engine if it `fills` that. None if the process ends meanwhile.
+/// Opens the files and, with `fills`, loads their data into the engine. Returns `None` if the process shuts down
+/// meanwhile.
 fn read(
     host: &dyn Host,
     config: &StoreConfig,
@@ -94,7 +98,7 @@ fn read(
         });
         let error = match found {
             Ok(found) => return found.map(Ok),
-            // Data that is in memory already does not wait for the disk.
+            // Retry only I/O errors, and not if the data is already in memory.
             Err(error) if error.io_kind().is_none() || !fills => return Some(Err(problem(&error))),
             Err(error) => error,
         };
@@ -111,7 +115,7 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
     report.update(|facts| facts.load_bytes = (0, found.bytes()));
     let goes_on = |bytes| {
         report.update(|facts| facts.load_bytes.0 += bytes);
-        // A log replays all the writes that fragmented the memory of the process before.
+        // Replaying the log repeats all the writes that fragmented the previous process's memory.
         defrag::finish();
         while host.engine().outruns_tier() && host.duty().is_some() {
             std::thread::sleep(TIER_LOOK);
@@ -122,7 +126,7 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
         if found.load_snapshot(host.engine(), goes_on)?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
-        // Without an answer everything is loaded. If the tail turns out to be replaced, that costs a full sync.
+        // If no primary answers, load the whole log. If a new primary has replaced its tail, that costs a full sync.
         let has_log = found.held().end > host.engine().log().end().seq;
         if let Some(history) = has_log.then(|| host.primary_history()).flatten() {
             let records = found.cut_to(&history);
@@ -132,7 +136,8 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
         }
         found.load_log(host.engine(), goes_on)
     };
-    // Memory stays with the heap of the thread that allocated it. When that thread ends, those that serve can use what they free of it.
+    // Load on a temporary thread. Memory belongs to the heap of the thread that allocated it, and only after that
+    // thread exits can serving threads reuse what they free.
     std::thread::scope(|threads| {
         let loader = std::thread::Builder::new().name("loader".into()).spawn_scoped(threads, fill);
         let failed = |error| StoreError::Io { file: "the thread that loads".to_owned(), error };

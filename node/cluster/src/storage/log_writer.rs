@@ -1,7 +1,9 @@
-//! Keeps the files a copy of the shard: appends what the log has, syncs, has snapshots written, and goes on after errors.
+//! Keeps the files in step with the shard: appends the log's records, syncs, schedules snapshots, and recovers from
+//! errors.
 //!
-//! Each [`LogWriter::step`] does what the facts allow, and waits for nothing but the disk. All records that came during one fsync share the next.
-//! The log and the snapshots fail and are tried again each by themselves: a snapshot may make the room that the log lacks.
+//! Each [`LogWriter::step`] does whatever is due, and blocks only on the disk. All records that arrive during one fsync
+//! share the next. The log and snapshots fail and retry independently, because a snapshot may free the space that the
+//! log needs.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -19,40 +21,43 @@ use super::snapshot::Snapshotting;
 use super::{Host, StorageReport};
 use crate::replication::Appended;
 
-/// How old a write may be before it is synced, where nobody waits for that.
+/// How long a write may stay unsynced when no reply waits for the fsync.
 const SYNC_AFTER: Duration = Duration::from_millis(900);
-/// How many bytes may be unsynced. The log in memory has to keep what comes during an fsync, so that has to be short.
+/// How many bytes may be unsynced. This keeps fsyncs short, because the in-memory log must retain all writes that
+/// arrive during one.
 const UNSYNCED_BYTES_MAX: usize = 4 << 20;
 /// About how many bytes of records go into one block.
 const BLOCK_BYTES: usize = 256 << 10;
-/// The log may grow to the size of the data before a snapshot replaces it, and to this size in any case. So much of the old log then stays for
-/// replicas that restart. Small volumes allow less of both.
+/// A snapshot replaces the log once it exceeds both the data size and this. This much of the old log is then kept for
+/// replicas that restart. Both limits are lower on small volumes.
 const LOG_BYTES: u64 = 1 << 30;
-/// So much of a volume stays free, for the manifest and for the ring's log.
+/// This much of a volume stays free, for the manifest and the Raft log.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// How soon the log is tried again after an error. The pause between two snapshots doubles from there, while anything is wrong.
+/// The delay before retrying the log after an error. The delay between snapshots starts here too, and doubles while
+/// errors persist.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(60);
 
 pub(super) enum FileState {
-    /// Not claimed yet. They hold a beginning of the data of this lineage, if of any.
+    /// Opened, but this boot is not in the manifest yet. `lineage` is set if the files hold a prefix of that lineage's
+    /// data.
     Found {
         found: Box<Found>,
         lineage: Option<u64>,
     },
     Claimed(Box<Store>),
-    /// Nothing is written to them, for as long as the process lives.
+    /// This process will never write to the files.
     Unusable,
 }
 
-/// Why the log or a snapshot does not go on.
+/// Why writing the log or a snapshot failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the disk is slower than the writes: the log in memory has dropped records that it lacks")]
     LostTouch,
-    /// Nothing is wrong with the disk.
+    /// The data was discarded. This is not a disk problem.
     #[error("the data was dropped meanwhile")]
     Outdated,
 }
@@ -60,11 +65,11 @@ pub(super) enum Failure {
 enum Snapshot {
     None,
     Written(Snapshotting),
-    /// It counts once no later primary can replace its last record: a restart could not go back behind it.
+    /// Written, but adopted only once its last record is committed, because a restart could not roll back past it.
     Waits(WrittenSnapshot),
 }
 
-/// What the log or the snapshots last failed with, and when they are tried again.
+/// The last error of the log or the snapshots, and the time of the next retry.
 #[derive(Default)]
 struct Setback {
     problem: Option<StorageProblem>,
@@ -76,12 +81,14 @@ pub(super) struct LogWriter {
     volumes: Volumes,
     report: Arc<StorageReport>,
     files: FileState,
-    /// The lineage of the data that the log follows. None while the files are cleared, and wait for whole data.
+    /// The lineage of the data that the log files follow. `None` while the files are cleared and a full sync is still
+    /// incomplete.
     lineage: Option<u64>,
     /// The last record that was appended, with its epoch, and how many bytes wait for an fsync.
     appended: Position,
     unsynced_bytes: usize,
-    /// The log's files have every write from before this time, durably; and the same for the files that count.
+    /// All writes before `synced_at` are durable in the log files. All before `covered_at` would also be recovered by a
+    /// restart, which can require a snapshot first.
     synced_at: Mono,
     covered_at: Mono,
     is_listed_as_complete: bool,
@@ -90,11 +97,11 @@ pub(super) struct LogWriter {
     snapshot: Snapshot,
     snapshots: Setback,
     snapshot_pause: Duration,
-    /// A snapshot is wanted whatever the size of the log.
+    /// Forces a snapshot, regardless of the log's size.
     wants_snapshot: bool,
-    /// The log has lost touch, and no snapshot has mended that yet.
+    /// The in-memory log dropped records that the disk lacks, and no snapshot has closed that gap yet.
     is_behind: bool,
-    /// What the core was told last: a lineage with its synced record, or that the disk has stopped.
+    /// The last report to the core: a lineage and its synced sequence, or `Err` if the disk has stopped.
     told: Option<Result<(u64, Seq), ()>>,
     measured_at: Mono,
 }
@@ -124,7 +131,8 @@ impl LogWriter {
         }
     }
 
-    /// Does what is due. Returns the last record that it has seen, if the next step should follow the next record at once.
+    /// Does the work that is due. Returns the last appended sequence if the next record should trigger another step
+    /// immediately.
     pub(super) fn step(&mut self) -> Option<Seq> {
         let duty = self.host.duty()?;
         self.work(duty, false);
@@ -135,7 +143,8 @@ impl LogWriter {
         }
     }
 
-    /// A step of a process that ends, and has acknowledged nothing beyond `end`. Breaks when there is nothing more to wait for.
+    /// Runs one step of the shutdown of a process that has acknowledged nothing beyond `end`. Returns `Break` when
+    /// there is nothing more to wait for.
     pub(super) fn close(&mut self, end: Seq) -> ControlFlow<()> {
         let Some(duty) = self.host.duty().filter(|duty| duty.is_whole) else { return ControlFlow::Break(()) };
         self.work(DiskDuty { is_urgent: true, ..duty }, true);
@@ -168,7 +177,7 @@ impl LogWriter {
                 Err(failure) => self.log_failed(failure),
             }
         }
-        // Replies wait for this, and not for what follows.
+        // Report the sync before the snapshot work, because replies are waiting for it.
         self.tell();
         if duty.may_change
             && self.is_of(duty)
@@ -186,13 +195,15 @@ impl LogWriter {
 
     fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let FileState::Found { found, lineage } = &self.files else { return Ok(()) };
-        // The core does not know the ring yet. A process that goes on from a complete disk is to leave one, however soon it ends.
+        // The core does not know the ring yet. With `always`, a process that starts from a complete disk must leave it
+        // complete, however soon it exits.
         let goes_on_so = self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
         let is_complete = duty.is_complete || goes_on_so;
         let store = if *lineage == Some(duty.lineage) {
             let store = found.claim(is_complete)?;
             (self.lineage, self.appended) = (*lineage, found.position());
-            // What this member has missed may come before the first step, and must not outrun the disk.
+            // Publish the progress now. Catch-up records may arrive before the first step, and must not outrun the
+            // disk.
             self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: false }));
             store
         } else if duty.may_change {
@@ -233,7 +244,7 @@ impl LogWriter {
             }
         }
         if self.log.problem.is_some() {
-            // More room than the log stops at, so that it does not stop and go with every record.
+            // Resuming requires twice the reserve, so that the log does not stop and restart with every record.
             check_room(&*self.volumes.log, 2, "the log")?;
             store.prepare()?;
         }
@@ -245,16 +256,17 @@ impl LogWriter {
         self.follow(duty)
     }
 
-    /// Appends what the log has now, and syncs it if that is due.
+    /// Appends the log's new records, and syncs them if that is due.
     fn follow(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let (log, now) = (self.host.engine().log(), self.host.now());
         let through = log.end();
-        // The volume does not show what is still buffered.
+        // The volume's free space does not reflect buffered bytes.
         let mut buffered_bytes = 0;
         while self.unsynced_bytes < UNSYNCED_BYTES_MAX {
             let read = log.read_through(store.end(), through.seq, BLOCK_BYTES);
-            // The lineage rises before the data is dropped, so whatever was read before this look is of the right one.
+            // The lineage changes before the data is discarded. So if it is unchanged here, the records just read
+            // belong to it.
             if !matches!(read, Ok(None)) && self.host.duty().is_none_or(|now| now.lineage != duty.lineage) {
                 return Ok(store.flush()?);
             }
@@ -305,7 +317,7 @@ impl LogWriter {
         let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
         let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
         if let Snapshot::Written(snapshotting) = &self.snapshot {
-            // At leisure it could be so much slower than the writes that the log fills the volume meanwhile.
+            // A throttled snapshot could be so much slower than the writes that the log fills the volume first.
             if is_needed || store.replay_bytes() > long_bytes + long_bytes / 4 {
                 snapshotting.hurry();
             }
@@ -314,9 +326,9 @@ impl LogWriter {
         }
         if let Snapshot::Waits(written) = &self.snapshot {
             let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
-            // With `always`, records are committed only once this disk has them, and a stopped log cannot take them.
-            // An uncommitted snapshot still holds every record before it. If a new primary lacks its last records, this
-            // member cannot cut them off and needs a full sync.
+            // With `always`, records are committed only once this disk has them, and a stopped log cannot store them.
+            // So adopt the snapshot uncommitted: it still holds every earlier record. If a new primary lacks its last
+            // records, this member cannot truncate them and needs a full sync.
             let blocks_commits = self.log.problem.is_some() && self.report.sync() == SyncMode::Always;
             if is_reached && (store.needs_snapshot() || blocks_commits || self.host.committed() >= written.seq()) {
                 let keep_bytes = if self.log.problem.is_some() { 0 } else { LOG_BYTES.min(capacity_bytes / 16) };
@@ -338,7 +350,7 @@ impl LogWriter {
         self.wants_snapshot |= self.report.is_snapshot_asked_for();
         let is_due = store.needs_snapshot() || (!closes && (is_long || self.wants_snapshot));
         if is_due && self.host.now() >= self.snapshots.again_at {
-            // Keys and values take less room in a snapshot than in memory, but hardly less than a quarter.
+            // Data is smaller in a snapshot than in memory, but rarely below a quarter of that size.
             let room = self.volumes.main.room().ok().filter(|room| room.capacity_bytes > 0);
             if let Some(room) = room.filter(|room| room.free_bytes < data_bytes / 4) {
                 return Err(no_room("a snapshot", room.free_bytes).into());
@@ -360,7 +372,7 @@ impl LogWriter {
         let Some(problem) = self.note(&failure) else { return };
         if self.log.problem.as_ref().is_none_or(|before| before.cause != problem.cause) {
             tracing::error!(%failure, "the log is not written to the disk");
-            // A snapshot makes the log's files superfluous, and with them their room and what a failed fsync may have done to them.
+            // A snapshot replaces the log files, which frees their space and discards any damage from a failed fsync.
             let has_log = matches!(&self.files, FileState::Claimed(store) if store.replay_bytes() > 0);
             self.wants_snapshot |= has_log && problem.cause != StorageCause::ReadOnly;
         }
@@ -392,7 +404,7 @@ impl LogWriter {
         self.snapshot_pause = (self.snapshot_pause * 2).min(AGAIN_AFTER_MAX);
     }
 
-    /// On a full volume, drops what was kept for replicas alone.
+    /// On a full volume, deletes the old log files that were kept only for replicas.
     fn make_room(&mut self) {
         let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|setback| &setback.problem);
         if problems.any(|problem| problem.cause == StorageCause::Full)
@@ -402,7 +414,8 @@ impl LogWriter {
         }
     }
 
-    /// What a failure says of the disk, if anything. The second fsync that fails ends all writing.
+    /// Records a failure, and returns the disk problem that it indicates, if any. A second failed fsync stops all
+    /// writing permanently.
     fn note(&mut self, failure: &Failure) -> Option<StorageProblem> {
         let error = match failure {
             Failure::Outdated => return None,
@@ -421,7 +434,7 @@ impl LogWriter {
         Some(problem)
     }
 
-    /// Tells the core what has changed.
+    /// Reports the synced sequence, or that the disk has stopped, to the core if that has changed.
     fn tell(&mut self) {
         let store = match &self.files {
             FileState::Claimed(store) => Some(store),
@@ -476,7 +489,8 @@ impl LogWriter {
     }
 }
 
-/// A directory is opened to be synced. That the process has no descriptor for it says nothing of the disk.
+/// Whether the fsync itself failed. Syncing a directory opens it first, and running out of file descriptors there is
+/// not a disk problem.
 fn is_of_fsync(error: &StoreError) -> bool {
     let StoreError::Sync { error, .. } = error else { return false };
     !matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
@@ -486,12 +500,12 @@ fn lost_touch() -> StorageProblem {
     StorageProblem { cause: StorageCause::Slow, message: Failure::LostTouch.to_string() }
 }
 
-/// Fails unless a volume has `times` its reserve free. A volume that does not tell its size is written until it refuses.
+/// Fails unless the volume has `times` its reserve free. A volume of unknown size always passes.
 pub(super) fn check_room(files: &dyn Files, times: u64, what: &str) -> Result<(), StoreError> {
     check_room_after(files, 0, times, what)
 }
 
-/// The same once so many more bytes are written.
+/// Like [`check_space`], assuming that `bytes` more are written first.
 fn check_room_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
     let room = files.room().unwrap_or_default();
     let reserve_bytes = times * RESERVE_BYTES.min(room.capacity_bytes / 32);

@@ -1,4 +1,5 @@
-//! What a member says of its disk: in its status, its metrics and INFO. Any thread may ask, and none waits for the disk.
+//! Reports the state of a member's disk for its status, metrics and INFO. Any thread may read it without blocking on
+//! the disk.
 
 use std::io::ErrorKind;
 use std::pin::Pin;
@@ -14,7 +15,7 @@ use ringmaster_store::{DiskSpace, StoreError};
 
 use super::tier::Tier;
 
-/// A disk that has not synced a write after so long is told as slow.
+/// A disk is reported as slow if a write stays unsynced for this long.
 const SLOW_AFTER_MS: u64 = 2_000;
 
 #[derive(Debug)]
@@ -70,7 +71,7 @@ impl StorageReport {
         self.facts.lock().rooms
     }
 
-    /// The size by which the log is compacted. A volume that does not tell its size counts as large.
+    /// The volume size on which log compaction is based. A volume of unknown size counts as large.
     pub(super) fn log_capacity_bytes(&self) -> u64 {
         let [_, log] = self.rooms();
         if log.capacity_bytes == 0 { self.target_bytes } else { log.capacity_bytes.min(self.target_bytes) }
@@ -80,7 +81,7 @@ impl StorageReport {
         self.facts.lock().is_snapshot_asked_for
     }
 
-    /// `change` must not wait for anything.
+    /// `change` runs under a lock, and must not block.
     pub(super) fn update(&self, change: impl FnOnce(&mut StorageFacts)) {
         change(&mut self.facts.lock());
     }
@@ -126,7 +127,7 @@ impl Persistence for StorageReport {
         let is_ahead = state != StorageState::Loading && self.engine.log().end().seq > synced.seq;
         let unsynced_ms = if is_ahead { now.ms_since(covered_at) } else { 0 };
         if let Some(of_tier) = self.tier.as_ref().and_then(|tier| tier.problem()) {
-            // A snapshot fails for a value that the tier has lost, and the tier knows why.
+            // If the tier has lost a value, snapshots fail with an I/O error. The tier's problem names the real cause.
             problem = problem.filter(|problem| problem.cause != StorageCause::IoError).or(Some(of_tier));
         }
         if problem.is_none() && state == StorageState::Writing && unsynced_ms > SLOW_AFTER_MS {

@@ -1,4 +1,5 @@
-//! The thread that writes one snapshot. It is not the log writer's, so that no fsync of the log waits for it.
+//! The thread that writes one snapshot. It is separate from the log writer, so that it never delays an fsync of the
+//! log.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -16,19 +17,20 @@ use super::Host;
 use super::log_writer::{Failure, check_room};
 use super::throttle::Throttle;
 
-/// About how much of a lane is read while it is held; and the same for a snapshot that nobody waits for.
+/// Roughly how many bytes are read per lock of a lane, for an urgent snapshot and for a throttled one.
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_BYTES_AT_LEISURE: usize = 16 << 10;
-/// How many bytes may wait for an fsync. More would delay the log's next one.
+/// How many bytes may be unsynced. More would delay the log's next fsync.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
-/// A write keeps a processor for as long as it hands pages to the disk. So at leisure each is just long enough to pass the page cache by.
+/// A write occupies a CPU while it submits pages to the disk. So a throttled snapshot's writes are just large enough to
+/// bypass the page cache.
 const WRITE_BYTES_AT_LEISURE: u64 = (DIRECT_BYTES_MIN + CHUNK_BYTES_AT_LEISURE) as u64;
-/// How long a lane is left alone in which a command runs.
+/// How long to wait before retrying a lane that a command holds.
 const LANE_BUSY: Duration = Duration::from_micros(200);
-/// How often the core is asked whether it has heard of the snapshot's last record.
+/// How often to check whether the core has seen the snapshot's last record.
 const CORE_LOOK: Duration = Duration::from_millis(2);
 
-/// A snapshot that is being written. Dropping it ends the thread.
+/// A snapshot that is being written. Dropping it stops the thread.
 pub(super) struct Snapshotting {
     thread: Option<JoinHandle<()>>,
     outcome: std::sync::mpsc::Receiver<Result<WrittenSnapshot, Failure>>,
@@ -42,7 +44,7 @@ struct SnapshotOrders {
 }
 
 impl Snapshotting {
-    /// Writes the data of this lineage to `new`, which lies in `files`.
+    /// Starts a thread that writes the data of `lineage` to `new`, a file in `files`.
     pub(super) fn begin(
         host: Arc<dyn Host>,
         files: Arc<dyn Files>,
@@ -52,14 +54,14 @@ impl Snapshotting {
         let ((tell, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
         let writer = SnapshotThread { host: Arc::clone(&host), files, lineage, orders: Arc::clone(&orders) };
         let thread = thread::Builder::new().name("snapshot".into()).spawn(move || {
-            // The log writer may have given the snapshot up.
+            // The log writer may have cancelled the snapshot.
             drop(tell.send(writer.write(new)));
             host.wake();
         })?;
         Ok(Self { thread: Some(thread), outcome, orders })
     }
 
-    /// From now on it does not rest.
+    /// Turns off throttling for the rest of the snapshot.
     pub(super) fn hurry(&self) {
         self.orders.hurries.store(true, Ordering::Relaxed);
     }
@@ -92,7 +94,7 @@ impl SnapshotThread {
         let (mut flushed_bytes, mut synced_bytes) = (0, 0);
         let position = loop {
             self.check_wanted()?;
-            // The log has the first claim to the room that is left.
+            // The log has priority for the remaining space.
             check_room(&*self.files, 2, "the snapshot")?;
             let hurries = self.orders.hurries.load(Ordering::Relaxed);
             match walk.step(engine, if hurries { CHUNK_BYTES } else { CHUNK_BYTES_AT_LEISURE }, &mut new.writer) {
@@ -112,7 +114,7 @@ impl SnapshotThread {
                 flushed_bytes = bytes;
             }
             if !hurries {
-                // A serving thread that waits for this processor gets it now, and not only at the next rest.
+                // Yield now, so that a serving thread does not wait for this CPU until the next sleep.
                 thread::yield_now();
                 leisure.rest_if_due();
             }
@@ -122,7 +124,8 @@ impl SnapshotThread {
         Ok(new.finish(end)?)
     }
 
-    /// The core hears of records a moment after the engine has them. Its answer also shows that the walk saw one lineage from start to end.
+    /// Waits until the core's history covers `position`, because the core sees records shortly after the engine. This
+    /// also verifies that the lineage did not change during the scan.
     fn history_through(&self, position: Position) -> Result<History, Failure> {
         loop {
             self.check_wanted()?;

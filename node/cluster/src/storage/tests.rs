@@ -1,4 +1,5 @@
-//! The log writer on a disk in memory, beside a member whose duty and clock the test sets. `tests/storage` has real members on real disks.
+//! Tests of the log writer on an in-memory disk, with a fake member whose duty and clock the test sets. `tests/storage`
+//! tests real members on real disks.
 
 use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
@@ -20,7 +21,7 @@ struct TestHost {
     engine: Arc<Engine>,
     now_ms: AtomicU64,
     duty: Mutex<DiskDuty>,
-    /// A real core, which then names the duty. It gets every lease that it asks for.
+    /// An optional real core, which then provides the duty. All its lease requests are granted.
     core: Option<Mutex<MemberCore>>,
     committed: AtomicU64,
     told: Mutex<Vec<Input>>,
@@ -133,7 +134,7 @@ impl Process {
         String::from_utf8(reply.take()).unwrap()
     }
 
-    /// Each record has a kilobyte, and counts itself in a key.
+    /// Writes records of 1 kB each. Each stores its own sequence in a key.
     fn write(&self, records: u64) {
         for _ in 0..records {
             let seq = self.end().next().to_string();
@@ -171,7 +172,8 @@ impl Process {
         (self.status().state, self.status().problem.map(|problem| problem.cause))
     }
 
-    /// What the core takes for synced in the present lineage. None if it was told last that the disk has stopped.
+    /// The synced sequence last reported to the core for the current lineage. `None` if the last report was that the
+    /// disk has stopped.
     fn synced(&self) -> Option<Seq> {
         match self.host.told.lock().last() {
             Some(Input::Synced { lineage, seq }) if *lineage == self.host.duty.lock().lineage => Some(*seq),
@@ -179,7 +181,7 @@ impl Process {
         }
     }
 
-    /// The last record that the next process finds.
+    /// Simulates a power cut, and returns the last record that the next process recovers.
     fn cut_power(self) -> Seq {
         let Self { disk, keeper, .. } = self;
         disk.fail_after(0, Fault::End);
@@ -208,7 +210,7 @@ fn records_that_wait_together_share_an_fsync_which_comes_within_a_second() {
     process.pass(100);
     assert_eq!((process.synced(), process.status().unsynced_ms), (Some(Seq(40)), 0));
     assert_eq!(process.host.told.lock().len(), 3, "loaded, and synced twice");
-    // A disk that does not return is told as slow all the same.
+    // A disk that hangs is still reported as slow.
     process.write(1);
     process.host.now_ms.fetch_add(2_001, Ordering::Relaxed);
     assert_eq!(process.health(), (StorageState::Writing, Some(StorageCause::Slow)));
@@ -337,7 +339,7 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(process.report.facts().snapshots, 0);
-    // The same holds while the log has no room.
+    // The snapshot also waits for the commit while the log is out of space.
     process.disk.resize(2 << 20);
     let free_bytes = process.disk.volumes().main.room().unwrap().free_bytes as usize;
     process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
@@ -436,7 +438,8 @@ fn a_disk_that_cannot_be_read_is_tried_again_for_a_minute_and_then_left_alone() 
     assert!(process.disk.files() == files);
 }
 
-/// A process that is killed leaves its page cache. Only here does the real core meet a disk that loses pages.
+/// Killing a process does not lose the page cache, so this is the only test of the real core with a disk that loses
+/// unsynced pages.
 #[test]
 fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed() {
     let ring = Arc::new(Ring { feature_level: FeatureLevel::SUPPORTED, ..ring_of_one() });

@@ -1,11 +1,12 @@
-//! The pace of work that nobody waits for.
+//! Throttles background work, so that it barely delays clients.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Such work goes on for so long. The system may leave a serving thread waiting for that processor, so clients see this time.
+/// How long background work runs at a time. A serving thread may have to wait for that CPU, so this adds to client
+/// latency.
 const SLICE: Duration = Duration::from_micros(50);
-/// Then it rests, so that few requests meet it.
+/// How long the work then sleeps, so that few requests overlap with it.
 const REST: Duration = Duration::from_micros(200);
 
 pub(super) struct Throttle {
@@ -17,7 +18,7 @@ impl Throttle {
         Self { rested_at: Instant::now() }
     }
 
-    /// To be called between two short steps, with no lane held.
+    /// Call this between short steps, while no lane is locked.
     pub(super) fn rest_if_due(&mut self) {
         if self.rested_at.elapsed() > SLICE {
             thread::sleep(REST);

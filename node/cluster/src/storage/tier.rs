@@ -1,7 +1,8 @@
-//! The threads of the disk tier. One moves values out of memory and rewrites segments; the others read for whoever needs a value.
+//! The disk tier's threads. One moves values out of memory and compacts segments, and the others read values back on
+//! demand.
 //!
-//! They live as long as the engine does, which may be through several generations of the ring. In: the engine's wishes, as a `ColdStore`. Out:
-//! segments (`ringmaster-store`), and what [`Tier`] tells of them.
+//! They live as long as the engine, which can span several generations of the ring. In: the engine's requests, through
+//! `ColdStore`. Out: segment files (`ringmaster-store`), and the state that [`Tier`] reports.
 
 mod quick;
 mod reads;
@@ -25,30 +26,31 @@ use super::log_writer::check_room;
 use super::report::problem;
 use super::throttle::Throttle;
 
-/// A smaller value would free less than twice of what its key keeps in memory.
+/// Moving a smaller value would free less than twice the memory that its key still needs.
 const VALUE_BYTES_MIN: usize = 256;
-/// A segment has this part of the tier's size, within these bounds.
+/// A segment's size is the tier's size divided by this, within the bounds below.
 const SEGMENT_DIVISOR: u64 = 32;
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// How often the thread looks at the memory while nobody waits for it, and how soon it tries again after an error.
+/// How often the mover thread checks memory usage, unless it is woken earlier.
 const LOOK: Duration = Duration::from_millis(10);
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// After a round that has found too little to move, the thread rests so many times as long as the search took.
+/// After a round that found too few values to move, the thread sleeps for this multiple of the search time.
 const REST_FACTOR: u32 = 10;
-/// How many steps of rewriting may follow one round. Together they read several times what a round writes.
+/// How many compaction steps may follow one round of moving values. Together they read several times as much as a round
+/// writes.
 const REWRITES_MAX: usize = 8;
-/// A disk that takes longer for one write or read is told as slow, and writes of clients wait for it no more.
+/// If one write or read takes longer than this, the disk is reported as slow, and client writes stop waiting for it.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// For how long a process that has lost a value goes on, so that the operator hears of it.
+/// How long a process keeps running after it has lost a value, so that the operator sees the problem.
 const LOST_TOLD_FOR: Duration = Duration::from_secs(30);
 
-/// What is known of a member's tier. Any thread may ask, and none waits for the disk.
+/// The state of a member's disk tier. Any thread may read it without blocking on the disk.
 #[derive(Debug)]
 pub struct Tier {
     engine: Weak<Engine>,
     reads: Arc<Reads>,
-    /// None where the system has no such reads.
+    /// `None` if the system does not support asynchronous reads.
     quick: Option<QuickReads>,
     mover: OnceLock<Thread>,
     facts: Mutex<TierFacts>,
@@ -60,15 +62,15 @@ pub(super) struct TierFacts {
     /// How many values have left memory, and how many errors the disk has returned.
     pub(super) values_written: u64,
     pub(super) errors: u64,
-    /// Why no value leaves memory now.
+    /// The problem that currently keeps values from moving to the disk.
     stopped: Option<StorageProblem>,
     /// The first value that could not be read, and when that was.
     lost: Option<(StorageProblem, Instant)>,
-    /// Since when the thread that moves values has been waiting for the disk.
+    /// Since when the mover thread has been waiting for the disk.
     writes_since: Option<Instant>,
 }
 
-/// What the engine holds. The threads end when it is dropped.
+/// The engine's handle to the tier. Dropping it stops the threads.
 struct Handle(Arc<Tier>);
 
 impl ColdStore for Handle {
@@ -92,10 +94,10 @@ impl Drop for Handle {
 }
 
 impl Tier {
-    /// Gives an engine a tier of this size in a directory of its own.
+    /// Starts a tier of `size_bytes` for the engine, in a directory of its own.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// A thread cannot be spawned.
     pub(super) fn start(
         engine: &Arc<Engine>,
         files: Arc<RealFiles>,
@@ -134,16 +136,17 @@ impl Tier {
         Ok(tier)
     }
 
-    /// Takes in the values that are read for parked clients. One serving thread runs this beside its connections.
+    /// Completes the asynchronous reads that parked clients wait for. One serving thread runs this alongside its
+    /// connections.
     pub(super) async fn finish_reads(&self) {
         if let Some(quick) = &self.quick {
             quick.finish_all().await;
         }
     }
 
-    /// Has writes go on without a disk that hangs. To be called often.
+    /// Marks the tier as stopped if the disk hangs, so that client writes stop waiting for it. Call this often.
     pub(super) fn watch(&self) {
-        // The thread that moves values takes this lock before it says that the disk works again.
+        // Hold this lock throughout, because the mover thread takes it before it marks the tier as working again.
         let facts = self.facts.lock();
         if facts.writes_since.is_some_and(|since| since.elapsed() > SLOW_AFTER)
             && let Some(engine) = self.engine.upgrade()
@@ -152,7 +155,7 @@ impl Tier {
         }
     }
 
-    /// Whether a value is lost that only the snapshot and the log can bring back, and that has been told for long enough.
+    /// Whether a value was lost more than [`RELOAD_DELAY`] ago. Only reloading the snapshot and the log can restore it.
     pub(super) fn needs_reload(&self) -> bool {
         self.facts.lock().lost.as_ref().is_some_and(|(_, at)| at.elapsed() > LOST_TOLD_FOR)
     }
@@ -177,7 +180,7 @@ impl Tier {
         self.reads.count() + self.quick.as_ref().map_or(0, QuickReads::count)
     }
 
-    /// For how many of them no thread had to wait.
+    /// How many values were read without blocking a thread.
     pub(super) fn values_read_quickly(&self) -> u64 {
         self.quick.as_ref().map_or(0, QuickReads::count_in_time)
     }
@@ -202,9 +205,10 @@ struct Mover {
     segment_bytes: u32,
     /// None until the segments of earlier processes are removed.
     segments: Option<Segments>,
-    /// The last round has found too little. No other begins before this time, unless a write waits for it.
+    /// Set if the last round found too few values to move. No new round starts before this time, unless a write is
+    /// waiting for it.
     rests_until: Option<Instant>,
-    /// After an error of a read no segment is written anew before this time, so that the error can pass.
+    /// After a read error, no segment is compacted before this time, in case the error is transient.
     rewrites_from: Instant,
 }
 
@@ -214,7 +218,7 @@ impl Mover {
             let outcome = self.step(&engine);
             self.publish(&engine, outcome.as_ref().err());
             drop(engine);
-            // The entries of cold values are in this thread's heap.
+            // The entries of cold values were allocated in this thread's heap, so this thread must defragment it.
             let pause = defrag::step();
             match outcome {
                 Ok(true) => idle::note_activity(),
@@ -225,7 +229,7 @@ impl Mover {
         }
     }
 
-    /// Does what is due. Says whether the next step should follow at once.
+    /// Does the work that is due. Returns whether the next step should follow immediately.
     fn step(&mut self, engine: &Engine) -> Result<bool, StoreError> {
         let Self { tier, files, rests_until, rewrites_from, .. } = self;
         let segments = match &mut self.segments {
@@ -239,7 +243,7 @@ impl Mover {
         if bytes == 0 {
             engine.end_round(false);
         } else if !is_resting {
-            // The log and a snapshot have the first claims to the room that is left, and rewriting has the next.
+            // The remaining space goes to the log and snapshots first, then to compaction, and only then to new values.
             cooled = check_room(&**files, 4, "the tier").and_then(|()| {
                 let mut leisure = Throttle::begin();
                 let choice = engine.choose_leaving(bytes, UnixMs(wall_now_ms()), || {
@@ -254,7 +258,7 @@ impl Mover {
                 Ok(cooled)
             });
         }
-        // Also after an error: it may make the room that is missing.
+        // Compact even after an error, because that may free the missing space.
         let mut rewrites = 0;
         while rewrites < REWRITES_MAX && Instant::now() >= *rewrites_from && segments.wants_rewrite() {
             check_room(&**files, 3, "the tier")?;
@@ -262,7 +266,8 @@ impl Mover {
             if let Some(error) = segments.take_loss() {
                 tier.note_loss(&error);
             }
-            // The disk may well take writes, and the bytes may be those of a dead value: then nothing is lost.
+            // A read error here does not stop the tier: writes may still work, and the unreadable bytes may belong to a
+            // deleted value.
             if let Some(error) = segments.take_read_error() {
                 tier.facts.lock().errors += 1;
                 tracing::warn!(%error, "the live values of a segment are copied one by one");
@@ -291,7 +296,7 @@ impl Mover {
     }
 }
 
-/// Notes for how long `work` waits for the disk.
+/// Runs `work`, and records its start time so that a hanging disk can be detected.
 fn on_disk<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
     tier.facts.lock().writes_since = Some(Instant::now());
     let outcome = work();

@@ -1,4 +1,4 @@
-//! The proposals that wait for their commit.
+//! Deduplicates proposals that are waiting for their commit.
 //!
 //! Members repeat a proposal until the ring shows it. If each repetition became an entry, slow commits would cause more
 //! entries, and so become slower still.
@@ -15,8 +15,9 @@ type Entry = (u64, Command);
 pub(super) struct Pending(Mutex<Vec<Weak<Entry>>>);
 
 impl Pending {
-    /// Counts a command as pending until the result is dropped. `None` if it repeats a pending change of a shard or
-    /// announcement. These name a version, so only one of the two could be applied.
+    /// Registers a command as pending until the returned value is dropped. Returns `None` if it duplicates a pending
+    /// shard change or announcement. Those are conditional on a version, so only one of the duplicates could be
+    /// applied.
     pub(super) fn admit(&self, term: u64, command: &Command) -> Option<Arc<Entry>> {
         let entry = Arc::new((term, command.clone()));
         if matches!(command, Command::Shard { .. } | Command::Announce { .. }) {

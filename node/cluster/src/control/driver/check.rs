@@ -1,4 +1,4 @@
-//! Connects the comparison of copies with the ring, with HTTP and with the replica core.
+//! Connects the consistency check between copies to the ring, the HTTP API and the replica core.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::{Driver, Following, RingRequest};
 use crate::replication::{CheckCounters, Order, ReplicaFrame};
 
-/// How long a replica that cannot apply a record delays its exit to have that recorded in the ring.
+/// How long a replica that cannot apply a record delays its exit, so that the ring can record the difference.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<E: Env> Driver<E> {
@@ -39,7 +39,7 @@ impl<E: Env> Driver<E> {
         self.streams.lock().len() as u32
     }
 
-    /// Proposes a result if the ring lacks it. Returns whether it did.
+    /// Proposes a check result unless the ring already has it. Returns whether it was proposed.
     pub(crate) fn report_check(&self, replica: Holder, epoch: ShardEpoch, differs: bool) -> bool {
         let (Some(ring), Some(shard)) = (self.ring(), self.shard()) else { return false };
         let result = CheckResult { shard, epoch, replica, differs };
@@ -63,8 +63,8 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Marks this replica before it exits over a record that does not fit its data. Otherwise a difference on its disk
-    /// would end each following process, too, and nothing would report the cause.
+    /// Marks this replica as differing in the ring, before it exits over a record that does not fit its data. Otherwise
+    /// bad data on its disk would make every later process exit too, and nothing would report the cause.
     pub(crate) async fn report_unfit_record(&self, epoch: ShardEpoch) {
         tracing::error!("this replica differs from its primary: a record does not fit its data");
         if self.report_check(self.holder, epoch, true) {

@@ -1,4 +1,5 @@
-//! What the thread that writes a member's files needs of the driver. It tells of its work by inputs: `Loaded`, `Synced` and `DiskStopped`.
+//! The driver's interface for the storage thread, which reports back through the inputs `Loaded`, `Synced` and
+//! `DiskStopped`.
 
 use std::sync::OnceLock;
 
@@ -8,7 +9,7 @@ use ringmaster_runtime::env::Env;
 
 use super::Driver;
 
-/// The duty that the core named last, and who hears when it changes.
+/// The core's last [`DiskDuty`], and the callback to run when it changes.
 #[derive(Default)]
 pub(super) struct DutyNews {
     told: Mutex<Option<DiskDuty>>,
@@ -16,7 +17,7 @@ pub(super) struct DutyNews {
 }
 
 impl DutyNews {
-    /// Returns whether the duty is another than at the last call. To be called while the core is locked.
+    /// Stores the duty, and returns whether it changed. Call this while the core is locked.
     pub(super) fn note(&self, duty: DiskDuty) -> bool {
         self.told.lock().replace(duty) != Some(duty)
     }
@@ -29,21 +30,22 @@ impl DutyNews {
 }
 
 impl<E: Env> Driver<E> {
-    /// None without a disk, and once this member's part has ended.
+    /// What the core currently requires of the disk. `None` without a disk, or after [`Self::stop_serving`].
     pub fn disk_duty(&self) -> Option<DiskDuty> {
         self.inspect(MemberCore::disk_duty).flatten()
     }
 
-    /// Has `listener` called whenever [`Self::disk_duty`] has changed, on whichever thread changed it. Only the first call counts.
+    /// Registers `listener` to run whenever [`Self::disk_duty`] changes, on the thread that changed it. Later
+    /// registrations are ignored.
     pub fn on_disk_duty(&self, listener: Box<dyn Fn() + Send + Sync>) {
         let _once = self.duty_news.listener.set(listener);
     }
 
-    /// Ends this member's part for good, and returns the core. Nothing is acknowledged or answered from here on, although commands may still run.
-    /// So a disk that has the log as it is afterwards is complete.
+    /// Permanently stops this member's acknowledgements and replies, and returns the core. Commands may still run, but
+    /// none is acknowledged, so a disk that holds the log up to this point is complete.
     pub fn fall_silent(&self) -> Option<MemberCore> {
         let core = self.replica.lock().take();
-        // A command that asks the gate from now on is refused.
+        // From now on, the gate refuses all commands.
         if self.gate.publish(&GateState::default()) {
             (self.wake)();
         }

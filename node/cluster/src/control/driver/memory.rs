@@ -1,4 +1,4 @@
-//! Memory pressure between the copies of a shard: a replica reports its own, and the primary acts for all.
+//! Shares memory pressure between a shard's copies: each replica reports its own, and the primary acts on all of them.
 
 use parking_lot::Mutex;
 use ringmaster_ring::Feature;
@@ -8,16 +8,17 @@ use ringmaster_runtime::memory::Demand;
 use super::Driver;
 use crate::replication::ReplicaFrame;
 
-/// What the memory monitor last said of this member.
+/// The memory monitor's last report for this member.
 #[derive(Debug, Default)]
 pub(super) struct OwnMemory {
     demand: Mutex<Demand>,
-    /// How much data there was when the container became full, while it is.
+    /// The data size at the moment the container ran out of memory. `None` while it has memory.
     exhausted_at_bytes: Mutex<Option<u64>>,
 }
 
 impl<E: Env> Driver<E> {
-    /// To be called often: a demand is repeated, since the stream to the primary may be a new one.
+    /// Records this member's memory demand, and forwards it to the primary. Call this often: the demand is sent
+    /// repeatedly, because the stream to the primary may be new.
     pub fn note_memory(&self, demand: Demand, is_exhausted: bool) {
         {
             let mut at = self.memory.exhausted_at_bytes.lock();
@@ -32,13 +33,14 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Whether the container is full, and the data has grown since. Deletions and evictions still get through otherwise.
+    /// Whether the container is out of memory and the data has grown since then. The second condition lets deletions
+    /// and evictions through.
     pub(crate) fn has_no_room_for_data(&self) -> bool {
         self.memory.exhausted_at_bytes.lock().is_some_and(|bytes| self.engine.used_bytes() > bytes)
     }
 
-    /// What this member and its replicas need together. For a replica that is not in sync, keys may be evicted until it fits, but no write waits
-    /// or is refused: it may never fit.
+    /// The combined memory demand of this member and its replicas. An out-of-sync replica can cause evictions, but
+    /// cannot delay or reject writes, because the data may never fit on it.
     pub fn memory_demand(&self) -> Demand {
         let (own, ring) = (*self.memory.demand.lock(), self.view.ring());
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(self.holder.member));

@@ -1,4 +1,5 @@
-//! The streams to replicas and to the targets of slot moves, as those see them who write: how long they wait, and what the log keeps.
+//! Tracks the streams to replicas and to slot migration targets. They determine how long client writes wait, and which
+//! records the log retains.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,8 @@ use ringmaster_runtime::env::Env;
 use super::Driver;
 use crate::replication::{Reached, ReplicaStream, Stage};
 
-/// While this lives the log keeps records, also in a shard of one member. No writer waits for its holder.
+/// While this guard exists, the log retains records, even in a shard of one member. Writers never wait for the guard's
+/// owner.
 pub(crate) struct LogKept<E: Env>(Arc<Driver<E>>);
 
 impl<E: Env> Drop for LogKept<E> {
@@ -34,15 +36,15 @@ impl<E: Env> Driver<E> {
         self.keep_log();
     }
 
-    /// Makes writers wait for replicas that are behind and for copies that are short of memory, as far as these need
-    /// it, and makes the log keep the records that replicas lack. To be called once in every `period`.
+    /// Throttles writers as needed for lagging replicas and for copies that are short of memory, and makes the log
+    /// retain the records that replicas lack. Call this once per `period`.
     pub(crate) fn pace_writers(&self, period: Duration) {
         let Some(ring) = self.view.ring() else { return };
         let shard = ring.members.get(&self.holder.member).and_then(|member| ring.shards.get(&member.shard?));
         let (log, now) = (self.engine.log(), self.env.now());
         let mut writers = self.writers.lock();
         writers.note(log.appended_bytes(), now);
-        // At a replica, the committed mark in its stream counts: its primary holds these records, at least.
+        // On a replica, use the committed sequence from the stream: the primary holds at least those records.
         let in_sync = self.gate.committed().max(self.gate.replica_mark());
         let mut all = in_sync;
         let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;
@@ -59,7 +61,7 @@ impl<E: Env> Driver<E> {
                 Some(_) => Stage::CatchesUp,
             });
         }
-        // The log has to keep what a target lacks, as it does for a replica that is being made.
+        // The log must retain the records that a migration target lacks, as it does for a replica in a full sync.
         self.moves.each_stream(|stream| consider(stream, &|_| Stage::TakesSlots));
         if let Some((seq, for_disk)) = self.disk_link.pace(log, &writers, now, period) {
             (all, wait) = (all.min(seq), wait.max(for_disk));
@@ -76,11 +78,11 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    /// Decides whether the log keeps records: while somebody reads them, or may soon. In a shard of one member no replica does. A spare that comes
-    /// later begins with a full sync in any case. The target of a slot move comes back after its stream broke, and goes on where it was.
-    /// A disk reads the log as a replica does.
+    /// Makes the log retain records only if they have a reader, or may soon. A shard of one member has no replica to
+    /// read them, and a later spare starts with a full sync anyway. But a migration target resumes from the log after
+    /// its stream broke, and a disk reads the log like a replica.
     pub(crate) fn keep_log(&self) {
-        // Held until the log knows, so that what was decided last holds.
+        // Hold this lock until the log is updated, so that the latest decision wins.
         let streams = self.streams.lock();
         let nobody_comes = self.view.ring().is_some_and(|ring| {
             let shard = ring.members.get(&self.holder.member).and_then(|member| member.shard);

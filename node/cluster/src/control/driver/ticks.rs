@@ -1,4 +1,4 @@
-//! When the core needs its next tick. Waking up is most of what an idle member costs, so it ticks less often.
+//! Schedules the core's ticks. Wake-ups are most of an idle member's cost, so an idle member ticks less often.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::sync::Notify;
 
 use super::Driver;
 
-/// A member is idle after so long with nothing but heartbeats and grants. It exceeds the core's pauses between retries.
+/// A member is idle after this long with only heartbeats and grants. This exceeds the core's retry delays.
 const IDLE_AFTER: Duration = Duration::from_millis(250);
-/// Less than half a lease, because the core takes a longer gap for a pause of its process.
+/// Less than half a lease, because the core treats a longer gap as a pause of the process.
 const IDLE_TICK: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl Activity {
     }
 }
 
-/// Whether an idle member gets such inputs, too.
+/// Whether the input also occurs on an idle member, and so does not count as activity.
 pub(super) fn is_routine(input: &Input) -> bool {
     matches!(
         input,

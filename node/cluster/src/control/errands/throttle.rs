@@ -8,16 +8,16 @@ use std::time::Duration;
 use ringmaster_replica::Mono;
 use ringmaster_ring::{MemberId, Settings, ShardEpoch};
 
-/// How long a request that is under way stands for its repetitions.
+/// How long an in-flight request suppresses its repeats.
 pub(super) const REPEAT_AFTER: Duration = Duration::from_millis(80);
-/// Without answers, the pause between requests grows to this part of the time since the first one.
+/// Without answers, the delay between requests is the time since the first unanswered one, divided by this.
 const BACKOFF_PART: u32 = 4;
 /// Smaller rings cannot flood their leader, and resume sooner without a backoff.
 const BACKOFF_MEMBERS_MIN: usize = 32;
-/// The backoff ends if the member has had nothing to ask for so long.
+/// The backoff resets after this long without a request.
 const FORGET_AFTER: Duration = Duration::from_millis(900);
 
-/// The longest pause between requests. The leader replaces a primary that has not asked for one lease more than this.
+/// The longest delay between requests. The leader replaces a primary that has been silent for this long plus one lease.
 pub(super) fn backoff_max(settings: &Settings, members: usize) -> Duration {
     let ms =
         if members < BACKOFF_MEMBERS_MIN { 0 } else { settings.lease_ms.saturating_add(settings.failover_after_ms) };
@@ -34,7 +34,8 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// None for a repetition. Otherwise the request is under way until the result is dropped.
+    /// Returns `None` if the request is a repeat to suppress. Otherwise the request counts as in flight until the
+    /// returned value is dropped.
     pub(super) fn admit(
         &mut self,
         leader: Option<MemberId>,

@@ -1,22 +1,26 @@
-//! When a target tells its source that the walk has arrived.
+//! Decides when a target reports the end of the scan to its source.
 //!
-//! The source freezes the slots soon after that, and they stay frozen until the target's replicas and disks hold them. A walk leaves those far
-//! behind. So its last pieces are reported only once they have caught up, and clients go on meanwhile.
+//! The source freezes the slots soon after that report, and they stay frozen until the target's replicas and disks hold
+//! them. A scan leaves those far behind. So the target reports the scan's last pieces only once they have caught up,
+//! and the source keeps serving clients meanwhile.
 //!
-//! In: how many pieces are written, and what the copies hold. Out: how many are reported. No rule of safety rests on it.
+//! In: the number of pieces written, and the progress of the target's copies. Out: the number of pieces to report. No
+//! safety rule depends on this.
 
 use std::time::Duration;
 
 use ringmaster_replica::Mono;
 use ringmaster_ring::Seq;
 
-/// The source remembers each piece until it is reported, so a disk that has stopped is not waited for.
+/// The longest wait for the copies. The source tracks each piece until it is reported, so a stopped disk must not delay
+/// the report forever.
 const SPREADS_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Arrival {
     Walking,
-    /// The walk ended with the record `own`, and with a piece after the first `reported`.
+    /// The scan ended with the target's record `own`. Only the first `reported` pieces are reported until its copies
+    /// hold that record.
     Spreading {
         own: Seq,
         reported: u64,
@@ -26,14 +30,15 @@ pub(super) enum Arrival {
 }
 
 impl Arrival {
-    /// Takes in that the slots are whole with the record `own`. Only the first call counts: later records never end.
+    /// Records that the scan ended with the record `own`. Only the first call counts, because later records keep
+    /// arriving and the wait would never end.
     pub(super) fn note_whole(&mut self, own: Seq, reported: u64, now: Mono) {
         if matches!(self, Self::Walking) {
             *self = Self::Spreading { own, reported, since: now };
         }
     }
 
-    /// How many of the `written` pieces the source may hear of.
+    /// Returns how many of the `written` pieces may be reported to the source.
     pub(super) fn report(&mut self, written: u64, now: Mono, is_held: impl FnOnce(Seq) -> bool) -> u64 {
         if let Self::Spreading { own, reported, since } = *self {
             if now.since(since) < SPREADS_MAX && !is_held(own) {

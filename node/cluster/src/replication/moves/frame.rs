@@ -1,4 +1,5 @@
-//! The frames of the stream of slots. As in a shard's own stream, a payload follows as raw bytes. A new frame is a new variant behind the others.
+//! The frames of a slot migration stream. As in a replication stream, a payload follows its frame as raw bytes. Add a
+//! new frame as the last variant.
 
 use ringmaster_replica::{MoveStart, StreamId};
 use ringmaster_ring::{Holder, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange, Version};
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// From the target to the source.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum TargetFrame {
-    /// The first frame: the slots that the target wants, and what it has of them.
+    /// The first frame: the slots that the target wants, and its progress from earlier streams.
     Ask {
         stream: StreamId,
         from: Holder,
@@ -18,34 +19,34 @@ pub(super) enum TargetFrame {
         epoch: ShardEpoch,
         has: Option<Taken>,
     },
-    /// The target has the source's log up to this record, and has taken in at least so many pieces since the stream was accepted. Repeated while it has
-    /// nothing new to say.
+    /// The target has the source's log up to `seq`, and has written at least `pieces` pieces of this stream. Repeated
+    /// as a heartbeat.
     Reached { seq: Seq, pieces: u64 },
 }
 
-/// How much of the slots a target has.
+/// A target's progress in importing the slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Taken {
-    /// The source's log up to here, as far as it is about what the walk has brought.
+    /// The position in the source's log up to which the target has all changes to the scanned data.
     pub(super) position: Position,
-    /// How many slots, from the first one on, the walk has brought as a whole.
+    /// How many slots, counted from the first, are completely scanned.
     pub(super) whole: u16,
 }
 
-/// From the source to the target. Those with a payload are the stream's pieces.
+/// From the source to the target. The frames with a payload are called *pieces*.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum SourceFrame {
-    /// The stream begins, behind this position of the source's log. The walk is about so long.
+    /// The stream starts after position `at` of the source's log. `bytes_total` is the estimated size of the scan.
     Accepted { start: MoveStart, at: Position, bytes_total: u64 },
-    /// This member is not the source, or does not know the move any more.
+    /// This member is not the source, or the migration is no longer in its ring.
     Refused,
-    /// Entries of the walk; the payload holds them. `now` is what the target has once it took them in.
+    /// A chunk of the scan. The payload holds the entries, and `now` is the target's progress once it has written them.
     Walk { now: Taken },
-    /// What changed in the slots; the payload holds the records `first..=last`, which were appended in `entry_epoch`.
+    /// Changes to the slots. The payload holds the records `first..=last`, which were appended in `entry_epoch`.
     Records { entry_epoch: ShardEpoch, first: Seq, last: Seq, now: Taken },
     /// Nothing else changed in the slots up to this record.
     Passed { seq: Seq },
-    /// The source serves the slots no more, in this epoch and version of its shard. Everything up to `last` was sent.
+    /// The source has frozen the slots in this epoch and version of its shard. Everything up to `last` was sent.
     Released { epoch: ShardEpoch, version: Version, last: Position },
 }
 
@@ -57,8 +58,8 @@ mod tests {
     use crate::peer::write_frame;
     use crate::replication::frame::write_with_payload;
 
-    /// As `replication::frame` has it for level 1, for what came with feature level 4. `WRITE_GOLDEN=1` writes the file anew, which is allowed only for a
-    /// release that nobody runs yet.
+    /// Pins the encoding of the frames of feature level 4, as `replication::frame` does for level 1. `WRITE_GOLDEN=1`
+    /// regenerates the file, which is allowed only for an unreleased format.
     #[tokio::test]
     async fn the_frames_of_level_4_are_these_bytes() {
         let (epoch, seq, version) = (ShardEpoch(2), Seq(300), Version(7));

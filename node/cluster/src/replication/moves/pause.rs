@@ -1,19 +1,19 @@
-//! For how long clients' writes into slots on their way pause, so that the target can catch up.
+//! Computes how long client writes to migrating slots pause, so that the target can catch up.
 //!
-//! The source stops the slots only once the target lacks little, because clients wait for that. Where clients write faster than the target takes
-//! it in, that moment would never come. So their writes into these slots pause, for a few milliseconds at a time, and longer for as long as the
-//! target does not gain on them. Reads and all other slots go on.
+//! The source freezes the slots only once the target's lag is small, because clients wait during the freeze. If clients
+//! write faster than the target imports, that would never happen. So writes to these slots pause for a few milliseconds
+//! at a time, and the pauses grow while the lag does not shrink. Reads and other slots are unaffected.
 //!
-//! In: how many bytes the target lacks beyond what it may, looked at after each pause. Out: how long the next pause is.
+//! In: the target's lag in bytes, if it is too large, measured after each pause. Out: the length of the next pause.
 
 use std::time::Duration;
 
-/// The first pause, and the longest one. A freeze may follow at once, and both together are to stay below 20 ms.
+/// The first pause, and the longest one. A freeze may follow at once, and both together should stay below 20 ms.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
-/// Clients write for so long between two pauses.
+/// How long clients may write between two pauses.
 pub(super) const WRITES_FOR: Duration = Duration::from_millis(1);
-/// The target gains on the writers if it lacks less than so many eighths of what it lacked before.
+/// The target counts as catching up if its lag fell below this many eighths of the previous lag.
 const EIGHTHS_LEFT: usize = 7;
 
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(super) struct Pauses {
 }
 
 impl Pauses {
-    /// The next pause. `lacks_bytes` is none where the target lacks little enough: then nobody pauses.
+    /// Returns the next pause. `lag_bytes` is `None` if the target is close enough, and then there is no pause.
     pub(super) fn next(&mut self, lacks_bytes: Option<usize>) -> Option<Duration> {
         let Some(lacks_bytes) = lacks_bytes else {
             *self = Self::default();
@@ -43,12 +43,12 @@ mod tests {
 
     const MAY_LACK: usize = 128 << 10;
 
-    /// Runs for a second in steps of a millisecond, with speeds in bytes a millisecond. Returns when the target lacked little for the first time,
+    /// Simulates one second in 1 ms steps, with speeds in bytes per ms. Returns when the lag first became small enough,
     /// and the longest pause.
     fn run(mut lacks: usize, writers: usize, target: usize) -> (Option<usize>, usize) {
         let (mut pauses, mut paused_until, mut look_at, mut longest) = (Pauses::default(), 0, 0, 0);
         for ms in 0..1_000 {
-            // The target reports each piece: the slots are stopped at once.
+            // The target reports each piece, so the source freezes the slots at once.
             if lacks <= MAY_LACK {
                 return (Some(ms), longest);
             }

@@ -1,4 +1,5 @@
-//! The source's side: one task reads what the target says of itself, one sends.
+//! The source's side of a slot migration stream: it concurrently sends the data and reads the target's progress
+//! reports.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,26 +27,29 @@ use crate::replication::limiter::Bandwidth;
 use crate::replication::pace::Progress;
 use crate::replication::sender::{Order, ReplicaStream};
 
-/// About how many bytes of records go into one frame. The target applies all of them at once, under all lanes that they touch.
+/// About how many bytes of records go into one frame. The target applies all of them at once, under all lanes that they
+/// touch.
 const RECORDS_BYTES_MAX: usize = 128 << 10;
-/// How many bytes of the walk go into one frame. Writing it down here and applying it there holds up the clients of a lane.
+/// The size of a scan chunk. Encoding it here and applying it on the target each block the clients of one lane.
 const WALK_BYTES: usize = 128 << 10;
-/// How long the walk keeps its processor before it offers it to others. A thread that serves clients may be waiting for that processor, and the
-/// kernel would step in only at its next tick, milliseconds later. An offer after every chunk halves the walk's speed beside busy processes.
+/// How long the scan runs before it yields the CPU. A serving thread may be waiting for that CPU, and the kernel would
+/// preempt only at its next tick, milliseconds later. Yielding after every chunk halves the scan's speed on a busy
+/// machine.
 const WALK_TURN: Duration = Duration::from_micros(750);
-/// How long records are collected before they are sent. The target writes a record of its own for each frame.
+/// How long records are batched before they are sent, because the target writes one log record per frame.
 const COLLECTED: Duration = Duration::from_millis(1);
-/// How often the target hears that it has everything although nothing changed in the slots.
+/// How often the source sends its log position while nothing changes in the slots.
 const HEARTBEAT: Duration = Duration::from_millis(20);
-/// A target that lacks no more than this has it within a moment, during which the slots can stand still.
+/// A target that lags by at most this much catches up quickly enough for the slots to be frozen.
 const CLOSE_BYTES: usize = 128 << 10;
-/// How much of the log may wait to be looked at meanwhile. Most of it is about other slots as a rule, and is not sent.
+/// The slots are not frozen while more than this much of the log is still unfiltered. Most of it usually concerns other
+/// slots, and is not sent.
 const UNSEEN_BYTES_MAX: usize = 2 << 20;
-/// The place that the target has written down may fall behind by this part of the room that the log has left for it.
+/// The target's stored position is refreshed once its lag reaches the log's remaining capacity divided by this.
 const UNNOTED_DIVISOR: usize = 4;
-/// A target that has said nothing for so long does not take the slots within a moment: it is told of heartbeats, and answers them.
+/// A target answers every heartbeat. If it is silent for this long, it would not take over frozen slots quickly either.
 const PROMPT: Duration = Duration::from_millis(100);
-/// How long a target may take to say what it wants, and how long it may be silent afterwards.
+/// How long a target may take to send its first frame, and how long it may be silent afterwards.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
@@ -99,17 +103,17 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
     driver.unregister_move((from, id));
 }
 
-/// What was sent, for the tasks that read the target's reports and that have writers pause.
+/// The sender's progress, shared with the tasks that read the target's reports and that pause writers.
 #[derive(Debug, Default)]
 struct Sent {
     pieces: Mutex<Pieces>,
-    /// The last record that was looked at. Noted after the piece that holds what it changed.
+    /// The last record that was filtered. It is stored only after the piece with its changes was counted.
     passed: AtomicU64,
-    /// How many pieces there were when the walk was done, plus one; 0 until then.
+    /// The number of pieces at the end of the scan, plus one. 0 until then.
     walked: AtomicU64,
-    /// The target has reported those pieces.
+    /// The target has reported all pieces of the scan.
     is_whole: AtomicBool,
-    /// The target answers at once, and has been accepted.
+    /// The target has been accepted and answers promptly.
     is_prompt: AtomicBool,
 }
 
@@ -117,7 +121,7 @@ struct Sent {
 #[derive(Debug, Default)]
 struct Pieces {
     count: u64,
-    /// The lengths of those that the target has not reported yet.
+    /// The sizes of the pieces that the target has not reported yet.
     under_way: VecDeque<usize>,
     bytes_under_way: usize,
 }
@@ -129,7 +133,7 @@ impl Pieces {
         self.bytes_under_way += bytes;
     }
 
-    /// Takes in that so many have arrived.
+    /// Records that the target has received `count` pieces in total.
     fn arrived(&mut self, count: u64) {
         while self.under_way.len() as u64 > self.count.saturating_sub(count)
             && let Some(bytes) = self.under_way.pop_front()
@@ -140,7 +144,7 @@ impl Pieces {
 }
 
 impl Sent {
-    /// How much of the log a target has that reports this, and whether it has the whole walk.
+    /// Processes a target's report. Returns the sequence up to which it has the log, and whether it has the whole scan.
     fn reached(&self, seq: Seq, pieces: u64) -> (Seq, bool) {
         let passed = Seq(self.passed.load(Ordering::Acquire));
         let mut sent = self.pieces.lock();
@@ -152,16 +156,17 @@ impl Sent {
         (if has_all { seq.max(passed) } else { seq }, is_whole)
     }
 
-    /// How much more the target lacks than it may; none if it lacks little enough.
+    /// Returns the target's lag in bytes if it is too large for a freeze, and otherwise `None`.
     fn lacks_too_much(&self, log: &ShardLog) -> Option<usize> {
         let unseen = log.lag_after(Seq(self.passed.load(Ordering::Acquire))).lacks_bytes;
-        // Until the walk has arrived, most of what is under way belongs to it, and a pause of writers would not make it less.
+        // Until the scan has arrived, most bytes in flight belong to the scan, and pausing writers would not reduce
+        // them.
         let under_way = if self.is_whole.load(Ordering::Relaxed) { self.pieces.lock().bytes_under_way } else { 0 };
         (under_way > CLOSE_BYTES || unseen > UNSEEN_BYTES_MAX).then_some(under_way + unseen)
     }
 }
 
-/// Reads how far the target is until it breaks the stream, and tells the core whether it is close.
+/// Reads the target's reports until the stream breaks, and notifies the core whether the target has nearly caught up.
 async fn read_reports<E: Env>(
     driver: &Driver<E>,
     reading: &mut ReadHalf<E::Stream>,
@@ -187,7 +192,7 @@ async fn read_reports<E: Env>(
         }
         match report {
             Some(Ok(TargetFrame::Reached { seq, pieces })) => {
-                // A target that cannot go on repeats itself, to show that it lives. No writer is to pause for it.
+                // A stuck target repeats its last report as a heartbeat. Writers must not pause for such a target.
                 if last.replace((seq, pieces)) == Some((seq, pieces)) && is_late {
                     continue;
                 }
@@ -206,7 +211,7 @@ async fn read_reports<E: Env>(
     }
 }
 
-/// Has clients' writes into the slots pause while the target lacks too much to catch up by itself.
+/// Pauses client writes to the slots while the target lags too much to catch up by itself.
 async fn pause_writers<E: Env>(driver: &Driver<E>, slots: SlotRange, sent: &Sent) -> Infallible {
     let (env, mut pauses) = (driver.env(), Pauses::default());
     loop {
@@ -226,9 +231,9 @@ struct Source<'a, E: Env> {
     to: BufWriter<WriteHalf<E::Stream>>,
     orders: mpsc::UnboundedReceiver<Order>,
     slots: SlotRange,
-    /// Every change behind its cursor and up to its position was sent.
+    /// Tracks what was sent: all changes before its cursor, up to its log position.
     scan: Scan,
-    /// Up to where the target has written down how far it is.
+    /// The log position of the last piece sent, which the target stores as its resume point.
     noted: Seq,
     progress: &'a Progress,
     sent: &'a Sent,
@@ -250,7 +255,7 @@ impl<E: Env> Source<'_, E> {
         };
         let (position, whole) = match (start, has) {
             (MoveStart::After(position), Some(has)) => (position, has.whole),
-            // What was written while the request waited is a part of the walk.
+            // The scan covers any writes made while the request was waiting.
             _ => (self.driver.engine().log().end(), 0),
         };
         self.scan = Scan::new(ScanScope::Slots { slots: self.slots, whole }, position, RECORDS_BYTES_MAX);
@@ -267,7 +272,8 @@ impl<E: Env> Source<'_, E> {
         self.follow_log().await
     }
 
-    /// About how many bytes the walk has to bring where the target has so many whole slots: as if all slots of the shard were alike.
+    /// Estimates the bytes left to scan when the target has `whole` complete slots, assuming that all slots have the
+    /// same size.
     fn bytes_behind(&self, whole: u16) -> u64 {
         let ring = self.driver.ring();
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_slot(self.slots.first));
@@ -276,7 +282,7 @@ impl<E: Env> Source<'_, E> {
         self.driver.engine().data_bytes() * missing as u64 / owned.max(1) as u64
     }
 
-    /// Sends the slots' data, and the changes of what was sent already.
+    /// Sends the slots' data, interleaved with changes to the data that was already sent.
     async fn walk(&mut self) -> Result<(), Ended> {
         let engine = Arc::clone(self.driver.engine());
         self.progress.note_walk();
@@ -309,7 +315,7 @@ impl<E: Env> Source<'_, E> {
         }
     }
 
-    /// Pauses the walk, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
+    /// Pauses the scan, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
     async fn send_log_for(&mut self, pause: Duration) -> Result<(), Ended> {
         let env = self.driver.env().clone();
         let until = env.now().plus(pause);
@@ -343,10 +349,11 @@ impl<E: Env> Source<'_, E> {
         }
     }
 
-    /// Has the target write down how far it is before writes to other slots push that place out of the log. The next stream would begin anew otherwise.
+    /// Advances the target's stored position before writes to other slots push it out of the log. Otherwise the next
+    /// stream would have to restart the import.
     async fn keep_resumable(&mut self) -> Result<(), Ended> {
         let engine = self.driver.engine();
-        // A target that asks for the slots writes nothing more of them.
+        // Once the slots are frozen, the target may have proposed `TakeSlots`, and then writes nothing more to them.
         if self.noted >= self.scan.position().seq || engine.slots().of(self.slots.first) != SlotState::Served {
             return Ok(());
         }
@@ -383,7 +390,7 @@ impl<E: Env> Source<'_, E> {
         }
     }
 
-    /// Sends what is left, has the target write down that it has everything, and tells it that the slots stand still.
+    /// Sends the remaining records, makes the target store the final position, and then sends the release.
     async fn release(&mut self, epoch: ShardEpoch, version: Version, last: Position) -> Result<(), Ended> {
         if Rule::TakeNeedsLog.holds() {
             self.send_log_through(last.seq).await?;
@@ -395,8 +402,9 @@ impl<E: Env> Source<'_, E> {
         self.flush().await
     }
 
-    /// Sends what has changed in the slots until now, unless they were taken. They are emptied here after the order to end this stream was given:
-    /// who reads the log's end first, and then looks at the orders, never sends that on.
+    /// Sends the slots' changes up to the current end of the log. After `TakeSlots`, the source empties the slots, but
+    /// only after ordering this stream to close. Reading the log's end before checking the orders ensures that this
+    /// deletion is never sent.
     async fn send_log(&mut self) -> Result<(), Ended> {
         let end = self.driver.engine().log().end().seq;
         self.obey_pending().await?;
@@ -438,7 +446,7 @@ impl<E: Env> Source<'_, E> {
         Ok(())
     }
 
-    /// What the target has once it took in everything that was sent.
+    /// The target's progress once it has written everything that was sent.
     fn taken(&self) -> Taken {
         Taken { position: self.scan.position(), whole: self.scan.cursor().whole(&self.slots) }
     }
@@ -454,12 +462,12 @@ impl<E: Env> Source<'_, E> {
     }
 }
 
-/// Whether no record of a batch changes anything: then each is the single byte of an empty frame.
+/// Whether the batch has no changes. Each such record is the single byte of an empty frame.
 fn is_void(batch: &Batch) -> bool {
     batch.bytes.len() as u64 <= batch.last.0.saturating_sub(batch.first.0) + 1
 }
 
-/// A record that changes nothing.
+/// A batch of one record without changes.
 fn nothing_at(position: Position) -> Batch {
     let Position { epoch: entry_epoch, seq } = position;
     Batch { entry_epoch, first: seq, last: seq, filtered: true, bytes: Bytes::from_static(&[0]) }

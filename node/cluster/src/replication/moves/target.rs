@@ -1,4 +1,5 @@
-//! The target's side: it takes slots in for as long as the replica core wants them, each move by a task of its own.
+//! The target's side of a slot migration stream. Each import runs in its own task for as long as the replica core
+//! requests it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -19,15 +20,15 @@ use crate::control::{Driver, Importing, Imports, Piece, is_whole};
 use crate::peer::{Identity, Purpose, write_frame};
 use crate::replication::receive::{Lost, reach, read_whole};
 
-/// How often the source hears from a target that has nothing new to say.
+/// How often a target repeats its last report while it has no new one.
 const STILL_THERE: Duration = Duration::from_millis(500);
-/// How soon a piece is tried again that may not be written now, and how often a target looks whether its own replicas have caught up.
+/// The delay before retrying a piece that cannot be written yet, for example because this shard's replicas lag.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
-/// How many bytes may have been read and not written yet, beside one more piece of any length.
+/// How many bytes may be read but not yet written, plus one more piece of any size.
 const READ_AHEAD_BYTES: u32 = 4 << 20;
-/// Where so many bytes were written at once, the source is ahead and more are waiting.
+/// A write of at least this many bytes means that the source is ahead, and more pieces are waiting.
 const BEHIND_BYTES: usize = 256 << 10;
-/// What a frame counts as at least, so that those without a payload are bounded, too.
+/// The minimum size charged for a frame, so that frames without a payload are bounded too.
 const FRAME_BYTES: u32 = 1 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +45,7 @@ enum Broken {
     Stopped,
 }
 
-/// Opens each stream of slots that the replica core asks for, and tells the core when it is over.
+/// Opens each import stream that the replica core requests, and reports to the core when it ends.
 pub async fn import_slots<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
     let mut wanted = driver.imports();
     let mut begun = BTreeSet::new();
@@ -67,19 +68,19 @@ pub async fn import_slots<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
 struct Arrived<'a> {
     frame: SourceFrame,
     payload: Bytes,
-    /// Its part of [`READ_AHEAD_BYTES`].
+    /// The frame's share of [`READ_AHEAD_BYTES`].
     room: SemaphorePermit<'a>,
 }
 
-/// Pieces in their order, each with what the target has once it is written.
+/// Pieces in order, each with the import's progress once it is written.
 type Pieces = VecDeque<(Taken, Piece)>;
 
-/// Pieces that have arrived, and are written together.
+/// Buffered pieces that are written together.
 struct Gathered<'a> {
     together: Pieces,
     room: Vec<SemaphorePermit<'a>>,
     bytes: usize,
-    /// What follows the pieces. It counts once they are written.
+    /// The frame or error that followed the pieces. It is handled after they are written.
     behind: Result<Option<SourceFrame>, Lost>,
 }
 
@@ -92,14 +93,14 @@ impl<'a> Gathered<'a> {
         let mut next = Some(first);
         while let Some(one) = next {
             gathered.behind = one.map(|one| gathered.add(one));
-            // The other half is for what is read meanwhile.
+            // Leave the other half of the read-ahead budget for frames that arrive during the write.
             let goes_on = matches!(gathered.behind, Ok(None)) && gathered.bytes < READ_AHEAD_BYTES as usize / 2;
             next = if goes_on { arrived.try_recv().ok() } else { None };
         }
         gathered
     }
 
-    /// Gives the frame back if it is no piece.
+    /// Adds the frame if it is a piece, and otherwise returns it.
     fn add(&mut self, Arrived { frame, payload, room }: Arrived<'a>) -> Option<SourceFrame> {
         self.bytes += payload.len();
         self.together.push_back(match frame {
@@ -151,7 +152,7 @@ impl<E: Env> Session<E> {
         let has = self.apart(move |driver| driver.taken_in(id)).await?;
         let taken = has.map(|import| Taken { position: import.position, whole: import.whole });
         let to = driver.shard().ok_or(Broken::Stopped)?;
-        // The task that writes ends with the connection, and then the task that reads does, too.
+        // Sending fails only if the connection broke, which the next read reports.
         let ask = TargetFrame::Ask { stream: id, from: driver.holder(), to, slots, begun, epoch, has: taken };
         let _ = say.send(ask);
         let (start, at) = match self.read(&mut reading).await?.0 {
@@ -168,7 +169,8 @@ impl<E: Env> Session<E> {
             _ => 0,
         };
         if start == MoveStart::Walk {
-            // The core waits until nothing that it proposed rests on what is there now.
+            // The core permits emptying the slots only once none of its pending proposals depends on their current
+            // data.
             drop(self.wanted.wait_for(|imports| imports.get(&id).is_some_and(|import| import.may_begin)).await);
         }
         tracing::info!(%slots, from = %shard, ?start, whole, "slots are taken in");
@@ -176,10 +178,10 @@ impl<E: Env> Session<E> {
         if is_whole(slots, whole) {
             driver.note_imported(id, at, true, driver.engine().log().end().seq);
         } else {
-            // A slot that is there in part is sent once more as a whole.
+            // Empty any partly imported slot, which the source sends again in full.
             self.write(VecDeque::from([(taken_in, Piece::Beginning)])).await?;
         }
-        // Writing takes most of the time, since it touches new memory. The next frames are read meanwhile.
+        // Writing takes most of the time, because it touches new memory. Read the next frames meanwhile.
         let room = Semaphore::new(READ_AHEAD_BYTES as usize);
         let (hand_on, arrived) = mpsc::unbounded_channel();
         tokio::select! {
@@ -189,14 +191,14 @@ impl<E: Env> Session<E> {
         }
     }
 
-    /// Hands on each frame, and in the end why no more comes: what has arrived until then is still taken in.
+    /// Queues each frame, and finally the error that ended the stream, so that the frames before it are still written.
     async fn read_ahead<'a>(
         &self,
         reading: &mut ReadHalf<E::Stream>,
         room: &'a Semaphore,
         hand_on: mpsc::UnboundedSender<Result<Arrived<'a>, Lost>>,
     ) -> Infallible {
-        // Nobody closes the semaphore, and the receiver lives as long as this does.
+        // The semaphore is never closed, and the receiver lives as long as this future.
         while room.acquire_many(FRAME_BYTES).await.is_ok() {
             match self.read(reading).await {
                 Ok((frame, payload)) => {
@@ -213,7 +215,8 @@ impl<E: Env> Session<E> {
         std::future::pending().await
     }
 
-    /// Writes the pieces that have arrived, several at a time, and tells the source how far that is. The import begins with `had`.
+    /// Writes the buffered pieces, several at a time, and reports the progress to the source. `initial` is the progress
+    /// at the start.
     async fn take_in(
         &self,
         mut arrived: mpsc::UnboundedReceiver<Result<Arrived<'_>, Lost>>,
@@ -248,15 +251,16 @@ impl<E: Env> Session<E> {
             let is_held = |own| self.driver.inspect(|core| core.copies_hold(own)) == Some(true);
             let pieces = arrival.report(written, env.now(), is_held);
             let _ = say.send(TargetFrame::Reached { seq, pieces });
-            // What is waiting goes to the other thread first. That would stand idle while the next frames are read.
+            // With a backlog, pass the next pieces to the writing thread before reading more frames. Otherwise that
+            // thread would be idle during the read.
             if bytes < BEHIND_BYTES {
                 tokio::task::yield_now().await;
             }
         }
     }
 
-    /// Writes pieces to the own log and data, as soon as that is permitted and the own replicas keep up. The work is done on another thread:
-    /// this one brings the own replicas their records, and a script may hold a lane for long.
+    /// Writes pieces to this shard's log and data, once the gate permits it and the replicas keep up. The write runs on
+    /// a blocking thread, because this thread also feeds the replicas, and a script may hold a lane for a long time.
     async fn write(&self, mut pieces: Pieces) -> Result<(), Broken> {
         let Importing { stream, .. } = self.importing;
         loop {
@@ -274,10 +278,10 @@ impl<E: Env> Session<E> {
     async fn apart<T: Send + 'static>(&self, work: impl FnOnce(&Driver<E>) -> T + Send + 'static) -> Result<T, Broken> {
         let (tell, told) = oneshot::channel();
         let driver = Arc::clone(&self.driver);
-        // Whoever asked may have been stopped meanwhile.
+        // The import may be stopped before the result is sent.
         self.driver.env().spawn_blocking(move || {
             drop(tell.send(work(&driver)));
-            // What it has taken in is in this thread's heap.
+            // The imported data was allocated in this thread's heap, so this thread must defragment it.
             ringmaster_runtime::memory::defrag::finish();
         });
         told.await.map_err(|_| Broken::Stopped)
@@ -288,7 +292,7 @@ impl<E: Env> Session<E> {
     }
 }
 
-/// Writes pieces for as long as there is room and the gate permits it. Returns those that are left.
+/// Writes pieces while there is room and the gate permits it. Returns the remaining pieces.
 fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pieces) -> Result<Pieces, BadRecord> {
     while let Some((now, piece)) = pieces.front()
         && driver.write_import(stream, (now.position, now.whole), piece)?
@@ -297,13 +301,14 @@ fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pie
         if pieces.is_empty() || !driver.has_room_for_import() {
             break;
         }
-        // Where processors are few, a thread that serves clients may be waiting for this one's.
+        // With few cores, a serving thread may be waiting for this CPU.
         std::thread::yield_now();
     }
     Ok(pieces)
 }
 
-/// Writes the target's frames, and repeats the last one while there is no other: the source would take a silent target for a dead one.
+/// Writes the target's frames, and repeats the last report while there is no new one. The source treats a silent target
+/// as dead.
 async fn write_frames<E: Env>(
     env: E,
     mut writing: WriteHalf<E::Stream>,

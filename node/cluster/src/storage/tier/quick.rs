@@ -1,7 +1,9 @@
-//! The quick way for the short values that clients wait for. One thread begins their reads, many at a time, and a serving thread finishes them.
+//! Asynchronous reads, the fast path for small values that clients wait for. One thread submits the reads in batches,
+//! and a serving thread completes them.
 //!
-//! A thread that waits for each read is woken twice for it, and then wakes the serving thread: that costs more than the read does. Whatever fails
-//! on this way, or would have to wait, goes to those threads after all ([`Reads`]). Only they take a value for lost.
+//! With blocking reads, a thread is woken twice per read and then wakes the serving thread, which costs more than the
+//! read itself. A read that fails here, or would block, falls back to the blocking threads ([`Reads`]). Only they
+//! declare a value lost.
 
 use std::io;
 use std::sync::Arc;
@@ -15,11 +17,12 @@ use ringmaster_store::SegmentReader;
 
 use super::reads::Reads;
 
-/// The checksum of a longer value would keep the serving thread from its other clients.
+/// Checksumming a larger value would delay the serving thread's other clients.
 const VALUE_BYTES_MAX: u32 = 32 << 10;
-/// The serving thread may be busy with a long command. After so long, the thread that began a read finishes it.
+/// The serving thread may be busy with a long command. After this long, the submitting thread completes the read
+/// itself.
 const OVERDUE: Duration = Duration::from_millis(4);
-/// More values do not wait for that thread: it may be stuck on a disk that does not keep its word.
+/// The most reads that may queue for the submitting thread, which can get stuck if a disk blocks on asynchronous I/O.
 const ASKED_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -28,10 +31,10 @@ pub(super) struct QuickReads {
     files: Arc<RealFiles>,
     reader: SegmentReader,
     others: Arc<Reads>,
-    /// None once the engine is gone.
+    /// The reads to submit. `None` once the engine is dropped.
     asked: Mutex<Option<Vec<Fetch>>>,
     is_asked: Condvar,
-    /// The file system has no such reads.
+    /// Set if the file system does not support asynchronous reads.
     is_refused: AtomicBool,
     /// How many reads the serving thread has finished, and how many were overdue.
     in_time: AtomicU64,
@@ -40,13 +43,13 @@ pub(super) struct QuickReads {
 
 impl QuickReads {
     /// # Errors
-    /// The system has no such reads.
+    /// The system does not support asynchronous reads.
     pub(super) fn new(files: Arc<RealFiles>, reader: SegmentReader, others: Arc<Reads>) -> io::Result<Self> {
         let (asked, (is_asked, is_refused, in_time, late)) = (Mutex::new(Some(Vec::new())), Default::default());
         Ok(Self { aio: Aio::new()?, files, reader, others, asked, is_asked, is_refused, in_time, late })
     }
 
-    /// Has a value read, on this way if that suits it.
+    /// Queues an asynchronous read if the value qualifies, and otherwise a blocking one.
     pub(super) fn ask(&self, fetch: Fetch) {
         let suits =
             fetch.is_for_parked && fetch.locator.len <= VALUE_BYTES_MAX && !self.is_refused.load(Ordering::Relaxed);
@@ -67,7 +70,7 @@ impl QuickReads {
         drop(asked);
     }
 
-    /// How many values were read on this way.
+    /// How many values were read asynchronously.
     pub(super) fn count(&self) -> u64 {
         self.count_in_time() + self.late.load(Ordering::Relaxed)
     }
@@ -76,12 +79,12 @@ impl QuickReads {
         self.in_time.load(Ordering::Relaxed)
     }
 
-    /// When the oldest read began that has not ended.
+    /// The start time of the oldest unfinished read.
     pub(super) fn oldest(&self) -> Option<Instant> {
         self.aio.oldest()
     }
 
-    /// The life of the thread that begins reads.
+    /// The main loop of the submitting thread.
     pub(super) fn begin_all(&self) {
         while let Some(fetches) = self.next() {
             let wanted = fetches.into_iter().filter(Fetch::is_wanted).filter_map(|fetch| self.locate(fetch));
@@ -92,7 +95,7 @@ impl QuickReads {
         }
     }
 
-    /// Finishes reads as they end, for as long as the calling task lives. It never waits for the disk.
+    /// Completes reads as they finish, for as long as the calling task lives. Never blocks on the disk.
     pub(super) async fn finish_all(&self) {
         let Err(error) = self.aio.watch(|| self.finish_ended(&self.in_time)).await;
         self.give_up(&error);
@@ -112,7 +115,7 @@ impl QuickReads {
         asked.as_mut().map(std::mem::take)
     }
 
-    /// To open a file may take long, so the first value of each is left to the other threads.
+    /// Opening a file can be slow, so the first read of each file goes to the blocking threads.
     fn locate(&self, fetch: Fetch) -> Option<Wanted<Fetch>> {
         let Some(file) = self.files.opened_direct(&SegmentReader::file_of(&fetch.locator)) else {
             self.others.ask(fetch);

@@ -1,4 +1,4 @@
-//! The values that are to be read from the tier, and the threads' part in that. Clients come before walks.
+//! The queues and threads for blocking reads from the tier. Reads for clients have priority over reads for scans.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,15 +7,16 @@ use parking_lot::{Condvar, Mutex};
 use ringmaster_engine::Fetch;
 use ringmaster_store::{SegmentReader, StoreError};
 
-/// A process may lack descriptors or memory for a moment, which is no reason to give its disk up.
+/// A process may briefly lack file descriptors or memory, which is no reason to treat the disk as failed.
 const PAUSES_BEFORE_RETRIES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(100), Duration::from_millis(500)];
 
-/// How many reads a disk has at a time. A volume that takes half a millisecond for each then gives 32,000 values a second.
+/// How many reads run concurrently. At half a millisecond per read, that gives 32,000 values per second.
 pub(super) const THREADS: usize = 16;
-/// How many of them may be for walks.
+/// How many of the threads may read for scans.
 const FOR_WALKS_MAX: usize = THREADS / 2;
-/// A walk's values are read at once if no more than so many bytes lie between each two, and if that read is no longer than so many.
+/// A scan's values are merged into one read if the gaps between them are at most this large, up to `RUN_BYTES_MAX` in
+/// total.
 const GAP_BYTES_MAX: u32 = 16 << 10;
 const RUN_BYTES_MAX: u32 = 256 << 10;
 
@@ -30,7 +31,7 @@ pub(super) struct Reads {
 struct Queues {
     urgent: VecDeque<Fetch>,
     of_walks: VecDeque<Fetch>,
-    /// For each thread that reads: since when, and whether for a client.
+    /// For each busy thread: when its read started, and whether it is for a client.
     under_way: [Option<(Instant, bool)>; THREADS],
     /// The threads that wait. The last one is woken first: its stack and buffer are still in the processor's cache.
     idle: Vec<usize>,
@@ -61,19 +62,19 @@ impl Reads {
         self.queues.lock().count
     }
 
-    /// When the oldest read began that has not ended.
+    /// The start time of the oldest unfinished read.
     pub(super) fn oldest(&self) -> Option<Instant> {
         self.queues.lock().under_way.iter().flatten().map(|(since, _)| *since).min()
     }
 
-    /// The life of the thread with this number.
+    /// The main loop of reader thread `number`.
     pub(super) fn serve(&self, number: usize, reader: &SegmentReader, note_loss: impl Fn(&StoreError)) {
         let mut buffer = Vec::new();
         while let Some(mut run) = self.next(number) {
             run.retain(Fetch::is_wanted);
             match reader.read_run(&run.iter().map(|fetch| &fetch.locator).collect::<Vec<_>>(), &mut buffer) {
                 Ok(payloads) => run.into_iter().zip(payloads).for_each(|(fetch, payload)| fetch.finish(payload)),
-                // A value counts as lost once it has failed by itself, again and again.
+                // If the merged read fails, retry each value separately. A value is lost only if all its retries fail.
                 Err(_) => run.into_iter().for_each(|fetch| {
                     match with_retries(|| reader.read(&fetch.locator, &mut buffer).map(<[u8]>::to_vec)) {
                         Ok(payload) => fetch.finish(&payload),
@@ -87,7 +88,7 @@ impl Reads {
         }
     }
 
-    /// Waits for what this thread reads next. None once the engine is gone.
+    /// Waits for this thread's next values to read. Returns `None` once the engine is gone.
     fn next(&self, number: usize) -> Option<Vec<Fetch>> {
         let mut queues = self.queues.lock();
         *queues.under_way.get_mut(number)? = None;
@@ -98,7 +99,7 @@ impl Reads {
                 queues.count += run.len() as u64;
                 return Some(run);
             }
-            // This condition variable wakes nobody without a cause, so no thread is listed twice.
+            // `parking_lot`'s condition variable has no spurious wake-ups, so no thread is listed twice.
             queues.idle.push(number);
             self.asked.get(number)?.wait(&mut queues);
         }
@@ -107,7 +108,7 @@ impl Reads {
 }
 
 impl Queues {
-    /// The next values of a walk that lie close behind each other. None while walks have their share of the threads.
+    /// Takes the next scan values that lie close together on the disk. Returns none while scans use all their threads.
     fn run_of_walk(&mut self) -> Vec<Fetch> {
         if self.under_way.iter().flatten().filter(|(_, is_urgent)| !is_urgent).count() >= FOR_WALKS_MAX {
             return Vec::new();
@@ -126,7 +127,7 @@ impl Queues {
     }
 }
 
-/// Bytes that were read and are wrong are not read again.
+/// Retries I/O errors only. Corrupt data is not read again.
 fn with_retries<T>(mut read: impl FnMut() -> Result<T, StoreError>) -> Result<T, StoreError> {
     PAUSES_BEFORE_RETRIES.into_iter().fold(read(), |outcome, pause| match outcome {
         Err(error) if error.io_kind().is_some() => {
@@ -141,7 +142,7 @@ fn with_retries<T>(mut read: impl FnMut() -> Result<T, StoreError>) -> Result<T,
 mod tests {
     use super::*;
 
-    /// Whether a value is read whose first reads fail, and how often that is tried.
+    /// Fails the first `failures` reads, and returns whether the value was read and how many attempts were made.
     fn outcome(failures: usize, error: fn() -> StoreError) -> (bool, usize) {
         let mut reads = 0;
         let read = with_retries(|| {
