@@ -1,22 +1,23 @@
-//! How long to wait for a sign that comes again and again, learned from the gaps between those that came.
+//! An adaptive failure timeout, derived from the recent gaps between heartbeats.
 //!
-//! Who always waits the same time takes a busy machine for a dead one, or is slow to notice a dead one among idle ones. The idea is that
-//! of Chen, Toueg and Aguilera, On the Quality of Service of Failure Detectors (2002).
+//! A fixed timeout either mistakes a busy machine for a dead one, or is slow to detect a dead one among idle ones. The
+//! idea is from Chen, Toueg and Aguilera, On the Quality of Service of Failure Detectors (2002).
 
 use std::time::Duration;
 
 use crate::Mono;
 
-/// After so long without one as long, a gap counts half.
+/// The recorded gap is halved each time this much time passes without a gap that is at least as long.
 const HALF_LIFE: Duration = Duration::from_secs(10);
-/// A longer one may have been an outage, which tells nothing of how late signs come: it counts for no more than this.
+/// Gaps are capped at this length. A longer one may have been an outage, which does not show how late heartbeats
+/// normally are.
 const GAP_MAX: Duration = Duration::from_millis(700);
-/// So many of the longest gaps are waited.
+/// The timeout is this multiple of the longest recent gap.
 const GAPS: u32 = 3;
-/// So many times the shortest patience is the longest one.
+/// The timeout never exceeds this multiple of its minimum.
 const PATIENCE_MAX: u32 = 4;
 
-/// The longest gap lately.
+/// Tracks the longest recent gap between heartbeats.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Gaps {
     longest: Duration,
@@ -24,13 +25,13 @@ pub struct Gaps {
 }
 
 impl Gaps {
-    /// Begins as if there had been one.
+    /// Starts as if a gap of length `longest` had just ended.
     #[must_use]
     pub const fn new(longest: Duration, now: Mono) -> Self {
         Self { longest, ended_at: now }
     }
 
-    /// A sign came, so long after the one before.
+    /// Records a heartbeat that arrived `gap` after the previous one.
     pub fn saw(&mut self, gap: Duration, now: Mono) {
         let gap = gap.min(GAP_MAX);
         if gap >= self.longest(now) {
@@ -43,7 +44,7 @@ impl Gaps {
         self.longest / 2_u32.saturating_pow(u32::try_from(halvings).unwrap_or(u32::MAX))
     }
 
-    /// How long to wait for the next sign: `least` where all goes well.
+    /// How long to wait for the next heartbeat. Returns `min` while heartbeats are punctual.
     #[must_use]
     pub fn patience(&self, least: Duration, now: Mono) -> Duration {
         (self.longest(now) * GAPS).clamp(least, least * PATIENCE_MAX)

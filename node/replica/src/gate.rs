@@ -1,11 +1,11 @@
-//! What the threads that serve clients may do: whether a command may run, and whether its reply may go out.
+//! The gate, which serving threads consult to decide whether a command may run and whether its reply may be sent.
 //!
-//! In: the state that the [`crate::MemberCore`] publishes, from one thread. Out: answers to any number of threads, from a
-//! few atomic loads, without waiting. Parking a command, waiting with a reply and waking are the shell's.
+//! One thread publishes the state of the [`crate::MemberCore`]. Any number of threads query it with a few atomic loads,
+//! without blocking. The caller is responsible for parking commands, withholding replies and waking them.
 //!
-//! A command takes a [`Ticket`], then asks [`Gate::may_execute`] while it holds its lane. Its reply is kept until
-//! [`Gate::answer`] says `Send` for the highest sequence of what it touched. The check of the lease *at flush* is the
-//! one that carries safety: a thread may pause between any two instructions.
+//! A command takes a [`Ticket`], then calls [`Gate::may_execute`] while it holds its lane. Its reply is withheld until
+//! [`Gate::answer`] returns `Send` for the highest sequence of the lanes that it touched. Safety depends on the lease
+//! check *at flush*, because a thread may pause between any two instructions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,42 +16,44 @@ use crate::Mono;
 /// What a member may do with its shard's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// Holds no role, or follows nobody yet: others serve.
+    /// Has no role, or does not follow a primary yet. Other members serve the shard.
     #[default]
     Idle,
-    /// The ring names this member as primary, and it does not serve yet: requests wait.
+    /// The ring names this member as primary, but it does not serve yet. Requests wait.
     Pending,
-    /// Serves, while it has a lease.
+    /// Serves the shard while its lease is valid.
     Primary,
     /// Has stopped for a handover, and its successor does not serve yet: requests wait.
     Frozen,
-    /// Follows the primary of the epoch.
+    /// Replicates from the primary of the current epoch.
     Replica,
-    /// Holds no data and gets no role again.
+    /// Holds no data and never gets a role again.
     Retired,
 }
 
-/// Everything that the serving threads act on. Published whole; they never see half of it.
+/// The state that the serving threads act on. It is published atomically, so they never see a partial update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateState {
     pub phase: Phase,
-    /// The epoch that this member serves or is about to serve; at a replica, that of the stream that it accepted.
+    /// The epoch that this member serves or is about to serve. On a replica, the epoch of the stream that it accepted.
     pub epoch: ShardEpoch,
     /// The end of this epoch's lease: it is valid before, not at, this time.
     pub lease_until: Mono,
-    /// The highest sequence that every in-sync replica is known to hold in this epoch. The primary's streams name it as `committed`.
+    /// The highest sequence that every in-sync replica is known to hold in this epoch. The primary sends it to its
+    /// replicas as `committed`.
     pub committed: Seq,
-    /// At a replica, the highest sequence that it holds and that its primary counted as committed. At a former primary, the highest sequence that it
-    /// executed and that is known to be kept.
+    /// On a replica, the highest sequence that it holds and that its primary has reported as committed. On a former
+    /// primary, the highest sequence that it executed and that is known to have survived the change of primary.
     pub replica_mark: Seq,
-    /// Raised whenever the data is discarded: sequences of one lineage mean nothing in another.
+    /// Incremented whenever the data is discarded. Sequences of different lineages cannot be compared.
     pub lineage: u64,
     /// There are fewer in-sync copies than `minInSync`, or the disk has stopped.
     pub writes_refused: bool,
-    /// Writes would wait for a disk that has stopped. At a former primary, its last writes have waited too long for it.
+    /// Writes would wait for a disk that has stopped. On a former primary: its last writes have waited too long for the
+    /// disk.
     pub disk_is_stopped: bool,
-    /// So they would, and there is no other copy: reads show the writes that wait for the disk, rather than wait with them.
-    /// The connections of those writes are closed.
+    /// The disk has stopped and there is no other copy. Reads then return unsynced writes instead of waiting for them,
+    /// and the connections of those writes are closed.
     pub reads_wait_for_nobody: bool,
     /// Until when a replica may answer READONLY reads.
     pub fresh_until: Mono,
@@ -76,7 +78,7 @@ impl Default for GateState {
     }
 }
 
-/// What a command wants to do.
+/// The kind of access that a command needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
@@ -89,7 +91,7 @@ pub enum Access {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     Yes,
-    /// Not now: ask again when the gate was published. Nothing was executed.
+    /// The command was not executed. Retry after the next [`Gate::publish`].
     Park,
     /// Redirect: another member serves this shard.
     Elsewhere,
@@ -97,7 +99,7 @@ pub enum Admission {
     Refused,
 }
 
-/// The role under which a command was executed. The gate judges its reply by that.
+/// The role under which a command was executed. The gate uses it to decide whether the reply may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     pub epoch: ShardEpoch,
@@ -109,14 +111,15 @@ pub struct Ticket {
 pub enum TicketKind {
     Write,
     Read,
-    /// A read after which the lease was still valid, so that nobody else served while it was executed. Its answer stays right if what it saw is kept.
-    /// It waits for that as a write does, and need not run again because the role has changed.
+    /// A read after which the lease was still valid, so no other member was serving while it ran. Its reply stays
+    /// correct if the data that it saw is committed. It waits for that commit like a write, and a role change does not
+    /// force it to run again.
     LeasedRead,
     ReplicaRead,
 }
 
 impl Ticket {
-    /// A command that might have written and did not is a read: it can be executed again.
+    /// Downgrades a write ticket to a read if the command wrote nothing, so that it can be executed again.
     #[must_use]
     pub fn wrote(self, wrote: bool) -> Self {
         match (self.kind, wrote) {
@@ -126,19 +129,19 @@ impl Ticket {
     }
 }
 
-/// Whether the reply to an executed command may go out.
+/// Whether the reply to an executed command may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
     Send,
-    /// Not now: ask again when the gate was published.
+    /// Withhold the reply, and check again after the next [`Gate::publish`].
     Wait,
-    /// The reply cannot be given any more, and the command had no effect: execute it again, as if it had just come.
+    /// The reply can no longer be sent, and the command had no effect. Execute it again as a new request.
     Rerun,
-    /// The command had an effect, and nobody can say any more whether that was kept: close the connection.
+    /// The command had an effect, and it is unknown whether that effect survived. Close the connection.
     Close,
 }
 
-/// The state of one shard's member, shared with the threads that serve it. One thread publishes.
+/// A member's role and lease, shared with the serving threads. Only one thread publishes.
 #[derive(Debug)]
 pub struct Gate {
     /// Phase, flags, the low bits of the lineage and the epoch in one word: see [`PackedRole`].
@@ -151,7 +154,7 @@ pub struct Gate {
 }
 
 impl Default for Gate {
-    /// A gate behind which nothing is served.
+    /// An idle gate, which admits no commands.
     fn default() -> Self {
         let state = GateState::default();
         Self {
@@ -166,7 +169,8 @@ impl Default for Gate {
 }
 
 impl Gate {
-    /// Takes a ticket for a command that is about to run. If the role changes before it does, its reply is withheld or the command runs again.
+    /// Takes a ticket for a command that is about to run. If the role changes before the command runs, its reply is
+    /// withheld or it runs again.
     #[must_use]
     pub fn ticket(&self, access: Access) -> Ticket {
         let role = PackedRole(self.role.load(Ordering::Acquire));
@@ -179,8 +183,8 @@ impl Gate {
         Ticket { epoch: role.epoch(), lineage, kind }
     }
 
-    /// Whether a command may run. Asked while its lanes are held: after the shell has taken and released every lane
-    /// once, nothing runs any more under a state published before.
+    /// Whether a command may run. Call this while holding the command's lanes: then, once the I/O driver has locked and
+    /// released every lane, no command is still running under an earlier state.
     #[must_use]
     pub fn may_execute(&self, access: Access, now: Mono) -> Admission {
         let role = PackedRole(self.role.load(Ordering::Acquire));
@@ -203,15 +207,15 @@ impl Gate {
         }
     }
 
-    /// Whether the reply to what was executed under `ticket` may go out. `after` is the highest sequence of the lanes
-    /// that it touched; `now` was read after the execution.
+    /// Whether the reply to the command executed under `ticket` may be sent. `after` is the highest sequence of the
+    /// lanes that the command touched. `now` must be read after the execution.
     #[must_use]
     pub fn answer(&self, ticket: &Ticket, after: Seq, now: Mono) -> Answer {
         self.look(now).answer(ticket, after)
     }
 
-    /// All that [`answer`](Self::answer) goes by, for several replies that leave together. `now` was read after the
-    /// execution of all of them.
+    /// Reads the state that [`answer`](Self::answer) needs, once for several replies that are sent together. `now` must
+    /// be read after all their commands were executed.
     #[must_use]
     pub fn look(&self, now: Mono) -> Look {
         let role = PackedRole(self.role.load(Ordering::Acquire));
@@ -220,12 +224,13 @@ impl Gate {
         let committed = self.committed.load(Ordering::Acquire);
         let replica_mark = self.replica_mark.load(Ordering::Acquire);
         let fresh = now.0 < self.fresh_until.load(Ordering::Acquire);
-        // If the role has changed meanwhile, these values may be of two states. Replies wait then, and `publish` has them woken.
+        // If the role has changed meanwhile, these values may mix two states. Replies then wait, and are woken after
+        // `publish`.
         let role = if self.role.load(Ordering::Relaxed) == role.0 { role } else { role.changing() };
         Look { role, lineage, leased, committed, replica_mark, fresh }
     }
 
-    /// Whether this member answers writes as soon as it executed them, so that nobody waits for acknowledgements.
+    /// Whether this member replies to writes right after executing them, without waiting for replicas to acknowledge.
     #[must_use]
     pub fn acks_at_primary(&self) -> bool {
         PackedRole(self.role.load(Ordering::Acquire)).acks_at_primary()
@@ -243,27 +248,27 @@ impl Gate {
         PackedRole(self.role.load(Ordering::Acquire)).disk_is_stopped()
     }
 
-    /// A number that is another one whenever the phase, the epoch or the lineage is. While one role is being published for another it
-    /// is neither's.
+    /// An opaque number that changes whenever the phase, epoch or lineage changes. While a new role is being published,
+    /// it differs from both the old and the new value.
     #[must_use]
     pub fn role(&self) -> u64 {
         self.role.load(Ordering::Acquire)
     }
 
-    /// What streams name as committed: see [`GateState::committed`].
+    /// The committed sequence that a primary sends to its replicas. See [`GateState::committed`].
     #[must_use]
     pub fn committed(&self) -> Seq {
         Seq(self.committed.load(Ordering::Acquire))
     }
 
-    /// What of a replica's records its primary counts as committed: see [`GateState::replica_mark`].
+    /// On a replica, the highest local sequence that the primary has committed. See [`GateState::replica_mark`].
     #[must_use]
     pub fn replica_mark(&self) -> Seq {
         Seq(self.replica_mark.load(Ordering::Acquire))
     }
 
-    /// Shows `state` to the serving threads. From one thread only. Returns whether those that parked or wait have to be
-    /// woken to ask again.
+    /// Makes `state` visible to the serving threads. Call from one thread only. Returns whether parked commands and
+    /// withheld replies must be woken to check the gate again.
     #[must_use = "those who wait ask again only when woken"]
     pub fn publish(&self, state: &GateState) -> bool {
         let GateState {
@@ -281,7 +286,8 @@ impl Gate {
         } = *state;
         let (role, before) = (PackedRole::of(state), PackedRole(self.role.load(Ordering::Relaxed)));
         if role != before {
-            // No reader may take a value of the new role for one of the old: it compares the role before and after.
+            // Readers compare the role before and after their loads, so they never combine a new value with the old
+            // role.
             self.role.store(role.changing().0, Ordering::Release);
         }
         let mut changed = role != before;
@@ -289,7 +295,8 @@ impl Gate {
         changed |= self.committed.swap(committed.0, Ordering::AcqRel) != committed.0;
         changed |= self.replica_mark.swap(replica_mark.0, Ordering::AcqRel) != replica_mark.0;
         self.lineage.store(lineage, Ordering::Release);
-        // Fresher data releases no reply that waits. The end of freshness does: those reads are sent elsewhere.
+        // Extending `fresh_until` unblocks no waiting reply. Clearing it does, because waiting reads are then
+        // redirected.
         let was_fresh = self.fresh_until.swap(fresh_until.0, Ordering::AcqRel) != 0;
         changed |= was_fresh && fresh_until.0 == 0;
         self.role.store(role.0, Ordering::Release);
@@ -297,7 +304,7 @@ impl Gate {
     }
 }
 
-/// What the gate said at one instant.
+/// The gate's state at one instant.
 #[derive(Clone, Copy)]
 pub struct Look {
     role: PackedRole,
@@ -309,8 +316,8 @@ pub struct Look {
 }
 
 impl Look {
-    /// Notes on the ticket of a read that the lease of its epoch is valid, if it is. To be asked of every reply that is withheld, as soon
-    /// as it was made: later the lease may be over.
+    /// Upgrades a read's ticket to [`TicketKind::LeasedRead`] if the lease of its epoch is valid. Call this for every
+    /// withheld reply as soon as it is produced, because the lease may expire later.
     pub fn note_lease(&self, ticket: &mut Ticket) {
         let of_role = (self.role.epoch(), self.lineage) == (ticket.epoch, ticket.lineage);
         let served = matches!(self.role.state(), State::Is(Phase::Primary | Phase::Frozen));
@@ -319,7 +326,7 @@ impl Look {
         }
     }
 
-    /// As [`Gate::answer`] at that instant.
+    /// Like [`Gate::answer`], at the time of this snapshot.
     #[must_use]
     pub fn answer(&self, ticket: &Ticket, after: Seq) -> Answer {
         use TicketKind::{LeasedRead, Read, ReplicaRead, Write};
@@ -337,17 +344,18 @@ impl Look {
                 let is_gated = ticket.kind == Write || (Rule::ReadsAreGated.holds() && !role.reads_wait_for_nobody());
                 send_if(leased && (after.0 <= committed || role.acks_at_primary() || !is_gated))
             }
-            // Frozen: what this member executed came before anything that its successor does.
+            // Frozen: this member's commands precede everything that its successor executes.
             (Write | LeasedRead, State::Is(Phase::Frozen)) => send_if(leased && after.0 <= committed),
-            // A former primary: its successor says what was kept, on its stream or by the ring (rule 8).
+            // A former primary learns from its successor's stream, or from the ring, which of its writes survived (rule
+            // 8).
             (Write | LeasedRead, State::Is(Phase::Replica | Phase::Idle | Phase::Pending)) => {
                 let is_kept = after.0 <= replica_mark;
                 // The successor's disk may have stopped too, and then its mark does not advance.
                 if !is_kept && role.disk_is_stopped() { cannot_be_given } else { send_if(is_kept) }
             }
-            // A retired member follows nobody, so its mark does not move any more.
+            // A retired member follows no primary, so its `replica_mark` no longer advances.
             (Write | LeasedRead, State::Is(Phase::Retired)) if after.0 <= replica_mark => Answer::Send,
-            // The next lease of this epoch will say that nobody else has served.
+            // The next lease in this epoch will prove that no other member has served meanwhile.
             (Read, State::Is(Phase::Primary)) if role.epoch() == ticket.epoch => Answer::Wait,
             (ReplicaRead, State::Is(Phase::Replica)) if role.epoch() == ticket.epoch && fresh => {
                 send_if(after.0 <= replica_mark)
@@ -357,14 +365,15 @@ impl Look {
     }
 }
 
-/// Phase (3 bits), writes refused (1), acks at the primary (1), disk stopped (1), reads wait for nobody (1), lineage (9, its lowest), epoch (48).
+/// Bit layout: phase (3 bits), writes refused (1), acks at the primary (1), disk stopped (1), reads uncommitted (1),
+/// low bits of the lineage (9), epoch (48).
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct PackedRole(u64);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Is(Phase),
-    /// Being published.
+    /// A new role is being published.
     Changing,
 }
 
@@ -534,7 +543,7 @@ mod tests {
     fn a_write_whose_data_was_discarded_closes_its_connection_and_a_read_runs_again() {
         let gate = gate(primary());
         let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
-        // The same role, and sequences that have nothing to do with the former ones.
+        // The role is unchanged, but the new lineage's sequences are unrelated to the old ones.
         assert!(gate.publish(&GateState { lineage: 1, ..primary() }));
         assert_eq!(gate.answer(&write, Seq(1), NOW), Answer::Close);
         assert_eq!(gate.answer(&read, Seq(1), NOW), Answer::Rerun);

@@ -1,13 +1,13 @@
-//! Where each epoch began in a log.
+//! The sequence at which each epoch began in a log.
 //!
-//! Two logs that have the same epoch at the same sequence are equal up to there: an epoch has one primary, and a
-//! primary appends only. So a member need not compare records to know whether its log is the beginning of another.
+//! Two logs that have the same epoch at the same sequence are equal up to that point, because an epoch has one primary
+//! and a primary only appends. So a member can check whether its log is a prefix of another without comparing records.
 
 use ringmaster_ring::{Position, Rule, Seq, ShardEpoch};
 use serde::{Deserialize, Serialize};
 
-/// How many epochs a history remembers. A log whose end is of an older epoch is no known beginning of anything, and its
-/// holder gets everything anew.
+/// How many epochs a history remembers. A log that ends in an older epoch is not recognized as a prefix, so its member
+/// needs a full sync.
 pub const HISTORY_EPOCHS_MAX: usize = 256;
 
 /// The first sequence of each epoch that has records in a log, oldest first.
@@ -23,7 +23,7 @@ impl History {
         Self::default()
     }
 
-    /// The epoch of the record `seq`; none if that is no longer, or not yet, known. "Nothing yet" is of epoch 0.
+    /// The epoch of record `seq`, or `None` if it is unknown or forgotten. Sequence 0 (an empty log) has epoch 0.
     #[must_use]
     pub fn epoch_at(&self, seq: Seq) -> Option<ShardEpoch> {
         if seq == Seq(0) {
@@ -32,14 +32,14 @@ impl History {
         self.begins.iter().rev().find(|(_, first)| *first <= seq).map(|(epoch, _)| *epoch)
     }
 
-    /// Whether a log that ends at `last` is the beginning of the log of this history, which ends at `end`.
+    /// Whether a log that ends at `last` is a prefix of this history's log, which ends at `end`.
     #[must_use]
     pub fn is_prefix(&self, last: Position, end: Seq) -> bool {
         let of_same_epoch = self.epoch_at(last.seq) == Some(last.epoch) || !Rule::TailMatchesByEpoch.holds();
         last.seq <= end && of_same_epoch
     }
 
-    /// Notes that the record `first` and those after it are of `epoch`.
+    /// Records that `epoch` starts at sequence `first`.
     pub fn begin(&mut self, epoch: ShardEpoch, first: Seq) {
         // An epoch without records leaves no trace.
         while self.begins.last().is_some_and(|(_, begun)| *begun >= first) {
@@ -53,7 +53,7 @@ impl History {
         }
     }
 
-    /// The epoch of the last record, as far as it was noted.
+    /// The most recent epoch in the history.
     #[must_use]
     pub fn last_epoch(&self) -> ShardEpoch {
         self.begins.last().map_or(ShardEpoch(0), |(epoch, _)| *epoch)

@@ -1,6 +1,6 @@
-//! The work of the ring's leader: it grants leases, and replaces primaries that are gone.
+//! The ring leader's duties: granting leases and replacing failed primaries.
 //!
-//! The leader has no memory across leaderships: what it must not forget, it waits out (rule 1).
+//! A new leader does not know which leases earlier leaders granted, so it waits until they must have expired (rule 1).
 
 mod grants;
 mod io;
@@ -25,18 +25,18 @@ use crate::{AskId, Mono};
 
 pub use io::*;
 
-/// One voter's part in leases and failover. Idle unless it leads.
+/// The lease and failover state machine of one voter. Idle unless the voter is the leader.
 #[derive(Debug, Default)]
 pub struct Lead {
     ring: Option<Arc<Ring>>,
     leadership: Option<Leadership>,
-    /// None for [`LONG_LEASE`].
+    /// Overrides [`LONG_LEASE`], if set.
     long_lease: Option<Duration>,
     last_round: u64,
     seen_at: Mono,
 }
 
-/// From the first applied entry of the leader's own term on.
+/// The state of one term as leader. It exists once the leader has applied an entry of its own term.
 #[derive(Debug)]
 struct Leadership {
     since: Mono,
@@ -45,14 +45,15 @@ struct Leadership {
     long_lease: Duration,
     long_grants: Grants,
     watch: Watch,
-    /// From the proposal of a failover to its outcome (rule 1).
+    /// Failovers that were proposed and whose outcome is not known yet (rule 1).
     failovers: BTreeMap<ShardId, Failover>,
     proposals: Proposals,
 }
 
 impl Leadership {
-    /// Whether no primary can serve on its replicas' grants after this change. After a failover, the promoted replica
-    /// sees to that. Any other successor has no grant of its own to outwait (rules L7, L9 and L10).
+    /// Whether no old primary can still serve on its replicas' grants after this change. In a failover, the promoted
+    /// replica ensures that by waiting for its own grant to expire. Any other successor gave no grant, so the leader
+    /// has to wait (rules L7, L9 and L10).
     fn is_safe(&self, change: &ShardChange, ring: &Ring, id: ShardId, shard: &Shard, now: Mono) -> bool {
         let is_last_grant_over =
             |since| now.since(since) >= millis(ring.settings.lease_ms) || !Rule::LossOutwaitsLastGrant.holds();
@@ -64,7 +65,7 @@ impl Leadership {
     }
 
     /// Whether the feature level may rise now. Below the level of long leases the ring records no withdrawals, so a
-    /// shard that has lost all its processes would then outwait a lease that nobody held (rule L12).
+    /// shard that has lost all its processes would then wait out a long lease that was never granted (rule L12).
     fn may_raise_level(&self, to: FeatureLevel, ring: &Ring, now: Mono) -> bool {
         let is_down =
             |shard: &Shard| shard.in_sync.iter().all(|(&member, &boot)| ring.is_superseded(Holder { member, boot }));
@@ -73,17 +74,17 @@ impl Leadership {
     }
 }
 
-/// A change of a shard's primary that was decided and whose outcome is not applied yet.
+/// A change of a shard's primary that the leader has proposed, and whose outcome it has not applied yet.
 #[derive(Clone, Debug)]
 struct Failover {
-    /// The shard's version on which it is conditional: a higher one is the outcome.
+    /// The shard version that the command is conditional on. A higher version means that the outcome is known.
     version: Version,
     command: Command,
 }
 
 impl Failover {
-    /// Whether the ring shows what became of it: it was applied, something else came first, or it names a process that
-    /// is no more and so can be refused only.
+    /// Whether the ring shows the outcome: the command was applied, another change came first, or it names a process
+    /// that is gone and so can only be refused.
     fn is_decided(&self, id: ShardId, ring: &Ring) -> bool {
         let is_announced =
             |holder: &Holder| ring.members.get(&holder.member).is_some_and(|m| m.boot() == Some(holder.boot));
@@ -105,10 +106,10 @@ impl Lead {
         Self { long_lease: Some(long_lease), ..self }
     }
 
-    /// Takes in what happened at `now`, and appends to `out` what is to be done.
+    /// Handles one input at time `now`, and appends the resulting actions to `out`.
     pub fn handle(&mut self, input: LeadInput, now: Mono, out: &mut Vec<LeadOutput>) {
         self.forgive_a_pause(now);
-        // These come from many shards at a time, so none of them may cost a look at every shard.
+        // Many shards send these inputs at once, so they must not trigger a pass over all shards.
         let mut is_routine = matches!(input, LeadInput::LeaseAsk { .. } | LeadInput::QuorumConfirmed { .. });
         match input {
             LeadInput::Suspected(suspicion) => {
@@ -146,7 +147,7 @@ impl Lead {
         }
     }
 
-    /// Whether this voter leads and has to wait before it may promote anybody.
+    /// Whether this voter is a new leader that must still wait before it promotes a replica.
     #[must_use]
     pub fn is_waiting(&self, now: Mono) -> bool {
         match (&self.leadership, &self.ring) {
@@ -156,8 +157,8 @@ impl Lead {
         }
     }
 
-    /// When the next failover may begin of a primary that is known to be gone: with the end of the last lease on its shard. A tick at that
-    /// moment saves clients the wait for the next one.
+    /// The earliest time at which a primary that is known to be dead can be replaced: when the last lease on its shard
+    /// expires. A tick at that moment saves clients the wait for the next regular tick.
     #[must_use]
     pub fn next_failover(&self, now: Mono) -> Option<Mono> {
         let (Some(leadership), Some(ring)) = (&self.leadership, &self.ring) else { return None };
@@ -170,7 +171,7 @@ impl Lead {
     }
 
     fn begin(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
-        // A restart in the same term is a leadership of its own: what was granted before is not known any more.
+        // A restart within the same term starts a new leadership, because the earlier grants are no longer known.
         self.end(out);
         let mut watch = Watch::default();
         if let Some(ring) = &self.ring {
@@ -214,7 +215,7 @@ impl Lead {
         }
     }
 
-    /// Answers requests after their confirmation (`lease` in the protocol).
+    /// Answers lease requests after their quorum round has ended (`lease` in the protocol).
     fn answer(&mut self, asks: Vec<LeaseAsk>, confirmed: bool, now: Mono, out: &mut Vec<LeadOutput>) {
         let waiting = self.is_waiting(now);
         let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
@@ -223,7 +224,7 @@ impl Lead {
             let is_primary = ring.shards.get(&id).is_some_and(|s| s.primary == holder && s.epoch == epoch);
             let granted = confirmed && is_primary && !failing_over;
             if granted {
-                // The member's lease runs from before this moment, and shorter: it ends first.
+                // The member's lease starts before this moment and is shorter, so it expires before the grant.
                 leadership.grants.grant(id, holder, received_at.plus(millis(ring.settings.lease_ms)));
             }
             let is_long = granted && ring.shards.get(&id).is_some_and(|shard| ring.is_self_sufficient(shard));
@@ -236,7 +237,7 @@ impl Lead {
         }
     }
 
-    /// Gives up on an overdue confirmation, and begins one for the requests that wait.
+    /// Abandons an overdue quorum round, and starts a new one for the waiting requests.
     fn confirm_quorum(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
         let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
         let lease = millis(ring.settings.lease_ms);
@@ -251,7 +252,7 @@ impl Lead {
         }
     }
 
-    /// Does everything that the facts allow.
+    /// Issues the probes, failovers and feature level changes that are due.
     fn advance(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
         let Some(ring) = self.ring.clone() else { return };
         let may_promote = !self.is_waiting(now) || !Rule::NewLeaderWaits.holds();
@@ -284,7 +285,7 @@ impl Lead {
         leadership.proposals.want(wanted, now, |command| out.push(LeadOutput::Propose(command)));
     }
 
-    /// Extends the deadlines of the members by the time for which this process did not run. Grants ran on.
+    /// Extends the members' deadlines by the time for which this process was paused. Grants still expire on schedule.
     fn forgive_a_pause(&mut self, now: Mono) {
         let gap = now.since(self.seen_at);
         self.seen_at = self.seen_at.max(now);
@@ -300,7 +301,7 @@ fn refusal(route: RouteId, ask: AskId) -> LeadOutput {
     LeadOutput::Answer { route, ask, granted: false, prev_over: false, is_long: false }
 }
 
-/// What to do about a shard whose primary is dead and on which every grant is over.
+/// Chooses how to replace a shard's dead primary, once every grant on the shard has expired.
 fn choose(
     ring: &Ring,
     id: ShardId,
@@ -327,20 +328,22 @@ fn choose(
         return None;
     }
     let alive = others().filter_map(|holder| Some((watch.position(holder, now, patience)?, holder)));
-    // Rule 11: a handover is aborted in favour of the member that handed over. Else the most advanced, and of equals
-    // the lowest serial. A copy that differs comes last, unless it may have acknowledged writes that the others lack.
+    // Rule 11: a handover is aborted in favour of the member that handed over. Otherwise the most advanced replica
+    // wins, with ties going to the lowest serial. A copy whose data differs comes last, unless it may have acknowledged
+    // writes that the others lack.
     let rank = |(position, holder): &(Position, Holder)| {
         let is_equal = !ring.differs(holder.member);
         let is_complete = is_equal && ring.settings.acks == Acks::InSync;
         (shard.pending_from == Some(*holder), is_complete, *position, is_equal, std::cmp::Reverse(holder.member))
     };
     let Some((_, to)) = alive.max_by_key(rank) else { return without_replica() };
-    // Whoever is promoted would wait for the acknowledgements of a member that is not there.
+    // Drop an unreachable former primary from the in-sync set, or the new primary would wait for its acknowledgements.
     let drop_former = !watch.answers(id, ring, now, patience);
     Some(ShardChange::Failover { to, drop_former })
 }
 
-/// On which member a shard starts empty of which no copy is left: one that answers, the former primary's if it does.
+/// Chooses the member on which a shard with no copies left starts empty. It must be alive, and the former primary's
+/// member is preferred.
 fn start_empty_on(
     ring: &Ring,
     id: ShardId,

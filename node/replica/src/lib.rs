@@ -1,17 +1,18 @@
-//! The safety protocol of a shard: in-sync set, leases, failover, handover, reply gating, and slots on their way to or from another shard.
+//! The safety protocol of a shard: in-sync set, leases, failover, handover, reply gating and slot migration.
 //!
-//! Owns: every decision that keeps two members from serving one slot and an acknowledged write from being lost. The
-//! letter of it is `docs/internals/protocol.md`, model-checked; comments here name its rules by number.
-//! In: what happened ([`Input`], [`LeadInput`]) and the time. Out: what to do ([`Output`], [`LeadOutput`]), in order.
-//! Pure: no sockets, threads, clock or randomness.
+//! This crate makes every decision that keeps two members from serving one slot, and an acknowledged write from being
+//! lost. `docs/internals/protocol.md` is the model-checked specification, and comments here cite its rules by number.
 //!
-//! | part | runs where |
+//! The I/O driver passes in events ([`Input`], [`LeadInput`]) and the time, and performs the returned actions
+//! ([`Output`], [`LeadOutput`]) in order. The crate itself uses no sockets, threads, clock or randomness.
+//!
+//! | type | purpose |
 //! |---|---|
-//! | [`MemberCore`] | one a data member: follows, serves, freezes, hands over, gives slots away and takes them in |
-//! | [`Gate`] | shared with the threads that serve clients: may this command run, may this reply go out |
-//! | [`Lead`] | one a voter, at work on the ring's leader: grants leases, replaces the dead |
-//! | [`Gaps`] | how long to wait for a sign of life |
-//! | [`History`] | where each epoch began in a log: whether one log continues another |
+//! | [`MemberCore`] | one per data member: replicates, serves, freezes, hands over and migrates slots |
+//! | [`Gate`] | shared with the serving threads: decides whether a command may run and its reply may be sent |
+//! | [`LeaderCore`] | one per voter, active on the ring's leader: grants leases and replaces dead primaries |
+//! | [`Gaps`] | the adaptive timeout for heartbeats |
+//! | [`History`] | where each epoch began in a log, which shows whether one log is a prefix of another |
 
 mod gaps;
 mod gate;

@@ -1,21 +1,21 @@
-//! One data member of one shard: it follows, serves, freezes and hands over.
+//! The state machine of one data member: it replicates, serves, freezes and hands over.
 //!
-//! [`MemberCore::handle`] takes in what happened, then [`MemberCore::advance`] does everything that the facts now allow, in
-//! one order. No step waits inside: what was missed is seen again from the facts at the next input.
+//! [`MemberCore::handle`] records an input, then [`MemberCore::advance`] takes every step that the new state allows, in
+//! a fixed order. No step blocks: a step that is not possible yet is checked again after the next input.
 //!
 //! | file | concept |
 //! |---|---|
 //! | `io` | inputs and outputs |
-//! | `books` | as primary: acknowledgements, the mark, additions and removals |
+//! | `progress` | as primary: acknowledgements, the mark, additions and removals |
 //! | `serve` | as primary: streams to replicas, the release |
-//! | `replica`, `follow` | as replica: whom to follow, what may be taken |
-//! | `moves`, `import` | as primary: slots on their way to another shard, and to this one |
+//! | `replica`, `follow` | as replica: which primary to follow, and which records to accept |
+//! | `moves`, `import` | as primary: outgoing and incoming slot migrations |
 //! | `slots` | which slots are served, and which are emptied |
 //! | `lease`, `grants` | leases from the ring's leader, and from replicas |
-//! | `log` | what is held |
-//! | `disk` | what its disk holds, and what may therefore be acknowledged |
-//! | `leave` | a process that was asked to end |
-//! | `status` | what tools and people see |
+//! | `log` | the extent of the local log |
+//! | `disk` | how far the disk is synced, and so what may be acknowledged |
+//! | `leave` | a terminating process |
+//! | `status` | read-only status for tools and users |
 
 mod books;
 mod disk;
@@ -59,11 +59,12 @@ use crate::{GateState, History, Mono, Phase};
 pub use disk::{DiskAck, DiskDuty};
 pub use io::*;
 
-/// How long a successor waits for the release while the former primary still answers, although its lease is over. It is likely to release by
-/// then, and no request of its clients has to fail: a script that has written may end until then.
+/// How long a successor waits for the release while the former primary still responds, although its lease has expired.
+/// The release is likely to arrive by then, so that no client request has to fail: a script that has already written
+/// gets this long to finish.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(6);
 
-/// What a [`MemberCore`] is told at its start.
+/// The startup parameters of a [`MemberCore`].
 #[derive(Clone, Debug)]
 pub struct MemberCoreConfig {
     pub me: MemberId,
@@ -72,43 +73,44 @@ pub struct MemberCoreConfig {
     pub shard: ShardId,
     /// By how much two clocks may drift apart, in parts per million.
     pub drift_ppm: u32,
-    /// What the data holds at the start, read from a disk; [`Held::default`] for nothing.
+    /// The log of the data that was loaded from disk at startup, or [`HeldLog::default`] if there is none.
     pub held: Held,
 }
 
-/// A log: where its epochs began, and where it ends.
+/// Describes the log that a member holds: where its epochs began, and where it ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     pub history: History,
     pub end: Seq,
 }
 
-/// How a member stands to the data of its shard.
+/// A member's replication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
-    /// Follows nobody: it serves, is retired, or has nobody to follow yet.
+    /// Follows no primary: it serves, is retired, or has no primary to follow yet.
     None,
-    /// Asked the primary for a stream.
+    /// Has requested a stream from the primary.
     Asked,
-    /// Receives a walk over all data.
+    /// Receives a full sync: a scan of all data.
     Walking,
     /// Receives the log.
     Following,
 }
 
-/// One data member's part in the protocol.
+/// The protocol state machine of one data member.
 #[derive(Debug)]
 pub struct MemberCore {
     me: Holder,
     shard_id: ShardId,
     drift_ppm: u32,
     view: Option<Arc<Ring>>,
-    /// When the present epoch of the shard was first seen.
+    /// When this process first saw the shard's current epoch.
     epoch_seen_at: Mono,
-    /// When each member of the shard was first seen in the in-sync set. `None` if it was there when this process first saw the shard.
+    /// When each member of the shard was first seen in the in-sync set. `None` if it was there when this process first
+    /// saw the shard.
     joined_at: BTreeMap<MemberId, Option<Mono>>,
     log: Log,
-    /// None if the data is in memory alone.
+    /// `None` if the data is only in memory.
     disk: Option<OwnDisk>,
     /// The highest epoch in which this member served or accepted a stream.
     accepted: ShardEpoch,
@@ -117,30 +119,31 @@ pub struct MemberCore {
     lease: Lease,
     long_lease: Duration,
     grants: Grants,
-    /// From the start of an epoch that this member serves until it follows another primary.
+    /// The progress of this primary's replicas. Present from when this member starts to serve an epoch until it follows
+    /// another primary.
     books: Option<Books>,
-    /// Commands may run under the gate.
+    /// The gate may admit commands.
     executing: bool,
-    /// [`Output::Barrier`] was asked for: commands may still run, although the gate says no more that they may.
+    /// An [`Output::Barrier`] is pending: the gate admits no new commands, but earlier ones may still be running.
     draining: bool,
-    /// On which stream the release was sent.
+    /// The stream on which the handover release was sent.
     released_on: Option<StreamId>,
-    /// Who released, for which epoch, and the last record of it.
+    /// The handover release that was received: its sender, the new epoch, and the sender's last record.
     release: Option<(Holder, ShardEpoch, Position)>,
     follow: Follow,
-    /// What the primary of the accepted epoch counts as committed.
+    /// The committed sequence that the primary of the accepted epoch has reported.
     primary_mark: Seq,
-    /// The highest sequence that this member executed as primary and that is known to be kept although it serves no more: its successor's mark has
-    /// passed it, or the ring says that the handover is done.
+    /// The highest sequence that this member executed as primary and that is known to have survived after it stopped
+    /// serving. Either its successor has committed that sequence, or the ring shows that the handover is done.
     kept: Seq,
     subscriptions: BTreeMap<MemberId, Subscription>,
     source: Source,
     target: Target,
     leftovers: Leftovers,
     departed: Departed,
-    /// What the last [`Output::Slots`] said.
+    /// The state from which the last [`Output::Slots`] was computed.
     shares_of: Option<SharesOf>,
-    /// None until somebody asked the process to end.
+    /// `None` until the process is asked to terminate.
     end: Option<End>,
     is_retired: bool,
     proposals: Proposals,
@@ -154,7 +157,7 @@ struct AfterPublish {
     barrier: bool,
     discard: bool,
     freeze: bool,
-    /// What the streams of slot moves are to do.
+    /// Actions for the streams of slot migrations.
     moves: Vec<Output>,
     /// An addition can shorten the lease (rule L2).
     proposals: Vec<Output>,
@@ -200,11 +203,12 @@ impl MemberCore {
         }
     }
 
-    /// Ends this part, and says what is held. In: where the log ends, now that nobody executes or applies anything any more. None where the data is
-    /// that of no log: a part of a walk, or what was to be dropped.
+    /// Consumes the state machine and returns its log. `end` is the log's last sequence, read after all execution and
+    /// replication has stopped. Returns `None` if the data matches no log, because it is a partial full sync or was
+    /// about to be discarded.
     #[must_use]
     pub fn into_held(mut self, end: Seq) -> Option<Held> {
-        // Not everything that was applied or executed was told.
+        // Some applied or executed records may not have been reported yet.
         self.log.applied(end);
         if self.books.is_some() || self.draining {
             self.log.end = self.log.end.max(end);
@@ -213,7 +217,7 @@ impl MemberCore {
         is_whole.then_some(Held { history: self.log.history, end })
     }
 
-    /// Takes in what happened at `now`, and appends to `out` what is to be done.
+    /// Handles one input at time `now`, and appends the resulting actions to `out`.
     pub fn handle(&mut self, input: Input, now: Mono, out: &mut Vec<Output>) {
         self.forgive_a_pause(now);
         let mut after = AfterPublish::default();
@@ -298,7 +302,7 @@ impl MemberCore {
         self.advance(now, after, out);
     }
 
-    /// Does everything that the facts allow.
+    /// Takes every step that the current state allows, and publishes the new gate state.
     fn advance(&mut self, now: Mono, mut after: AfterPublish, out: &mut Vec<Output>) {
         if let Some(ring) = self.view.clone().filter(|_| !self.is_loading()) {
             self.mind_disk(&ring, now);
@@ -308,12 +312,12 @@ impl MemberCore {
                 Some(shard) => self.take_part(&ring, shard, now, &mut after, out),
                 None => {}
             }
-            // Slots are parked before the ring is asked for them: nothing is written there once that may pass (rule M6).
+            // Park incoming slots before proposing `TakeSlots`: they must not be written while it may commit (rule M6).
             self.share_slots(&ring, now, out);
             match shard {
                 _ if self.is_retired => {}
                 Some(shard) => self.propose(&ring, shard, now, &mut after.proposals),
-                // The shard has yet to begin. Nobody has anything to do, but a process that is asked to end.
+                // The shard does not exist yet. The only possible action is to report that this process is terminating.
                 None => self.want(self.tell_end(&ring).into_iter().collect(), now, &mut after.proposals),
             }
         }
@@ -335,7 +339,7 @@ impl MemberCore {
         out.append(&mut after.moves);
     }
 
-    /// Does a member's part in a shard that is there.
+    /// Runs this member's duties in an existing shard.
     fn take_part(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish, out: &mut Vec<Output>) {
         self.pretend_to_have_served(shard, now);
         self.stop_if_deposed(shard, after);
@@ -377,15 +381,16 @@ impl MemberCore {
             self.grants.is_self_sufficient = ring.is_self_sufficient(shard);
             self.note_what_was_kept(shard);
         }
-        // A serial that is below the next and not in the ring was given out and deleted again.
+        // A member whose serial is below `next_serial` and missing from the ring has been deleted.
         let me = ring.members.get(&self.me.member);
         self.is_retired |= me.map_or(self.me.member < ring.next_serial, |member| !member.is_active());
         self.follow.hurry();
         self.view = Some(ring);
     }
 
-    /// Notes how far a finished handover kept what this member executed. The successor began with a log that is a beginning of the one here, and the
-    /// whole in-sync set holds that (rule 8). The successor's stream says the same, but perhaps only after this member is retired.
+    /// Records which of this member's writes survived a finished handover. The successor started from a prefix of the
+    /// local log, and the whole in-sync set holds that prefix (rule 8). The successor's stream reports the same, but
+    /// perhaps only after this member is retired.
     fn note_what_was_kept(&mut self, shard: &Shard) {
         if let Some(start) = shard.kept_through
             && self.log.data == Data::Whole
@@ -400,14 +405,15 @@ impl MemberCore {
         shard.primary == self.me || (shard.primary.member == self.me.member && !Rule::RolesNameBoot.holds())
     }
 
-    /// Whether this process serves the shard, by the newest ring that it knows.
+    /// Whether this process serves the shard, according to the newest ring that it knows.
     fn is_primary(&self, shard: &Shard) -> bool {
         self.is_mine(shard)
             && self.accepted == shard.epoch
             && self.books.as_ref().is_some_and(|books| books.epoch == shard.epoch)
     }
 
-    /// Whether this process hands the shard over: it served in the epoch before, and the ring names it as the former primary.
+    /// Whether this process hands the shard over: it served in the epoch before, and the ring names it as the former
+    /// primary.
     fn is_frozen(&self, shard: &Shard) -> bool {
         shard.pending_from == Some(self.me)
             && self
@@ -416,7 +422,8 @@ impl MemberCore {
                 .is_some_and(|books| books.epoch.next() == shard.epoch && self.accepted == books.epoch)
     }
 
-    /// Only where a test dropped the rule: a member hands over what was never handed to it.
+    /// Runs only when a test disables `Rule::OneHandoverAtATime`: lets a member hand over an epoch that it never
+    /// served.
     fn pretend_to_have_served(&mut self, shard: &Shard, now: Mono) {
         let before = ShardEpoch(shard.epoch.0.saturating_sub(1));
         let named = shard.pending_from == Some(self.me) && self.books.is_none() && self.accepted < before;
@@ -426,8 +433,8 @@ impl MemberCore {
         }
     }
 
-    /// Stops executing once this process is not the primary any more. Only a later epoch that names it lets it execute again (`freeze` in the
-    /// protocol).
+    /// Stops executing commands once this process is no longer the primary. It resumes only in a later epoch that names
+    /// it (`freeze` in the protocol).
     fn stop_if_deposed(&mut self, shard: &Shard, after: &mut AfterPublish) {
         if self.executing && !self.is_primary(shard) {
             self.executing = false;
@@ -436,7 +443,7 @@ impl MemberCore {
         }
     }
 
-    /// Activation (`activate` in the protocol).
+    /// Starts serving if the ring names this process as primary and it is safe (`activate` in the protocol).
     fn serve_if_allowed(
         &mut self,
         ring: &Ring,
@@ -471,7 +478,7 @@ impl MemberCore {
         out.push(Output::Serve { epoch: shard.epoch, start });
     }
 
-    /// Whether the former primary is out of the way (rules 7, 10 and L5).
+    /// Whether the former primary can no longer serve (rules 7, 10 and L5).
     fn may_succeed(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let grant_is_over = now >= self.grants.given_until || !Rule::PromotedOutwaitsGrant.holds();
         let Some(former) = shard.pending_from else { return grant_is_over };
@@ -490,7 +497,8 @@ impl MemberCore {
         grant_is_over && self.lease.previous_is_over(shard.epoch) && (waited || !former_answers)
     }
 
-    /// Counts acknowledgements, while the lease says that nobody else does.
+    /// Advances the committed sequence from the acknowledgements, but only while the lease proves that no other primary
+    /// does so.
     fn count(&mut self, shard: &Shard, now: Mono) {
         let vouched = self.vouched(Rule::CommitFollowsSync);
         let is_leased = now < self.lease_until(shard);
@@ -502,10 +510,11 @@ impl MemberCore {
         }
     }
 
-    /// Asks the ring for what this member wants of it.
+    /// Proposes the ring changes that this member currently needs.
     fn propose(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         let mut changes = Vec::new();
-        // After a newer process of this member was announced, the replicas may follow that one: their silence here says nothing about them.
+        // Once a newer process of this member is announced, the replicas may follow it instead, so their silence is no
+        // reason to remove them.
         if self.is_primary(shard)
             && !ring.is_superseded(self.me)
             && let Some(books) = &mut self.books
@@ -521,7 +530,8 @@ impl MemberCore {
             }
             changes.extend(remove.into_iter().map(ShardChange::Remove));
             changes.extend(books.addition());
-            // The former primary cannot be retired before the handover is done: it first hears that its writes were kept.
+            // The former primary cannot be retired before the handover is done, so that it first learns that its writes
+            // survived.
             if shard.pending_from.is_some() && books.start_is_committed() {
                 let epoch = self.log.history.epoch_at(books.start()).unwrap_or_default();
                 changes.push(ShardChange::HandoverDone { start: Position { epoch, seq: books.start() } });
@@ -534,12 +544,12 @@ impl MemberCore {
         self.want(of_shard.chain(others.into_iter().flatten()).collect(), now, out);
     }
 
-    /// Asks the ring for all of this, and for nothing else any more.
+    /// Replaces the set of pending proposals with `commands`, and emits those that are due.
     fn want(&mut self, commands: Vec<Command>, now: Mono, out: &mut Vec<Output>) {
         self.proposals.want(commands, now, |command| out.push(Output::Propose(command)));
     }
 
-    /// Gives up every role for good, and then the data.
+    /// Gives up every role permanently, then discards the data.
     fn retire(&mut self, after: &mut AfterPublish, out: &mut Vec<Output>) {
         if self.executing {
             self.executing = false;
@@ -548,7 +558,7 @@ impl MemberCore {
         }
         self.kept = self.kept.max(self.replica_mark());
         if let Some(books) = &self.books {
-            // The primary of a shard that is no more hears from no successor.
+            // A dissolved shard has no successor that could confirm the primary's writes.
             self.kept = self.kept.max(books.committed);
         }
         self.unfollow(out);
@@ -559,13 +569,14 @@ impl MemberCore {
         if self.draining || self.log.data == Data::Discarding || !self.log.is_quiet() || self.log.is_empty() {
             return;
         }
-        // The lineage stays: nothing is executed here any more, and what was and is kept may still be answered.
+        // The lineage is not incremented: no more commands run here, and replies to surviving writes may still be sent.
         self.log.data = Data::Discarding;
         self.begin_lineage();
         after.discard = true;
     }
 
-    /// Begins to drop all data. The caller has checked that this process is outside the in-sync set, or alone in an epoch that starts empty.
+    /// Starts discarding all data. The caller has checked that this process is outside the in-sync set, or alone in an
+    /// epoch that starts empty.
     fn discard(&mut self, after: &mut AfterPublish, out: &mut Vec<Output>) {
         self.log.data = Data::Discarding;
         self.lineage = self.lineage.saturating_add(1);
@@ -610,7 +621,7 @@ impl MemberCore {
         if shard.primary.member == self.me.member {
             return GateState { phase: Phase::Pending, epoch: shard.epoch, ..idle };
         }
-        // A replica stays one while it looks for its stream again: what its mark has passed stays so.
+        // A replica keeps its phase while it reconnects, because the records up to its `replica_mark` stay committed.
         if self.accepted == shard.epoch && self.log.data == Data::Whole && self.books.is_none() {
             return GateState {
                 phase: Phase::Replica,
@@ -623,12 +634,12 @@ impl MemberCore {
         idle
     }
 
-    /// Only where a test dropped the rule that a commit alone ends a freeze.
+    /// True only when a test disables the rule that only a ring commit ends a freeze.
     fn unfreezes_by_timer(&self, ring: &Ring, now: Mono) -> bool {
         !Rule::UnfreezeByCommit.holds() && now.since(self.epoch_seen_at) > millis(ring.settings.lease_ms) / 4
     }
 
-    /// Extends the deadlines of others by the time for which this process did not run.
+    /// Extends the deadlines of other members by the time for which this process was paused.
     fn forgive_a_pause(&mut self, now: Mono) {
         let gap = now.since(self.seen_at);
         self.seen_at = self.seen_at.max(now);

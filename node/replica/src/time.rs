@@ -1,22 +1,22 @@
-//! Monotonic time, as the shell read it: this crate has no clock.
+//! Monotonic time. The I/O driver reads the clock and passes it in, because this crate has none.
 
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds of a clock that never goes back and counts the time for which the machine was suspended (CLOCK_BOOTTIME). Times of different
-/// processes cannot be compared. Arithmetic saturates: a time that cannot be is far away, never a panic.
+/// Nanoseconds on a monotonic clock that includes time during which the machine was suspended (CLOCK_BOOTTIME). Times
+/// from different processes cannot be compared. Arithmetic saturates instead of panicking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Mono(pub u64);
 
 impl Mono {
-    /// Before everything: a deadline that is always over.
+    /// The earliest time. As a deadline, it has always passed.
     pub const ZERO: Self = Self(0);
 
     #[must_use]
     pub const fn plus(self, span: Duration) -> Self {
-        // A span above 584 years does not fit; it saturates as the sum does.
+        // A duration above 584 years does not fit in a `u64`, and saturates like the sum.
         let ns = span.as_nanos();
         let ns = if ns > u64::MAX as u128 { u64::MAX } else { ns as u64 };
         Self(self.0.saturating_add(ns))
@@ -27,13 +27,13 @@ impl Mono {
         Self(self.0.saturating_sub(Self::ZERO.plus(span).0))
     }
 
-    /// How long after `earlier` this is; nothing if it is not.
+    /// The time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// The same in whole milliseconds, for where every request asks.
+    /// Like [`since`](Self::since) in whole milliseconds, for code that runs on every request.
     #[must_use]
     pub const fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0) / 1_000_000
@@ -46,7 +46,7 @@ impl fmt::Debug for Mono {
     }
 }
 
-/// A setting in milliseconds, as a span.
+/// Converts a setting in milliseconds to a `Duration`.
 pub(crate) const fn millis(ms: u32) -> Duration {
     Duration::from_millis(ms as u64)
 }

@@ -1,7 +1,7 @@
-//! Proposals that are wanted until the ring shows that they are not.
+//! Repeats ring proposals until the ring shows that they are no longer needed.
 //!
-//! A proposal may get lost, and a timeout is no outcome (rule 5): so what is still wanted is proposed again, with a
-//! growing pause. Proposals are conditional on versions, so that saying it twice does nothing twice.
+//! A proposal may be lost, and a timeout is not an outcome (rule 5). So each one is repeated with exponential backoff
+//! while it is needed. Proposals are conditional on versions, so a duplicate has no effect.
 
 use std::time::Duration;
 
@@ -9,9 +9,8 @@ use ringmaster_ring::Command;
 
 use crate::Mono;
 
-/// The first pause before the same command is proposed again. Longer than a commit usually takes.
+/// The first backoff before a command is proposed again. Longer than a commit usually takes.
 const PAUSE_FIRST: Duration = Duration::from_millis(25);
-/// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
@@ -21,7 +20,7 @@ struct Wanted {
     pause: Duration,
 }
 
-/// What was proposed and is still wanted.
+/// The commands that were proposed and are still needed.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     wanted: Vec<Wanted>,
@@ -32,7 +31,7 @@ impl Proposals {
         self.wanted.is_empty()
     }
 
-    /// Says what is wanted now, all of it. Calls `propose` for each that is due.
+    /// Replaces the set of needed commands, and calls `propose` for each one that is new or due for a retry.
     pub(crate) fn want(&mut self, commands: Vec<Command>, now: Mono, mut propose: impl FnMut(Command)) {
         self.wanted.retain(|wanted| commands.contains(&wanted.command));
         for command in commands {

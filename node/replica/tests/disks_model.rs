@@ -1,25 +1,27 @@
-//! Every state of a shard of two members with disks, within small bounds: the search behind "Disks" in `docs/internals/protocol.md`.
+//! An exhaustive, bounded search of the states of a shard with two members and disks. It checks "Disks" in
+//! `docs/internals/protocol.md`.
 //!
-//! It is a model of the rules, and shares no code with what carries them out. What the other searches covered is coarse here: members learn the ring
-//! at once, leases end with their process, and replication with its acknowledgement is one step. Delayed at will are syncs, what a disk says of them,
-//! and the leader's proposal. `RINGMASTER_BOUNDS="writes crashes lost-disks removals"` searches further.
+//! This is a model of the rules, and shares no code with their implementation. It simplifies what the other searches
+//! cover: members learn the ring at once, leases end with their process, and replication with its acknowledgement is
+//! one step. Syncs, sync reports and the leader's proposal can be delayed arbitrarily. `RINGMASTER_BOUNDS="writes
+//! crashes lost-disks removals"` sets larger bounds.
 
 use ringmaster_ring::{Rule, SyncMode};
 
-/// A set of writes or of boots, a bit each. A log is a set of writes too: they are numbered in the order in which they were made.
+/// A set of writes or of boots, one bit each. A log is a set of writes too, because writes are numbered in order.
 type Bits = u8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Disk {
     log: Bits,
-    /// The processes under which it is whole.
+    /// The boots under which the disk holds a full copy.
     boots: Bits,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Member {
     is_alive: bool,
-    /// One bit.
+    /// The current boot, as a single bit.
     boot: Bits,
     /// The boot that the in-sync set names, if any.
     in_sync: Bits,
@@ -27,16 +29,16 @@ struct Member {
     log: Bits,
     disk: Disk,
     claim: Disk,
-    /// The files are of data that was dropped, and are not deleted yet.
+    /// The files hold discarded data, and have not been deleted yet.
     is_outdated: bool,
-    /// The data came by a full sync, and the disk has none of it yet.
+    /// The data came from a full sync, and none of it is on disk yet.
     needs_snapshot: bool,
-    /// What the disk is about to say, and whether that is of data that was dropped.
+    /// A sync report that has not been delivered yet, and whether it refers to discarded data.
     report: Option<(Bits, bool)>,
     synced: Option<Bits>,
-    /// What the primary heard in this epoch: the acknowledgement, and how far the disk goes.
+    /// The last acknowledgement that the primary received in this epoch: the acknowledged log and the synced log.
     acked: Option<(Bits, Option<Bits>)>,
-    /// For the judge: what this disk has to keep, and whether it was lost.
+    /// For the invariant checks: the writes that this disk must keep, and whether the disk was lost.
     owes: Bits,
     was_lost: bool,
 }
@@ -45,19 +47,19 @@ struct Member {
 struct State {
     members: [Member; 2],
     primary: usize,
-    /// What a replica has to hold before it joins.
+    /// The writes that a replica must hold before it joins.
     mark: Bits,
     /// The first write of the last epoch that started empty.
     empty_since: Bits,
-    /// The leader's proposal: who begins the next epoch, and whether from its disk.
+    /// The leader's proposal: which member begins the next epoch, and whether it recovers from its disk.
     proposal: Option<(usize, bool)>,
-    /// The record that brought slots which are not taken yet.
+    /// The record that imported slots which have not been taken yet.
     import: Bits,
     made: u8,
-    /// For the judge: what clients were told, and what an empty start has made void.
+    /// For the invariant checks: the writes acknowledged to clients, and those that an empty start has invalidated.
     told: Bits,
     void: Bits,
-    /// What is left of the bounds.
+    /// The remaining budget for each kind of fault.
     crashes: u8,
     lost_disks: u8,
     removals: u8,
@@ -75,7 +77,7 @@ fn has(log: Bits, writes: Bits) -> bool {
     writes & !log == 0
 }
 
-/// A later write is of the same epoch or a later one, so the last write tells which of two logs goes further.
+/// A later write has the same or a later epoch, so the last write decides which of two logs is more advanced.
 fn is_prefix(log: Bits, of: Bits) -> bool {
     let below = log.checked_ilog2().map_or(0, |last| (2 << last) - 1);
     of & below == log
@@ -86,14 +88,14 @@ impl Member {
         self.is_alive && self.in_sync == self.boot
     }
 
-    /// The ring has no proof that the process in the set is gone.
+    /// Whether the ring has no proof that the process in the in-sync set is gone.
     fn may_live(&self) -> bool {
         self.in_sync == self.boot && !self.is_given_up
     }
 }
 
 impl State {
-    /// Any change of the shard refuses what was decided before.
+    /// Any change to the shard invalidates the leader's pending proposal.
     fn raise_version(&mut self) {
         self.proposal = None;
     }
@@ -133,7 +135,7 @@ impl Model {
         member.report = member.report.map(|(log, _)| (log, true));
     }
 
-    /// What the primary does, and its replica.
+    /// Adds the possible steps of the primary and its replica.
     fn serve(&self, state: &State, steps: &mut Steps) {
         let (p, r) = (state.primary, 1 - state.primary);
         let (primary, replica) = (state.members[p], state.members[r]);
@@ -159,7 +161,8 @@ impl Model {
             0 => (Bits::MAX, Some(Bits::MAX)),
             _ => replica.acked.filter(|_| replica.in_sync == replica.boot).unwrap_or((0, None)),
         };
-        // An import stands for data that was acknowledged long ago, by another shard. Nobody is told of it here before the take.
+        // An import stands for data that another shard acknowledged long ago. This shard confirms it to clients only
+        // after `TakeSlots`.
         let committed = acked & self.vouched(&primary, Rule::CommitFollowsSync);
         let answered = committed & !(state.import | state.void);
         step("answer", &|next| (next.told, next.mark) = (state.told | answered, state.mark | committed));
@@ -204,7 +207,7 @@ impl Model {
         }
     }
 
-    /// What happens to one member and its disk.
+    /// Adds the possible events of one member and its disk.
     fn live(&self, state: &State, index: usize, steps: &mut Steps) {
         let member = state.members[index];
         let mut step = |name, change: &dyn Fn(&mut Member), spend: &dyn Fn(&mut State)| {
@@ -252,7 +255,7 @@ impl Model {
             let synced = if is_old && self.holds(Rule::SyncNamesLineage) { member.synced } else { Some(log) };
             step("hear the disk of", &|next| (next.report, next.synced) = (None, synced), &|_| {});
         }
-        // A disk that keeps up syncs within two seconds. To write a snapshot may take any time.
+        // A healthy disk syncs within two seconds, but writing a snapshot may take arbitrarily long.
         let keeps_up =
             !member.is_outdated && (member.needs_snapshot || (member.disk.boots != 0 && member.disk.log == member.log));
         if self.sync == SyncMode::EverySecond && member.lives_in_sync() && keeps_up {
@@ -260,7 +263,7 @@ impl Model {
         }
     }
 
-    /// What the leader decides about a shard without a process that answers.
+    /// Adds the leader's possible decisions for a shard that has no live in-sync process.
     fn lead(&self, state: &State, steps: &mut Steps) {
         if state.proposal.is_some() || state.members.iter().any(Member::lives_in_sync) {
             return;
@@ -280,7 +283,7 @@ impl Model {
         }
     }
 
-    /// The state after the leader's proposal, or what is wrong with it.
+    /// The state after the leader's proposal commits, or the invariant that it violates.
     fn commit(&self, state: &State, on: usize, from_disk: bool) -> Result<State, &'static str> {
         let kept = if from_disk { state.members[on].claim.log } else { 0 };
         for member in state.members.iter().filter(|member| member.in_sync != 0) {
@@ -312,7 +315,7 @@ impl Model {
         Ok(next)
     }
 
-    /// Returns how many states there are, or the shortest way to a failure.
+    /// Returns the number of reachable states, or the shortest path to a violation.
     fn search(&self, [crashes, lost_disks, removals]: [u8; 3]) -> Result<usize, String> {
         let disk = Disk { log: 0, boots: 1 };
         let member = Member { is_alive: true, boot: 1, in_sync: 1, disk, synced: Some(0), ..Member::default() };
@@ -347,10 +350,10 @@ impl Model {
     }
 }
 
-/// The bounds within which each rule is dropped. With all rules they are searched in full.
+/// The bounds for the searches that disable one rule each. With all rules enabled, they are searched exhaustively.
 const WITH_ONE_WRITE: [u8; 3] = [2, 1, 1];
 
-/// Writes, crashes, lost disks, removals of a replica that lives.
+/// The limits on writes, crashes, lost disks and removals of a live replica.
 fn bounds() -> Vec<[u8; 4]> {
     let [crashes, lost_disks, removals] = WITH_ONE_WRITE;
     match std::env::var("RINGMASTER_BOUNDS") {
@@ -358,7 +361,7 @@ fn bounds() -> Vec<[u8; 4]> {
             let numbers: Vec<u8> = text.split(' ').map(|number| number.parse().unwrap()).collect();
             vec![numbers.try_into().unwrap()]
         }
-        // Two power cuts of both members; and one, after writes that may be a tail.
+        // Two power cuts of both members; and one power cut after writes that may still be unsynced.
         Err(_) => vec![[1, 4, 0, 0], [2, 2, 1, 0], [1, crashes, lost_disks, removals]],
     }
 }

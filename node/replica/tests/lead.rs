@@ -1,4 +1,4 @@
-//! The leader's rules, one claim each.
+//! Tests of the leader's rules, one per test.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use crate::common::{SHARD, after, announced, at_ms, changed, first, presence, pr
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-/// A primary may be silent for 150 ms.
+/// Settings under which a primary may be silent for 150 ms.
 fn quick() -> Settings {
     Settings { lease_ms: 400, failover_after_ms: 150, ..Settings::default() }
 }
 
-/// A leader, with all that it said.
+/// A leader, and all outputs that it has produced.
 struct Leader {
     lead: Lead,
     said: Vec<LeadOutput>,
@@ -38,7 +38,7 @@ impl Leader {
         out
     }
 
-    /// Asks for a lease as `holder` and confirms the quorum. Returns (granted, previous over).
+    /// Requests a lease as `holder` and confirms the quorum. Returns `(granted, prev_over)`.
     fn lease(&mut self, holder: Holder, ms: u64) -> (bool, bool) {
         let epoch = self.ring.shards[&SHARD].epoch;
         let (route, ask) = (RouteId(ms), AskId(ms));
@@ -53,7 +53,7 @@ impl Leader {
         answer.unwrap()
     }
 
-    /// Ticks every 10 ms; each probe finds what `finds` says. Returns when something was first proposed.
+    /// Ticks every 10 ms, and answers each probe with `probe`. Returns the first proposal and its time.
     fn run(&mut self, from_ms: u64, to_ms: u64, finds: impl Fn(MemberId) -> Probe) -> Option<(u64, Command)> {
         let mut proposed = None;
         for ms in (from_ms..to_ms).step_by(10) {
@@ -170,7 +170,7 @@ fn a_failover_takes_a_copy_that_differs_only_to_save_acknowledged_writes() {
     }
 }
 
-/// With the product's settings, and whenever it dies between two requests for its lease or between two probes.
+/// Uses the default settings, and tries every time of death between two lease requests or two probes.
 #[test]
 fn all_is_known_of_a_dead_primary_before_its_last_lease_ends() {
     let settings = Settings::default();
@@ -195,7 +195,8 @@ fn all_is_known_of_a_dead_primary_before_its_last_lease_ends() {
     }
 }
 
-/// Its successor was announced at the same moment. The old primary may be the only one that has the data.
+/// The promoted replica restarts just as the failover is proposed. The old primary may then hold the only copy of the
+/// data.
 #[test]
 fn a_failover_to_a_process_that_is_no_more_is_refused_and_holds_no_lease_up() {
     let before = ring(2, quick());
@@ -354,7 +355,8 @@ fn a_shard_that_restarts_as_a_newer_version_resumes_before_long_leases_begin() {
     assert_eq!(stays_down, Some((91_000, raise)), "a shard does not hold the level back for ever");
 }
 
-/// The second process of a member, with a complete disk that ends at `seq`. Without one it is still loading.
+/// Announces a member's second process, with a complete disk that ends at `seq`. With `None`, the disk is still
+/// loading.
 fn restarted_with_disk(ring: &Arc<Ring>, member: u32, seq: Option<u64>) -> Arc<Ring> {
     let boots = vec![DiskBoot { boot: first(member).boot, is_complete: true }];
     let disk = match seq {

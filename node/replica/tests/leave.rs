@@ -1,4 +1,4 @@
-//! What a member does that was asked to end, one claim each.
+//! Tests of a terminating member, one behaviour per test.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::common::{SHARD, after, changed, first, presence};
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-/// The primary of `members`, all in sync, that was asked to end.
+/// A terminating primary in a shard of `members`, all in sync.
 fn leaving(members: u32) -> (Member, Arc<Ring>) {
     let (mut member, ring) = primary(members);
     for replica in 1..members {
@@ -19,7 +19,7 @@ fn leaving(members: u32) -> (Member, Arc<Ring>) {
     (member, ring)
 }
 
-/// The handovers that it asks for within `ms`, in which these replicas hold everything.
+/// The handovers that `member` proposes within `ms`, while `replicas` stay caught up.
 fn handovers(member: &mut Member, replicas: &[u32], ms: u64) -> Vec<ShardChange> {
     let mut all = Vec::new();
     for _ in 0..ms / 50 {
@@ -70,7 +70,7 @@ fn a_primary_that_nobody_hands_over_does_it_by_itself_within_the_shortest_grace(
 fn a_primary_that_was_not_asked_to_end_hands_nothing_over() {
     let (mut member, ring) = primary(2);
     member.subscribe(first(1), 1, at(0, 0), false);
-    // An operator marks a member so, to have its vote moved.
+    // The operator marks a member as leaving to move its vote.
     member.learn(&after(&ring, &Command::Leave(first(0))));
     assert_eq!(handovers(&mut member, &[1], 10_000), []);
 }
@@ -135,7 +135,8 @@ fn a_new_replica_takes_over_within_half_a_minute_also_with_tls() {
     assert_eq!(handovers(&mut member, &[1], 2_000), to(1));
 }
 
-/// Both members of a shard are deleted: the spare of the replica is there first, and is nobody's spare once that replica is retired.
+/// Both members of a shard are deleted. The replica's spare joins first, and stops being a spare once that replica is
+/// retired.
 #[test]
 fn a_new_member_is_no_better_known_because_the_one_it_replaced_is_gone() {
     let (mut member, ring) = leaving(2);

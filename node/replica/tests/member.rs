@@ -1,4 +1,4 @@
-//! A member's rules, one claim each.
+//! Tests of a member's rules, one per test.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ fn an_in_sync_replica_that_is_late_is_taken_out_and_counts_until_the_ring_says_s
     member.give(Input::LogEnd(Seq(1)));
     let out = member.live(850);
     assert_eq!(proposed(&out), []);
-    // Of the second that a replica may lag, the rest is for the commit.
+    // A replica may lag for one second, of which the last part is reserved for the commit.
     let out = member.live(100);
     assert!(proposed(&out).contains(&ShardChange::Remove(first(1))));
     assert_eq!(member.gate().committed, Seq(0), "the removal is not seen");
@@ -84,7 +84,7 @@ fn a_primary_that_a_newer_process_superseded_takes_no_replica_out_and_asks_for_n
     member.subscribe(first(1), 7, at(0, 0), true);
     member.ack(first(1), 7, 0);
     member.learn(&announced(&ring, process(0, 2), 1));
-    // Its replica looks for the newer process.
+    // The replica disconnects to follow the newer process.
     member.give(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
     let out = member.live(2_000);
     assert_eq!(proposed(&out), []);
@@ -159,7 +159,7 @@ fn a_replica_is_added_once_it_holds_what_was_committed_and_is_needed_from_then_o
     assert_eq!(member.gate().committed, Seq(4), "the version passed the addition by");
 }
 
-/// Nothing was written since it spoke last, so it still holds all that was committed.
+/// Nothing was written since the replica's last message, so it still holds all committed records.
 #[test]
 fn a_replica_that_was_taken_out_for_its_silence_comes_back_only_once_it_speaks() {
     let (mut member, ring) = primary(2);
@@ -291,7 +291,7 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
     let mut member = Member::new(first(1), Held::default());
     let (stream, ..) = follow_of(&member.learn(&before));
     member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
-    // The release overtakes the ring.
+    // The release arrives before the ring that contains the handover.
     member.give(Input::Release { stream, epoch: ShardEpoch(2), last: at(1, 1) });
     let out = member.learn(&changed(&before, ShardChange::Handover { to: first(1) }));
     assert!(!has(&out, |o| matches!(o, Output::Serve { .. })), "the last record is missing");
@@ -324,7 +324,8 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
     assert_eq!(proposed(&out), [ShardChange::HandoverDone { start: at(1, 1) }]);
 }
 
-/// A primary of three copies that handed over to member 1, asked it for a stream, and heard nothing since.
+/// The former primary of a shard with three members. It has handed over to member 1 and requested a stream, and has no
+/// answer yet.
 fn handed_over(records: u64) -> (Member, Arc<Ring>, StreamId) {
     let settings = Settings { copies: 2, ..Settings::default() };
     let before = ring(3, settings);
@@ -345,7 +346,7 @@ fn a_former_primary_that_is_retired_at_once_answers_what_the_handover_kept() {
     let done = changed(&handover, ShardChange::HandoverDone { start: at(1, 3) });
     let retired =
         after(&done, &Command::Retire { member: MemberId(0), if_version: done.members[&MemberId(0)].version });
-    // The ring in between never reached it.
+    // The member never received the intermediate ring.
     let out = member.learn(&retired);
     assert!(has(&out, |o| matches!(o, Output::Discard)));
     member.give(Input::Discarded);

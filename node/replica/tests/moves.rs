@@ -1,4 +1,5 @@
-//! What members do about slots that move between their shards, one claim each. `protocol/moves.rs` has the whole of it.
+//! Tests of a single member during a slot migration, one behaviour per test. `protocol/moves.rs` tests whole
+//! migrations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ fn slots(first: u16, last: u16) -> SlotRange {
     SlotRange::new(first, last).unwrap()
 }
 
-/// Members 0 and 1 of the source, 2 and 3 of the target, all in sync, and the slots 0 to 99 on their way.
+/// A ring in which slots 0 to 99 are migrating. Members 0 and 1 hold the source shard, 2 and 3 the target, and all are
+/// in sync.
 fn moving() -> Arc<Ring> {
     let level = Feature::SlotMoves.level();
     let founder = |member: u32| FoundingMember {
@@ -60,21 +62,21 @@ fn commands(out: &[Output]) -> Vec<Command> {
         .collect()
 }
 
-/// The primary of a shard, which has a lease, and its replica, which holds everything.
+/// A shard's primary, with a lease and a subscribed replica that is up to date.
 fn serving(shard: ShardId, ring: &Arc<Ring>) -> Member {
     begun(shard, ring).0
 }
 
-/// The same, with what it does first.
+/// Like `serving`, but also returns the primary's first outputs.
 fn begun(shard: ShardId, ring: &Arc<Ring>) -> (Member, Vec<Output>) {
     let primary = u32::from(shard.0) * 2;
     let mut member = Member::of(shard, first(primary), Held::default());
     let out = member.learn(ring);
     assert!(has(&out, |output| matches!(output, Output::Serve { .. })), "{out:?}");
     member.grant(&out);
-    // What the data may hold of other shards' slots was looked at.
+    // The initial deletion of other shards' slots completes.
     member.give(Input::Emptied { is_done: true });
-    // After that it leaves other slots alone for a moment.
+    // Skip the pause that follows a deletion.
     member.ms += 10;
     member.subscribe(first(primary + 1), 1, at(0, 0), false);
     (member, out)
@@ -106,7 +108,7 @@ fn is_release(output: &Output) -> bool {
     matches!(output, Output::ReleaseMove { .. })
 }
 
-/// A source whose target lacks little, and which has just frozen the slots.
+/// A source that has just frozen the slots, because its target has nearly caught up.
 fn frozen() -> (Member, Arc<Ring>) {
     let ring = moving();
     let mut member = serving(SOURCE, &ring);
@@ -130,7 +132,7 @@ fn a_source_parks_the_slots_before_it_waits_for_commands_that_run() {
     assert!(place(|output| matches!(output, Output::Slots(_))) < place(is_freeze));
 }
 
-/// A replica that acknowledged nothing may hold a tail of its own, which it would bring back if it were promoted.
+/// A replica that has acknowledged nothing may hold diverged records, which would reappear if it were promoted.
 #[test]
 fn no_acknowledgement_is_not_the_acknowledgement_of_an_empty_log() {
     let (mut member, _) = frozen();
@@ -219,7 +221,7 @@ fn a_target_goes_on_only_where_its_position_is_a_beginning_of_the_log() {
     }
 }
 
-/// A target that has everything that the source had, and a record 4 of its own that brought it.
+/// A target that has imported all of the source's data, with its own record 4.
 fn imported() -> (Member, Arc<Ring>, StreamId) {
     let ring = moving();
     let (mut member, out) = begun(TARGET, &ring);
@@ -263,7 +265,7 @@ fn a_target_that_lacks_the_end_of_the_log_takes_nothing() {
     assert_eq!(commands(&member.give(rest)), [take(&ring)]);
 }
 
-/// The stream may have ended because a piece did not fit. Then nothing is left of what came before it.
+/// The stream may have ended because a chunk failed to apply, which invalidates the data imported before it.
 #[test]
 fn what_came_on_a_stream_that_ended_is_taken_only_once_the_next_stream_confirms_it() {
     let (mut member, ring, stream) = imported();

@@ -1,6 +1,8 @@
-//! The protocol as a whole: members, a leader and a network under a seed, and the shortest failure of each rule that is
-//! dropped. `RINGMASTER_SEED=n cargo test -p ringmaster-replica --test integration protocol::` replays one seed, with `TRACE=1` and
-//! `-- --nocapture` it says what happened; `RINGMASTER_SEEDS=n` runs that many.
+//! Simulation tests of the whole protocol: members, a leader and a network driven by a seed, plus the shortest failure
+//! for each disabled rule.
+//!
+//! `RINGMASTER_SEED=n cargo test -p ringmaster-replica --test integration protocol::` replays one seed. Add `TRACE=1`
+//! and `-- --nocapture` to print a trace. `RINGMASTER_SEEDS=n` runs that many seeds.
 
 mod disks;
 mod grants;

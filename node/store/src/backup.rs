@@ -1,4 +1,5 @@
-//! `backup.json`: what a backup consists of. It is written last, so a backup without it is none. `docs/internals/formats.md` has the format.
+//! `backup.json`, the index of a backup. It is written last, so a backup without it is incomplete.
+//! `docs/internals/formats.md` describes the format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,17 +8,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const VERSION: u64 = 1;
-/// No part is longer. A reader holds one as a whole.
+/// The maximum size of a part. A reader holds a whole part in memory.
 pub const PART_BYTES_MAX: u64 = 64 << 20;
 
-/// The snapshots of all shards of a cluster, each as of a moment of its own.
+/// The snapshots of all shards of a cluster. Each was taken at its own point in time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupIndex {
     pub cluster: ClusterUuid,
-    /// The level of its ring: its records hold no operation of a later one.
+    /// The ring's feature level. The backup's records contain no operation of a later level.
     pub feature_level: FeatureLevel,
-    /// When it had been read back and found whole, in milliseconds since 1970.
+    /// When the backup was read back and verified, in milliseconds since 1970.
     pub verified_ms: u64,
     /// Database 0 of each bucket that has keys in it, by the bucket's name.
     pub buckets: BTreeMap<String, Database>,
@@ -28,17 +29,17 @@ pub struct BackupIndex {
 #[serde(rename_all = "camelCase")]
 pub struct ShardBackup {
     pub shard: ShardId,
-    /// Keys of other slots in its snapshot are leftovers, and count for nothing.
+    /// The shard's slots. Keys of other slots in the snapshot are stale, and are ignored.
     pub slots: Vec<SlotRange>,
-    /// It holds the data as it was after this record.
+    /// The snapshot holds the data as it was after this record.
     pub position: Position,
-    /// About how many keys that were.
+    /// The approximate number of keys.
     pub keys: u64,
-    /// One behind another they are the snapshot, compressed by Zstandard.
+    /// Concatenated, the parts form the Zstandard-compressed snapshot.
     pub parts: Vec<BackupPart>,
 }
 
-/// An object beside `backup.json`.
+/// An object stored next to `backup.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupPart {
     pub name: String,
@@ -47,7 +48,7 @@ pub struct BackupPart {
     pub sha256: String,
 }
 
-/// Why bytes are no [`BackupIndex`].
+/// Why bytes cannot be decoded as a [`BackupIndex`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadIndex {
     #[error("it is of version {0}, which a later release has written")]
@@ -68,7 +69,7 @@ impl BackupIndex {
     }
 
     /// # Errors
-    /// The bytes are damaged, of a later version, or describe no whole cluster.
+    /// The bytes are damaged, have a later version, or do not describe a whole cluster.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadIndex> {
         #[derive(Deserialize)]
         struct Envelope {
@@ -95,7 +96,7 @@ impl BackupIndex {
         self.shards.iter().flat_map(|shard| &shard.parts)
     }
 
-    /// How much its parts take.
+    /// The total size of all parts.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.parts().fold(0, |sum, part| sum.saturating_add(part.bytes))
@@ -125,7 +126,7 @@ impl BackupIndex {
 }
 
 impl BackupPart {
-    /// `attempt` is drawn at random, so that a writer which was given up for dead overwrites nothing.
+    /// `attempt` is random, so that a writer that was presumed dead cannot overwrite a later attempt's parts.
     #[must_use]
     pub fn name(shard: ShardId, attempt: u32, number: usize) -> String {
         format!("shard-{shard}-{attempt:08x}-{number:05}.zst")
@@ -141,7 +142,8 @@ impl BackupPart {
     }
 }
 
-/// The text has no blanks and its fields are in the order of their names. So the sum also covers fields that this version does not know.
+/// Hashes the JSON without whitespace and with sorted fields, so the checksum also covers fields that this version does
+/// not know.
 fn checksum(backup: &Value) -> u32 {
     crc32fast::hash(backup.to_string().as_bytes())
 }

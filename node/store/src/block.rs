@@ -1,7 +1,8 @@
-//! What follows the header in every file: blocks, each a head of fixed size and a payload.
+//! The block format that follows the file header. Each block has a fixed-size head and a payload.
 //!
-//! The checksum of a head covers the file's header and the block's offset, too. So a block is valid in one place only: neither an old block
-//! that a file system shows again nor a block inside a client's value is taken for a part of the file.
+//! A head's checksum also covers the file's header and the block's offset, so a block is valid in only one position.
+//! Neither a stale block that the file system exposes again nor a block inside a client's value can be mistaken for
+//! part of the file.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
@@ -14,7 +15,8 @@ use crate::header::{FileHeader, FileKind, HEADER_BYTES};
 
 pub(crate) const HEAD_BYTES: usize = 60;
 const MARKER: [u8; 4] = *b"\xf5RMB";
-/// A payload up to this length is copied behind its head, so that both take one write. For a longer one a second write costs less.
+/// A payload up to this length is copied after its head, so that both take one write. For a longer one, a second write
+/// is cheaper.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 /// How many bytes the search for later blocks reads at a time.
 const WINDOW_BYTES: u64 = 1 << 20;
@@ -22,9 +24,9 @@ const WINDOW_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Records = 1,
-    /// Records without the changes that are ahead of a walk.
+    /// Records without the changes to keys that a scan has not reached yet.
     Filtered = 2,
-    /// A chunk of a walk.
+    /// A chunk of a keyspace scan.
     Walk = 3,
     /// JSON: the end of a snapshot, or the manifest.
     Summary = 4,
@@ -32,7 +34,7 @@ pub(crate) enum Kind {
     Synced = 5,
 }
 
-/// What a head says besides the length and the checksum of the payload. Fields that a kind has no use for are 0.
+/// The fields of a block's head, except the payload's length and checksum. Fields that a kind does not use are 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) kind: Kind,
@@ -60,7 +62,7 @@ impl Head {
     }
 }
 
-/// A payload that is yet to be read.
+/// The length and checksum of a payload that has not been read yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unread {
     bytes: u32,
@@ -88,7 +90,7 @@ fn decode_head(salt: u32, at: u64, bytes: &[u8; HEAD_BYTES]) -> Option<(Head, Un
     Some((Head { kind, epoch: ShardEpoch(epoch), first: Seq(first), last: Seq(last), wall_ms, synced }, unread))
 }
 
-/// Writes a header, and then blocks. After an error it is of no further use.
+/// Writes a file header and then blocks. It must not be used after an error.
 pub(crate) struct BlockWriter<W> {
     pub(crate) to: W,
     /// How many bytes were written.
@@ -130,7 +132,7 @@ pub(crate) struct BlockReader<R> {
     from: R,
     pub(crate) header: FileHeader,
     salt: u32,
-    /// Where the block begins that is being read, or is next.
+    /// The offset of the block that is being read, or of the next one.
     pub(crate) at: u64,
 }
 
@@ -150,7 +152,7 @@ impl<R: Read> BlockReader<R> {
     }
 
     pub(crate) fn payload(&mut self, unread: Unread) -> Result<Bytes, FormatError> {
-        // Unwritten capacity costs no memory. A buffer that grows with a long payload would take twice as much.
+        // Reserved but unwritten capacity uses no memory, whereas a growing buffer would need twice the payload's size.
         let mut payload = Vec::new();
         payload.try_reserve_exact(unread.bytes as usize).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         self.from.by_ref().take(unread.bytes.into()).read_to_end(&mut payload)?;
@@ -181,8 +183,8 @@ impl<R: Read + Seek> BlockReader<R> {
         Ok(())
     }
 
-    /// How many bytes the file has from the present block on, which cannot be read. `None` if a later block says that
-    /// the present one was durable: then no power cut has torn it.
+    /// The number of bytes from the current, unreadable block to the end of the file. `None` if a later block shows
+    /// that the current one was durable, in which case it was not torn by a power cut.
     pub(crate) fn torn_bytes(mut self) -> io::Result<Option<u64>> {
         self.from.seek(SeekFrom::Start(self.at))?;
         let (mut window, mut begins) = (Vec::new(), self.at);

@@ -1,10 +1,10 @@
-//! Why bytes cannot be read, and why files cannot be used.
+//! The errors of decoding and of using a store's files.
 
 use std::io;
 
 use crate::Origin;
 
-/// Why a stream of bytes is no log, snapshot or manifest that this version can read.
+/// Why a stream of bytes is not a log, snapshot or manifest that this version can read.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
     #[error("{why} at byte {at}")]
@@ -15,7 +15,7 @@ pub enum FormatError {
     Io(#[from] io::Error),
 }
 
-/// Why a store does not do what it was asked. No variant means that a file was removed for it.
+/// Why a store operation failed. A store never removes a file because of an error.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("{file} is damaged: {why}")]
@@ -34,7 +34,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// What the operating system said, if it caused the error.
+    /// The kind of the operating system's error, if that was the cause.
     #[must_use]
     pub fn io_kind(&self) -> Option<io::ErrorKind> {
         match self {
@@ -55,7 +55,7 @@ impl StoreError {
         move |error| Self::Sync { file: file.to_owned(), error }
     }
 
-    /// For a file that the manifest names, and that therefore has to be there.
+    /// Converts an error from reading a file that the manifest lists. A missing file therefore counts as damage.
     pub(crate) fn reading(file: &str) -> impl Fn(FormatError) -> Self {
         move |error| match error {
             FormatError::Damaged { .. } => Self::damaged(file, error),

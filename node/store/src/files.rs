@@ -1,4 +1,4 @@
-//! What a store needs of a directory.
+//! The file system interface that a store uses.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,7 +9,8 @@ pub trait Files: Debug + Send + Sync {
     /// The names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
     fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>>;
-    /// Reads so many bytes from an offset on, which nobody will ask for again soon, to some place in a buffer that grows as needed.
+    /// Reads `len` bytes at `offset` that will not be needed again soon. Returns them as a slice of `buffer`, which
+    /// grows as needed.
     fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
         let mut file = self.open(name)?;
         buffer.resize(len, 0);
@@ -17,12 +18,12 @@ pub trait Files: Debug + Send + Sync {
         file.read_exact(buffer)?;
         Ok(buffer)
     }
-    /// Makes an empty file, in place of any other of this name.
+    /// Creates an empty file, replacing any existing file of this name.
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>>;
-    /// Replaces `to` in one step.
+    /// Replaces `to` atomically.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes durable which files there are, and under which names.
+    /// Syncs the directory, which makes creations, renames and removals durable.
     fn sync_names(&self) -> io::Result<()>;
     fn room(&self) -> io::Result<DiskSpace>;
 }
@@ -31,11 +32,11 @@ pub trait FileReader: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> FileReader for T {}
 
-/// Until it is flushed or synced, what was written may lie in the memory of this process alone.
+/// Written data may stay in a buffer of this process until it is flushed or synced.
 pub trait FileWriter: Write + Send {
-    /// Makes durable what was written. After an error a later success says nothing about those bytes.
+    /// Makes the written data durable. After an error, a later success does not prove that those bytes are durable.
     fn sync(&mut self) -> io::Result<()>;
-    /// Says that what was synced need not stay in the system's memory.
+    /// Hints that the synced data can be dropped from the page cache.
     fn leave_cache(&mut self) {}
 }
 
@@ -46,7 +47,7 @@ pub struct DiskSpace {
     pub free_bytes: u64,
 }
 
-/// Where the files of one member are. Both may be the same directory.
+/// The directories of one member's files. Both may be the same directory.
 #[derive(Clone, Debug)]
 pub struct Volumes {
     /// Holds the manifest and the snapshots.

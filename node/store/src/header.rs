@@ -1,6 +1,6 @@
-//! The first bytes of every file: what it is, in which version, and whose.
+//! The header of every file: its kind, its format version and its owner.
 //!
-//! Their layout stays in all later versions, so that a reader can tell a later version from damage.
+//! The header's layout must never change, so that a reader can distinguish a later version from damage.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -53,7 +53,7 @@ impl FileKind {
 pub(crate) struct FileHeader {
     pub(crate) kind: FileKind,
     pub(crate) origin: Origin,
-    /// The number in the file's name; 0 where it has none.
+    /// The number in the file's name, or 0 if the name has none.
     pub(crate) serial: u64,
 }
 
@@ -97,7 +97,7 @@ impl FileHeader {
         Ok(Self { kind, origin: Origin { cluster, generation, shard, member, boot }, serial: fields.get_u64_le() })
     }
 
-    /// What the checksums of this file's blocks begin with: the header's own.
+    /// The seed for the checksums of this file's blocks, which is the header's own checksum.
     pub(crate) fn salt(&self) -> u32 {
         self.encode().last_chunk().copied().map_or(0, u32::from_le_bytes)
     }

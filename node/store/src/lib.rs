@@ -1,17 +1,18 @@
-//! A shard's copy on a disk: its log, its snapshots, and the manifest that names them.
+//! A shard's copy on disk: its log, its snapshots, and the manifest that lists them.
 //!
-//! Owns the format of these files (`docs/internals/storage-files.md`), and the order of writes by which they survive a power cut at any instant.
-//! In: batches of the shard's log, and walks over its data. Out: the same after a restart, or the reason why the files are of no use.
-//! Pure: files come in through [`Files`], and the time as an argument.
+//! This crate defines the format of these files (`docs/internals/storage-files.md`), and the order of writes that lets
+//! them survive a power cut at any instant. It stores batches of the shard's log and scans of its data. After a restart
+//! it returns them, or reports why the files are unusable. All file access goes through [`Files`], and the time is
+//! passed as an argument.
 //!
 //! | part | job |
 //! |---|---|
 //! | [`Store`] | the files of one member: opens, loads, appends, and replaces the manifest |
 //! | [`SnapshotWriter`], [`SnapshotReader`] | a snapshot on any stream of bytes |
-//! | [`SnapshotWalk`] | writes an engine's data to a snapshot while commands run |
+//! | [`SnapshotScan`] | writes an engine's data to a snapshot while commands run |
 //! | [`Logs`], [`LogReader`] | reads records back |
-//! | [`Segments`], [`SegmentReader`] | the files of the disk tier, which end with their process |
-//! | [`BackupIndex`] | says which snapshots a backup consists of |
+//! | [`Segments`], [`SegmentReader`] | the files of the disk tier, which are valid only while their process runs |
+//! | [`BackupIndex`] | lists the snapshots of a backup |
 //! | [`MemoryDisk`] | files in memory that fail as real ones do, for tests |
 
 mod backup;

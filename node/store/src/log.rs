@@ -1,4 +1,4 @@
-//! Reads the files of a log: to check them and find their end, and to get records back.
+//! Reads log files, to verify them and find their end, and to return their records.
 
 use std::fmt;
 use std::io::BufReader;
@@ -26,20 +26,21 @@ fn open(files: &dyn Files, log: &LogFile) -> Result<Blocks, FormatError> {
     Ok(blocks)
 }
 
-/// A file of the log, up to two places.
+/// The result of verifying a log file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Checked {
-    /// As far as it can be read.
+    /// The part that is readable.
     pub(crate) whole: LogFile,
-    /// As far as an fsync is known to have succeeded. The rest may be in the page cache alone.
+    /// The part for which an fsync is known to have succeeded. The rest may be only in the page cache.
     pub(crate) durable: LogFile,
     /// How many bytes follow the last block that can be read.
     pub(crate) torn_bytes: u64,
 }
 
-/// Checks every block of a file, and shows `found` the head of each that has records.
+/// Verifies every block of a file, and calls `on_records` with the head of each block that contains records.
 ///
-/// A bad block ends an open file, as a power cut leaves it. It is damage if the manifest or a later block says that it was durable.
+/// In an open file, a bad block is treated as the end, because a power cut can tear the tail. It counts as damage if
+/// the manifest or a later block shows that it was durable.
 pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Head)) -> Result<Checked, FormatError> {
     let mut blocks = open(files, log)?;
     let (mut whole, mut durable) = (LogFile { last: log.after, bytes: blocks.at, ..*log }, *log);
@@ -65,7 +66,7 @@ pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Hea
     Ok(Checked { whole: *log, durable: *log, torn_bytes: 0 })
 }
 
-/// The durable records of a store at one instant. Any thread may read them, while the store goes on.
+/// The durable records of a store at one instant. Any thread may read them while the store keeps writing.
 #[derive(Clone, Debug)]
 pub struct Logs {
     pub(crate) files: Arc<dyn Files>,
@@ -73,13 +74,13 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// Whether the record that follows `after` is there.
+    /// Whether the logs contain the record that follows `after`.
     #[must_use]
     pub fn has_after(&self, after: Seq) -> bool {
         self.logs.iter().any(|log| log.after <= after && after < log.last)
     }
 
-    /// About how many bytes of records follow `after`: the file in which that lies counts in proportion.
+    /// The approximate size of the records after `after`. The file that contains `after` is counted proportionally.
     #[must_use]
     pub fn bytes_after(&self, after: Seq) -> u64 {
         let part = |log: &LogFile| {
@@ -103,7 +104,7 @@ pub struct LogReader {
 }
 
 impl LogReader {
-    /// The next records; none if the logs do not have them.
+    /// The next batch of records, or `None` if the logs do not contain it.
     ///
     /// # Errors
     /// A file cannot be read, is damaged, or was removed after a snapshot.

@@ -1,4 +1,5 @@
-//! The manifest says which files make up the data. It is replaced in one step, and a file that it does not name counts for nothing.
+//! The manifest lists the files that make up the data. It is replaced atomically, and files that it does not list are
+//! ignored.
 
 use std::io::{self, BufReader};
 
@@ -15,17 +16,17 @@ const NEXT_MANIFEST: &str = "MANIFEST.new";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Manifest {
-    /// The processes under which the files are whole, oldest first.
+    /// The processes under which the files hold a full copy, oldest first.
     pub(crate) boots: Vec<ListedBoot>,
-    /// Without one the data begins empty, before the first record.
+    /// Without a snapshot, the data is empty before the first record.
     pub(crate) snapshot: Option<SnapshotFile>,
-    /// Each goes on where the one before ends. The first begins at the snapshot's position or before it.
+    /// Each file continues where the previous one ends. The first begins at or before the snapshot's position.
     pub(crate) logs: Vec<LogFile>,
-    /// When the last record was written, as far as that was known; in milliseconds since 1970.
+    /// When the last known record was written, in milliseconds since 1970.
     pub(crate) written_ms: u64,
 }
 
-/// A process under which the files hold a beginning of what it held in memory.
+/// A process for which the files hold a prefix of the log that it had in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ListedBoot {
@@ -50,7 +51,7 @@ pub(crate) struct LogFile {
     pub(crate) after: Seq,
     pub(crate) last: Seq,
     pub(crate) bytes: u64,
-    /// Records beyond `last` count, too. Only the last file can be open.
+    /// Records beyond `last` are valid too. Only the last file can be open.
     pub(crate) is_open: bool,
 }
 
@@ -63,14 +64,14 @@ pub(crate) fn file_name(kind: FileKind, serial: u64) -> String {
     }
 }
 
-/// The serials of the files of one kind in a directory. Files with other names are none of a store's business.
+/// The serials of the files of one kind in a directory. Files with other names are ignored.
 pub(crate) fn serials(files: &dyn Files, kind: FileKind) -> Result<Vec<u64>, StoreError> {
     let serial_of = |name: &String| name.split_once('-')?.1.parse().ok().filter(|n| file_name(kind, *n) == *name);
     Ok(files.list().map_err(StoreError::io("the directory"))?.iter().filter_map(serial_of).collect())
 }
 
 impl Manifest {
-    /// The manifest of a directory and who wrote it; none if there is no such file.
+    /// Reads a directory's manifest and the identity of its writer. `None` if there is no manifest.
     pub(crate) fn read(files: &dyn Files) -> Result<Option<(Origin, Self)>, StoreError> {
         let file = match files.open(MANIFEST) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -88,7 +89,7 @@ impl Manifest {
         Ok(Some((origin, manifest)))
     }
 
-    /// Afterwards it is durable. After an error either this manifest or the one before is.
+    /// Writes the manifest durably. After an error, the disk holds either this manifest or the previous one.
     pub(crate) fn write(&self, files: &dyn Files, origin: &Origin) -> Result<(), StoreError> {
         let header = FileHeader { kind: FileKind::Manifest, origin: *origin, serial: 0 };
         let write = || -> io::Result<_> {

@@ -1,7 +1,8 @@
-//! A disk in memory that fails as real ones do. Tests use it, here and in the node.
+//! An in-memory disk that fails as real ones do. The tests of this crate and of the node use it.
 //!
-//! A power cut keeps what was synced. Of the rest it keeps, loses or zeroes each page of 4 KiB by itself, and it keeps or loses each change of a
-//! directory by itself. After a failed fsync the pages count as written, as in Linux, though the disk never got them.
+//! A power cut keeps all synced data. Each unsynced 4 KiB page is independently kept, lost or zeroed, and each unsynced
+//! directory change is independently kept or lost. After a failed fsync the pages count as written, as on Linux,
+//! although the disk never received them.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -10,23 +11,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use crate::{DiskSpace, FileReader, FileWriter, Files, Volumes};
 
 const PAGE_BYTES: usize = 4 << 10;
-/// So many bytes of a file can wait in the process, and end with it. Real files keep more, but those of tests are short.
+/// How many bytes of a file may be buffered in the process, and lost when it exits. Real files buffer more, but test
+/// files are short.
 const GATHERED_BYTES_MAX: usize = 512;
 
-/// What happens to a call.
+/// A fault to inject into a file system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The process ends in this call: it and all later ones fail, until [`MemoryDisk::restart`] or [`MemoryDisk::cut_power`].
+    /// The process dies in this call. This call and all later ones fail, until [`MemoryDisk::restart`] or
+    /// [`MemoryDisk::cut_power`].
     End,
-    /// This call and as many more fail with this error. A write may have been done in part, and a change of a directory as a whole.
+    /// This call and the given number of further calls fail with this error. A failed write may still apply partly, and
+    /// a failed directory change may apply completely.
     Error(io::ErrorKind, u64),
 }
 
-/// The volumes of one machine. Cloning gives another handle on the same ones.
+/// The volumes of one machine. Clones share the same volumes.
 #[derive(Clone, Debug)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 
-/// Whether it is on the log's volume, and its name.
+/// Whether a file is on the log volume, and its name.
 type Path = (bool, String);
 
 #[derive(Debug, Default)]
@@ -34,7 +38,7 @@ struct State {
     inodes: Vec<Inode>,
     names: BTreeMap<Path, usize>,
     durable_names: BTreeMap<Path, usize>,
-    /// Changes of names that are not durable yet. The parts of one change stay or go together.
+    /// Directory changes that are not durable yet. Each change is kept or lost as a whole.
     unsynced_names: Vec<Vec<(Path, Option<usize>)>>,
     calls: u64,
     fault: Option<(u64, Fault)>,
@@ -46,7 +50,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Inode {
     cached: Vec<u8>,
-    /// What the disk has of the bytes that the kernel takes for written.
+    /// The disk's real contents for the bytes that the kernel considers written.
     written: Vec<u8>,
 }
 
@@ -56,7 +60,7 @@ impl MemoryDisk {
         Self(Arc::new(Mutex::new(State { random: seed, capacity_bytes: 1 << 40, ..State::default() })))
     }
 
-    /// Two directories, each with an fsync of its own.
+    /// Two directories, which are synced independently.
     #[must_use]
     pub fn volumes(&self) -> Volumes {
         let directory = |is_log| Arc::new(Directory { disk: self.clone(), is_log });
@@ -69,7 +73,7 @@ impl MemoryDisk {
         self.lock().calls
     }
 
-    /// Lets so many more calls pass before the fault.
+    /// Injects `fault` after `calls` more successful calls.
     pub fn fail_after(&self, calls: u64, fault: Fault) {
         let mut state = self.lock();
         state.fault = Some((state.calls + calls, fault));
@@ -83,12 +87,12 @@ impl MemoryDisk {
         self.lock().is_read_only = is_read_only;
     }
 
-    /// Another process begins on the same kernel: no flushed write is lost, and no fault is left.
+    /// Simulates a process restart on the same kernel: flushed writes survive, and the injected fault is cleared.
     pub fn restart(&self) {
         self.lock().fault = None;
     }
 
-    /// The machine loses its power, and starts again.
+    /// Simulates a power cut and a reboot.
     pub fn cut_power(&self) {
         let mut state = self.lock();
         for change in std::mem::take(&mut state.unsynced_names) {
@@ -120,7 +124,7 @@ impl MemoryDisk {
         state.names.iter().filter_map(file).collect()
     }
 
-    /// Puts a durable file in place of any other of its name, or removes that. A log goes to the log's volume.
+    /// Creates or replaces a durable file, or removes it if `bytes` is `None`. Log files go to the log volume.
     pub fn put(&self, name: &str, bytes: Option<&[u8]>) {
         let mut state = self.lock();
         let change = [((name.starts_with("log-"), name.to_owned()), bytes.map(|_| state.inodes.len()))];
@@ -133,7 +137,7 @@ impl MemoryDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a call that fails as a whole or not at all.
+    /// Counts a call that either fails completely or succeeds, and returns the locked state.
     fn call(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.lock();
         state.call().map(|()| state)
@@ -161,7 +165,8 @@ impl State {
         }
     }
 
-    /// Whether the call that has just failed is the one in which the process ended, or one that it outlives.
+    /// Whether the call that just failed may still have had an effect. Calls after the one in which the process died
+    /// have none.
     fn has_effect(&self) -> bool {
         !matches!(self.fault, Some((after, Fault::End)) if self.calls > after + 1)
     }

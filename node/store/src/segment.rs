@@ -1,6 +1,6 @@
-//! The bytes of a segment of the disk tier: a header, and then values, each behind a short head.
+//! The format of a disk tier segment: a file header, and then values, each preceded by a short head.
 //!
-//! The checksum of a value covers the file's header and the value's offset, too. So it is valid in one place only.
+//! A value's checksum also covers the file's header and the value's offset, so it is valid in only one position.
 
 use bytes::{Buf, BufMut};
 use ringmaster_ring::Slot;
@@ -8,15 +8,15 @@ use ringmaster_ring::Slot;
 use crate::FormatError;
 
 const HEAD_BYTES: usize = 18;
-/// Each write ends at a multiple of this, so that no page is written again once values in it count.
+/// Each write ends at a multiple of this, so that a page with live values is never written again.
 const PAGE_BYTES: usize = 4 << 10;
-/// In place of a slot: these bytes only fill a page.
+/// The slot number that marks an entry as page padding.
 const FILLER: u16 = u16::MAX;
 
-/// One value as it lies in a segment.
+/// One value as stored in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stored<'a> {
-    /// The slot and the hash of its key; none for what only fills a page.
+    /// The slot and hash of the value's key. `None` for padding.
     pub(crate) owner: Option<(Slot, u64)>,
     pub(crate) payload: &'a [u8],
 }
@@ -25,7 +25,7 @@ pub(crate) struct Stored<'a> {
 #[derive(Debug)]
 pub(crate) struct SegmentWrite {
     salt: u32,
-    /// Where in the file it begins.
+    /// The file offset at which this write begins.
     start: u32,
     bytes: Vec<u8>,
 }
@@ -56,12 +56,13 @@ impl SegmentWrite {
     }
 }
 
-/// How long the value is, with its head, that begins with these bytes. `None` if they are too few to tell.
+/// The length, including its head, of the value that starts at `bytes`. `None` if `bytes` is too short to contain the
+/// length.
 pub(crate) fn length(bytes: &[u8]) -> Option<usize> {
     bytes.first_chunk().map(|len| HEAD_BYTES + u32::from_le_bytes(*len) as usize)
 }
 
-/// Checks the value that was read at `offset`. `bytes` have to be all of it and no more.
+/// Verifies and decodes the value that was read at `offset`. `bytes` must be exactly that value with its head.
 pub(crate) fn decode(salt: u32, offset: u32, bytes: &[u8]) -> Result<Stored<'_>, FormatError> {
     let damaged = |why| FormatError::Damaged { at: offset.into(), why };
     let whole = bytes.split_at_checked(HEAD_BYTES).filter(|_| length(bytes) == Some(bytes.len()));

@@ -1,6 +1,7 @@
-//! A snapshot is a recorded full sync: the chunks of a walk, the records between them, and a summary at its end.
+//! A snapshot is a recorded full sync: the chunks of a keyspace scan, the records between them, and a final summary.
 //!
-//! It is written to any stream of bytes and read from any, in one pass. Without its summary a stream is no snapshot.
+//! It can be written to and read from any byte stream in one pass. A stream without the summary is not a valid
+//! snapshot.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -15,23 +16,23 @@ use crate::block::{BlockReader, BlockWriter, Head, Kind};
 use crate::header::{FileHeader, FileKind};
 use crate::{FormatError, Origin};
 
-/// What a snapshot says of itself at its end.
+/// The summary at the end of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotEnd {
     /// The snapshot holds the data as it was after this record.
     pub position: Position,
     pub history: History,
-    /// About how many keys that were.
+    /// The approximate number of keys.
     pub keys: u64,
-    /// When the walk ended, in milliseconds since 1970.
+    /// When the scan ended, in milliseconds since 1970.
     pub wall_ms: u64,
 }
 
-/// A piece of a snapshot. Applied in order to an empty engine, the pieces make the data.
+/// A part of a snapshot. Applying all parts in order to an empty engine restores the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotPart {
-    /// What [`Engine::walk`] wrote.
+    /// A chunk of a keyspace scan, from [`Engine::walk`].
     Walk(Bytes),
     Records(Batch),
     End(SnapshotEnd),
@@ -39,7 +40,7 @@ pub enum SnapshotPart {
 
 impl SnapshotPart {
     /// # Errors
-    /// The piece does not fit the engine's data, which is of no use then.
+    /// The part does not match the engine's data, which is then unusable.
     pub fn apply_to(&self, engine: &Engine) -> Result<(), BadRecord> {
         match self {
             Self::Walk(chunk) => engine.apply_walk(chunk),
@@ -52,7 +53,7 @@ impl SnapshotPart {
     }
 }
 
-/// Writes a snapshot. Its methods fail where the stream does, and it is of no further use then.
+/// Writes a snapshot. Its methods fail if the stream fails, and it must not be used afterwards.
 pub struct SnapshotWriter<W> {
     blocks: BlockWriter<W>,
 }
@@ -74,7 +75,7 @@ impl<W: Write> SnapshotWriter<W> {
         self.blocks.write(&Head::of_batch(batch), &batch.bytes)
     }
 
-    /// Writes the summary, and gives the stream back.
+    /// Writes the summary, and returns the stream.
     pub fn finish(mut self, end: &SnapshotEnd) -> io::Result<W> {
         self.summary(end)?;
         Ok(self.blocks.to)
@@ -90,20 +91,20 @@ impl<W: Write> SnapshotWriter<W> {
         self.blocks.at
     }
 
-    /// The stream, for example to take out what a buffer holds.
+    /// The underlying stream, for example to drain a buffer.
     pub fn get_mut(&mut self) -> &mut W {
         &mut self.blocks.to
     }
 }
 
-/// Reads a snapshot. It reads in small steps, so a file should come with a buffer.
+/// Reads a snapshot. It makes many small reads, so a file should be buffered.
 pub struct SnapshotReader<R> {
     blocks: BlockReader<R>,
 }
 
 impl<R: Read> SnapshotReader<R> {
     /// # Errors
-    /// The stream does not begin as a snapshot of this version does.
+    /// The stream does not start with a snapshot header of this version.
     pub fn new(from: R) -> Result<Self, FormatError> {
         Ok(Self { blocks: BlockReader::new(from, FileKind::Snapshot)? })
     }
@@ -121,7 +122,7 @@ impl<R: Read> SnapshotReader<R> {
         self.blocks.at
     }
 
-    /// The next piece. [`SnapshotPart::End`] is the last.
+    /// The next part. [`SnapshotPart::End`] is the last.
     ///
     /// # Errors
     /// The stream fails, is damaged, or ends before its summary.

@@ -1,14 +1,16 @@
-//! The files of one member, and the order in which they change.
+//! The files of one member, and the order in which they are modified.
 //!
 //! ```text
-//! Store::open ─ Found::load ─ Found::claim ─▶ append, sync, … ─ close
+//! Store::open ─ OpenedStore::{load_snapshot, load_log, claim} ─▶ append, sync, … ─ complete
 //! ```
-//! Three rules keep the data whole through a power cut at any instant:
-//! - No byte of a file is ever changed. A log's tail is dropped by a manifest that says where the file ends, and a new file goes on from there.
+//! Three rules keep the data consistent through a power cut at any instant:
+//! - No byte of a file is ever changed. To drop a log's tail, the manifest records where the file ends, and a new file
+//!   continues from there.
 //! - A file is durable before a manifest names it.
 //! - A file is removed only when no manifest that may be on the disk names it.
 //!
-//! Every method may be called again after an error. The log then ends at [`Store::end`], which may have gone back to the last durable record.
+//! Every method may be retried after an error. The log then ends at [`Store::end`], which may have moved back to the
+//! last durable record.
 
 mod found;
 
@@ -30,7 +32,8 @@ pub use found::Found;
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     pub volumes: Volumes,
-    /// This process. Files of its member are accepted from earlier generations, too: no generation gives a serial out again.
+    /// Identifies this process. Its member's files from earlier generations are accepted too, because serials are never
+    /// reused.
     pub origin: Origin,
     /// A file of the log is closed once it has this size.
     pub log_file_bytes: u64,
@@ -38,15 +41,15 @@ pub struct StoreConfig {
     pub boots_max: usize,
 }
 
-/// The files of a process that has claimed them.
+/// A member's files, once this process has claimed them for writing.
 pub struct Store {
     config: StoreConfig,
-    /// What the manifest says, or is to say if `is_unwritten`.
+    /// The manifest's contents. They are not on disk yet if `is_dirty` is set.
     manifest: Manifest,
     is_unwritten: bool,
-    /// The serials that any manifest names which may be on the disk.
+    /// The file serials listed by any manifest that may be on the disk.
     named: BTreeSet<u64>,
-    /// A log that does not follow the manifest's. It counts once a snapshot has closed the gap.
+    /// Log files that do not continue the manifest's log. They become valid once a snapshot has closed the gap.
     apart: Option<Vec<LogFile>>,
     /// Writes the last file of the log.
     writer: Option<BlockWriter<Box<dyn FileWriter>>>,
@@ -56,11 +59,11 @@ pub struct Store {
     /// The serial of the snapshot that is being written.
     new_snapshot: Option<u64>,
     next_serial: u64,
-    /// What the manifest says of this process whenever it lists it.
+    /// The `is_complete` flag with which the manifest lists this process.
     is_complete: bool,
 }
 
-/// The file of a snapshot that is being written. Another thread than the store's may write it.
+/// The file of a snapshot that is being written. It may be written from a different thread than the store's.
 #[derive(Debug)]
 pub struct NewSnapshot {
     pub writer: SnapshotWriter<Box<dyn FileWriter>>,
@@ -79,14 +82,14 @@ impl Store {
         self.end
     }
 
-    /// The record up to which a restart would find the data, under this process's boot. None while the log waits for a snapshot, or the
-    /// manifest could not be written.
+    /// The last record that a restart would recover, under this process's boot. `None` while the log needs a snapshot,
+    /// or the manifest could not be written.
     #[must_use]
     pub fn synced(&self) -> Option<Seq> {
         (self.apart.is_none() && !self.is_unwritten).then_some(self.synced)
     }
 
-    /// Whether the log counts only once there is a new snapshot.
+    /// Whether the log has a gap, and so is unusable until there is a new snapshot.
     #[must_use]
     pub fn needs_snapshot(&self) -> bool {
         self.apart.is_some()
@@ -98,7 +101,7 @@ impl Store {
         self.end > self.synced || self.is_unwritten
     }
 
-    /// The end of the snapshot that counts, and the size of its file.
+    /// The current snapshot's summary, and the size of its file.
     #[must_use]
     pub fn snapshot(&self) -> Option<(&SnapshotEnd, u64)> {
         self.manifest.snapshot.as_ref().map(|snapshot| (&snapshot.end, snapshot.bytes))
@@ -134,7 +137,8 @@ impl Store {
         Ok(())
     }
 
-    /// Has a file of the log ready for the next records. After an error, this shows whether the disk takes writes again.
+    /// Opens a log file for the next records, if needed. After an error, this tests whether the disk accepts writes
+    /// again.
     pub fn prepare(&mut self) -> Result<(), StoreError> {
         if self.writer.is_none() {
             self.begin_file()?;
@@ -142,13 +146,13 @@ impl Store {
         self.write_manifest()
     }
 
-    /// Hands what was appended to the system, where it outlives this process.
+    /// Writes the appended records to the operating system, so that they survive a crash of this process.
     pub fn flush(&mut self) -> Result<(), StoreError> {
         let flushed = self.writer.as_mut().map_or(Ok(()), |writer| writer.to.flush());
         flushed.map_err(|error| StoreError::io(&self.give_up_file())(error))
     }
 
-    /// Makes everything durable that was appended, and every change of the manifest.
+    /// Makes all appended records and manifest changes durable.
     pub fn sync(&mut self) -> Result<(), StoreError> {
         self.flush()?;
         if self.end > self.synced
@@ -169,14 +173,16 @@ impl Store {
         self.write_manifest()
     }
 
-    /// Goes on after a gap, with the record that follows `after`. What the files held stays until a snapshot replaces it.
+    /// Continues the log after a gap, with the record that follows `after`. The existing files stay until a snapshot
+    /// replaces them.
     pub fn skip_to(&mut self, after: Seq) {
         self.end_file();
         self.apart = Some(Vec::new());
         (self.end, self.synced) = (after, after);
     }
 
-    /// Drops all data, and with it every boot. The log goes on once [`Store::skip_to`] or [`Store::begin_empty`] says where.
+    /// Drops all data and all listed boots. Call [`Store::skip_to`] or [`Store::begin_empty`] to set where the log
+    /// continues.
     pub fn clear(&mut self) -> Result<(), StoreError> {
         self.skip_to(Seq(0));
         (self.manifest, self.is_unwritten, self.new_snapshot) = (Manifest::default(), true, None);
@@ -184,7 +190,7 @@ impl Store {
         self.remove_unused()
     }
 
-    /// Has the files say that there is no data and no record, under this process alone.
+    /// Resets the files to an empty data set without records, and lists only this process.
     pub fn begin_empty(&mut self) -> Result<(), StoreError> {
         self.skip_to(Seq(0));
         (self.manifest, self.apart, self.new_snapshot) = (Manifest::default(), None, None);
@@ -193,7 +199,7 @@ impl Store {
         self.remove_unused()
     }
 
-    /// Makes the file of the next snapshot. One that was begun before is given up.
+    /// Creates the file for the next snapshot. Any unfinished snapshot is abandoned.
     pub fn begin_snapshot(&mut self) -> Result<NewSnapshot, StoreError> {
         let (serial, files) = (self.take_serial(), Arc::clone(&self.config.volumes.main));
         let name = file_name(FileKind::Snapshot, serial);
@@ -203,14 +209,14 @@ impl Store {
         Ok(NewSnapshot { writer, serial, files })
     }
 
-    /// Gives up the snapshot that was begun, and frees its room.
+    /// Abandons the unfinished snapshot, and frees its disk space.
     pub fn give_up_snapshot(&mut self) -> Result<(), StoreError> {
         self.new_snapshot = None;
         self.remove_unused()
     }
 
-    /// Has the data begin with this snapshot. If the log does not have its position, the log goes on from there. Of the log before that
-    /// position, at most `keep_bytes` stay for replicas.
+    /// Makes `snapshot` the base of the data. If the log does not contain the snapshot's position, it continues from
+    /// that position. At most `keep_bytes` of the older log are kept for replicas.
     pub fn adopt(&mut self, snapshot: WrittenSnapshot, keep_bytes: u64) -> Result<(), StoreError> {
         self.sync()?;
         let (seq, end) = (snapshot.seq(), self.end);
@@ -248,7 +254,7 @@ impl Store {
         self.remove_unused()
     }
 
-    /// Has the manifest list no other process than this one.
+    /// Removes all processes except this one from the manifest.
     pub fn forget_former_boots(&mut self) -> Result<(), StoreError> {
         let (own, listed) = (self.config.origin.boot, self.manifest.boots.len());
         self.manifest.boots.retain(|listed| listed.boot == own);
@@ -256,8 +262,8 @@ impl Store {
         self.write_manifest()
     }
 
-    /// Ends the log in good order, and notes that the files lack no write which this process has acknowledged. The caller knows that: it has
-    /// appended all of them, and acknowledges no more.
+    /// Closes the log cleanly, and records that the files hold every write that this process acknowledged. The caller
+    /// must have appended all of them, and must acknowledge no more.
     pub fn complete(&mut self) -> Result<(), StoreError> {
         self.sync()?;
         if self.apart.is_some() {
@@ -269,7 +275,7 @@ impl Store {
         self.write_manifest()
     }
 
-    /// Removes the logs and snapshots that nothing needs.
+    /// Removes the log and snapshot files that are no longer referenced.
     pub fn remove_unused(&mut self) -> Result<(), StoreError> {
         let apart = self.apart.iter().flatten().map(|log| log.serial);
         let used: BTreeSet<u64> = self.manifest.serials().chain(apart).chain(self.new_snapshot).collect();
@@ -290,7 +296,7 @@ impl Store {
         let boots = &mut self.manifest.boots;
         boots.retain(|listed| listed.boot != own.boot);
         boots.push(own);
-        // The in-sync set names the first or one of the last: those between never got that far.
+        // The in-sync set names either the first boot or a recent one. The boots in between never joined it.
         while boots.len() > self.config.boots_max.max(2) {
             boots.remove(1);
         }
@@ -359,7 +365,8 @@ impl Store {
 }
 
 impl NewSnapshot {
-    /// Makes durable what was written so far. Otherwise the end would have gigabytes to write at once, and the log would wait for them.
+    /// Syncs the data written so far. Otherwise `finish` could have gigabytes to sync at once, which would stall the
+    /// log.
     pub fn sync(&mut self) -> Result<(), StoreError> {
         self.writer.get_mut().sync().map_err(StoreError::sync(&file_name(FileKind::Snapshot, self.serial)))
     }
@@ -372,7 +379,7 @@ impl NewSnapshot {
         Ok(WrittenSnapshot(SnapshotFile { serial: self.serial, bytes: self.writer.bytes(), end }))
     }
 
-    /// An error of `writer`, with the file's name.
+    /// Converts an error from `writer` into one that includes the file's name.
     #[must_use]
     pub fn failed(&self, error: io::Error) -> StoreError {
         StoreError::io(&file_name(FileKind::Snapshot, self.serial))(error)
@@ -385,7 +392,7 @@ impl WrittenSnapshot {
         self.0.end.position
     }
 
-    /// The last record that it holds.
+    /// The last record that the snapshot holds.
     #[must_use]
     pub fn seq(&self) -> Seq {
         self.0.end.position.seq

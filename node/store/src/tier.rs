@@ -1,7 +1,9 @@
-//! The files of the disk tier: values are appended to one segment after the other, and segments that are mostly dead are written anew.
+//! The files of the disk tier. Values are appended to one segment at a time, and segments that are mostly dead are
+//! compacted by rewriting their live values.
 //!
-//! Segments mean something only to the engine that names their values, so they end with its process: snapshots and the log hold all data without
-//! them (docs/internals/adr/0016). A value leaves memory only after its bytes were synced, so a disk that refuses them loses nothing.
+//! Only the engine that references their values can use segments, so they are valid only while its process runs.
+//! Snapshots and the log hold all data without them (docs/internals/adr/0016). A value leaves memory only after it is
+//! synced, so a failed write loses nothing.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -16,17 +18,18 @@ use crate::manifest::{file_name, serials};
 use crate::segment::{self, SegmentWrite, Stored};
 use crate::{FileWriter, Files, FormatError, Origin, StoreError};
 
-/// Segments are written anew while together they are longer than so many tenths of what is live in them, and one segment.
+/// Segments are rewritten while their total size exceeds this many tenths of their live bytes, plus one segment.
 const FILE_TENTHS_MAX: u64 = 14;
-/// About how much of a segment is written anew in one step.
+/// Roughly how many bytes of a segment are rewritten in one step.
 const STEP_BYTES: usize = 2 << 20;
-/// Where values are found by their keys, one step looks at so many slots and reads so many values at most.
+/// When values are located through their keys, one step scans at most this many slots and reads at most `STEP_READS`
+/// values.
 const STEP_SLOTS: u16 = 64;
 const STEP_READS: usize = 256;
-/// An error of a read may pass. The read of a value is repeated so often for it before the value counts as lost.
+/// A read error may be transient, so a value's read is retried this many times before the value counts as lost.
 const REPEATS_MAX: u8 = 3;
 
-/// Reads values. Any number of threads may do so at a time.
+/// Reads values from segments. Any number of threads may use it concurrently.
 #[derive(Clone, Debug)]
 pub struct SegmentReader {
     files: Arc<dyn Files>,
@@ -39,27 +42,27 @@ pub struct Segments {
     segment_bytes: u32,
     /// Oldest first.
     written: Vec<Written>,
-    /// The last of them, while values are appended to it.
+    /// The last segment's file, while values are appended to it.
     open: Option<Box<dyn FileWriter>>,
     next_serial: u64,
-    /// The serial of the segment that is being written anew, and how far that has come.
+    /// The serial of the segment that is being rewritten, and the progress of the rewrite.
     rewriting: Option<(u64, Progress)>,
-    /// Why a live value could not be written anew, until somebody has asked.
+    /// Why a live value could not be rewritten. Cleared by [`Segments::take_loss`].
     loss: Option<StoreError>,
-    /// Why a step could not read what it was to write anew, until somebody has asked.
+    /// Why a rewrite step could not read its input. Cleared by [`Segments::take_read_error`].
     read_error: Option<StoreError>,
 }
 
-/// Where the rewriting of a segment goes on.
+/// Where the rewrite of a segment continues.
 enum Progress {
-    /// At this offset. The head of each value tells where the next one begins.
+    /// At this offset. Each value's head gives the offset of the next value.
     At(u32),
-    /// Some bytes could not be read, so only the keys tell where live values lie.
+    /// Some bytes were unreadable, so live values have to be located through their keys.
     ByKeys(Search),
     Done,
 }
 
-/// The keys of each slot are looked at once, since that holds their lane.
+/// A search for a segment's live values by key. Each slot is scanned only once, because scanning holds its lane.
 #[derive(Default)]
 struct Search {
     next_slot: u16,
@@ -67,7 +70,8 @@ struct Search {
     waiting: VecDeque<Found>,
 }
 
-/// The slot and the hash of a key, and where its value lay. It is no [`Locator`], which would keep a dead segment from being removed.
+/// A key's slot and hash, and the position of its value. Not a [`Locator`], which would keep a dead segment from being
+/// removed.
 #[derive(Clone, Copy)]
 struct Found {
     owner: (Slot, u64),
@@ -78,28 +82,29 @@ struct Found {
 
 struct Written {
     segment: Arc<Segment>,
-    /// How many of its bytes are synced.
+    /// How many of the segment's bytes are synced.
     bytes: u32,
-    /// It is not written anew: its live values have been copied, as far as they can be read.
+    /// The segment needs no more rewriting: all its readable live values have been copied.
     is_done: bool,
 }
 
 impl SegmentReader {
-    /// `files` is a directory that nobody else uses.
+    /// `files` must be a directory that nothing else uses.
     #[must_use]
     pub fn new(files: Arc<dyn Files>, origin: Origin) -> Self {
         Self { files, origin }
     }
 
-    /// The payload of a value, in a buffer that grows as needed.
+    /// Reads a value's payload into `buffer`, which grows as needed.
     ///
     /// # Errors
-    /// The disk fails, or has other bytes there than were written.
+    /// The read fails, or returns different bytes than were written.
     pub fn read<'b>(&self, locator: &Locator, buffer: &'b mut Vec<u8>) -> Result<&'b [u8], StoreError> {
         self.read_run(&[locator], buffer)?.pop().ok_or(StoreError::OutOfOrder("a value was not read"))
     }
 
-    /// The payloads of values that lie one behind the other in one segment, by one read of all that is between the first and the last.
+    /// Reads the payloads of values in one segment, in ascending order of offset, with a single read from the first to
+    /// the last.
     ///
     /// # Errors
     /// As [`read`](Self::read), for any of them.
@@ -117,16 +122,16 @@ impl SegmentReader {
         run.iter().map(payload).collect()
     }
 
-    /// The name of the file in which a value lies.
+    /// The name of the file that contains a value.
     #[must_use]
     pub fn file_of(locator: &Locator) -> String {
         name_of(&locator.segment)
     }
 
-    /// The payload of a value whose bytes the caller has read from that file.
+    /// Verifies a value that the caller has read from that file, and returns its payload.
     ///
     /// # Errors
-    /// They are not those that were written.
+    /// The bytes differ from those that were written.
     pub fn payload<'b>(&self, locator: &Locator, bytes: &'b [u8]) -> Result<&'b [u8], StoreError> {
         let stored = segment::decode(self.header(&locator.segment).salt(), locator.offset, bytes);
         Ok(stored.map_err(|error| StoreError::reading(&Self::file_of(locator))(error))?.payload)
@@ -172,16 +177,17 @@ impl Segments {
         })
     }
 
-    /// How long all segments are together.
+    /// The total size of all segments.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.written.iter().map(|written| u64::from(written.bytes)).sum()
     }
 
-    /// Writes values, and then frees the memory of those that have not changed meanwhile. Returns how many these are.
+    /// Writes values to disk, then frees the memory of those that have not changed meanwhile. Returns how many were
+    /// freed.
     ///
     /// # Errors
-    /// The disk has not taken them. They stay in memory, and the next call begins another segment.
+    /// The write failed. The values stay in memory, and the next call starts a new segment.
     pub fn cool(&mut self, engine: &Engine, values: &[Leaving]) -> Result<usize, StoreError> {
         let stored =
             values.iter().map(|value| Stored { owner: Some((value.slot, value.hash)), payload: &value.payload });
@@ -189,10 +195,10 @@ impl Segments {
         Ok(values.iter().zip(locators).map(|(value, locator)| usize::from(engine.cool(value, locator))).sum())
     }
 
-    /// Removes the segments in which nobody names or reads a value any more.
+    /// Removes the segments that no key or reader references any more.
     ///
     /// # Errors
-    /// A file cannot be removed. The next call tries it again.
+    /// A file cannot be removed. The next call retries it.
     pub fn remove_unused(&mut self) -> Result<(), StoreError> {
         let is_unused = |written: &Written| Arc::strong_count(&written.segment) == 1;
         while let Some((at, unused)) = self.written.iter().enumerate().find(|(_, written)| is_unused(written)) {
@@ -208,16 +214,17 @@ impl Segments {
         Ok(())
     }
 
-    /// Whether too much of the files is dead.
+    /// Whether the segments contain enough dead bytes to need a rewrite.
     #[must_use]
     pub fn wants_rewrite(&self) -> bool {
         self.next_to_rewrite().is_some()
     }
 
-    /// Copies the next live values of the emptiest segment to the open one, if too much of the files is dead. Says whether it has come further.
+    /// If a rewrite is needed, copies the next live values of the emptiest segment to the open one. Returns whether it
+    /// made progress.
     ///
     /// # Errors
-    /// The disk does not take the copies. The values stay where they are, and the next call goes on.
+    /// Writing the copies failed. The values stay where they are, and the next call retries.
     pub fn rewrite_some(&mut self, engine: &Engine) -> Result<bool, StoreError> {
         let Some((segment, end)) = self.next_to_rewrite().map(|of| (Arc::clone(&of.segment), of.bytes)) else {
             return Ok(false);
@@ -241,18 +248,19 @@ impl Segments {
         copied
     }
 
-    /// Why the rewriting could not read some bytes, if that has happened since the last call. It goes on with the live values alone, best after a
-    /// pause: the error may pass, or the bytes may be those of a dead value.
+    /// The rewrite's read error since the last call, if any. The rewrite continues by reading only live values,
+    /// preferably after a pause: the error may be transient, or the bad bytes may belong to a dead value.
     pub fn take_read_error(&mut self) -> Option<StoreError> {
         self.read_error.take()
     }
 
-    /// Why a live value could not be written anew, if there was one since the last call. Its segment stays for as long as its key names it.
+    /// The error, if a live value could not be rewritten since the last call. The value's segment stays for as long as
+    /// its key references it.
     pub fn take_loss(&mut self) -> Option<StoreError> {
         self.loss.take()
     }
 
-    /// The segment that is to be written anew.
+    /// The segment to rewrite next.
     fn next_to_rewrite(&self) -> Option<&Written> {
         let closed = self.written.iter().take(self.written.len().saturating_sub(self.open.is_some().into()));
         let wanted = closed.filter(|written| !written.is_done && written.bytes > 0);
@@ -269,7 +277,7 @@ impl Segments {
         emptiest.filter(|_| sum(|written| written.bytes.into()) > allowed)
     }
 
-    /// One step through the bytes that are left of a segment.
+    /// One rewrite step that reads the segment's remaining bytes sequentially.
     fn copy_in_order(
         &mut self,
         engine: &Engine,
@@ -318,7 +326,8 @@ impl Segments {
         Ok(values)
     }
 
-    /// One step through the keys. Each value is read by itself, so that bad bytes cost only the values that they belong to.
+    /// One rewrite step that locates values through their keys. Each value is read separately, so that bad bytes affect
+    /// only the values that contain them.
     fn copy_by_keys(
         &mut self,
         engine: &Engine,
@@ -330,7 +339,7 @@ impl Segments {
         for &found in &turn {
             let Found { owner: (slot, hash), offset, len, repeats } = found;
             let locator = Locator { segment: Arc::clone(segment), offset, len };
-            // A value that has died since it was found is no loss.
+            // A value that has become dead since it was found does not count as lost.
             match engine.is_cold_at(slot, hash, &locator) {
                 Ok(true) => {}
                 Ok(false) => continue,
@@ -354,7 +363,8 @@ impl Segments {
         Ok(again.is_empty())
     }
 
-    /// Copies the values that are live to the open segment. False if a script holds a lane: the same values have their turn again.
+    /// Copies the live values to the open segment. Returns `false` if a script holds a lane, in which case the same
+    /// values are retried.
     fn copy_live(&mut self, engine: &Engine, values: Vec<(Stored<'_>, Locator)>) -> Result<bool, StoreError> {
         let (mut live, mut origins) = (Vec::new(), Vec::new());
         for (stored, locator) in values {
@@ -369,7 +379,7 @@ impl Segments {
         Ok(moves.try_for_each(|((slot, hash, from), to)| engine.relocate(slot, hash, &from, to)).is_ok())
     }
 
-    /// Appends values and syncs them. Returns where each of them lies.
+    /// Appends values and syncs them. Returns the location of each.
     fn append(&mut self, values: &[Stored<'_>]) -> Result<Vec<Locator>, StoreError> {
         if values.is_empty() {
             return Ok(Vec::new());
@@ -398,14 +408,14 @@ impl Segments {
         let segment = Segment::new(self.next_serial);
         let name = name_of(&segment);
         self.next_serial += 1;
-        // A call that fails may have made the file, which is then removed as any unused one.
+        // A failed call may still have created the file, which is then removed like any unused segment.
         self.written.push(Written { segment, bytes: 0, is_done: false });
         self.reader.files.create(&name).map_err(StoreError::io(&name))
     }
 }
 
 impl Search {
-    /// The first of the values that wait, after a look at further slots if they are few. They go on waiting.
+    /// Returns the first waiting values without dequeuing them. If few are waiting, it scans more slots first.
     fn turn(&mut self, engine: &Engine, segment: &Segment) -> Result<Vec<Found>, LaneBusy> {
         for slot in (self.next_slot..SLOT_COUNT.min(self.next_slot + STEP_SLOTS)).filter_map(Slot::new) {
             if self.waiting.len() >= STEP_READS {

@@ -1,4 +1,5 @@
-//! Writes an engine's data to a snapshot while commands run: the walk of a full sync, with a file in place of the replica.
+//! Writes an engine's data to a snapshot while commands run. It uses the keyspace scan of a full sync, with a file in
+//! place of the replica.
 
 use std::io::{self, Write};
 
@@ -18,11 +19,11 @@ pub enum SnapshotError {
     Io(#[from] io::Error),
 }
 
-/// What a step of a walk came to.
+/// The outcome of one step of a snapshot scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkStep {
     GoesOn,
-    /// A command runs in the lane that is next: the next step should wait for a moment.
+    /// A command is running in the next lane, so the caller should wait briefly before the next step.
     Busy,
     /// The snapshot holds all data as it was after this record.
     Done(Position),
@@ -37,11 +38,11 @@ impl SnapshotWalk {
         Self(Scan::new(ScanScope::Snapshot, engine.log().end(), RECORDS_BYTES_MAX))
     }
 
-    /// Writes a chunk of about `bytes_max` bytes, and before it what has changed behind the cursor. It holds one lane while it reads the
-    /// chunk, and none while it writes.
+    /// Writes the changes to already scanned keys, and then a chunk of about `bytes_max` bytes. Holds one lane while it
+    /// reads the chunk, and none while it writes.
     ///
     /// # Errors
-    /// The stream failed, or the engine's log has dropped records that the walk needs. The snapshot is of no use then.
+    /// The stream failed, or the engine's log has dropped records that the scan needs. The snapshot is then unusable.
     pub fn step<W: Write>(
         &mut self,
         engine: &Engine,

@@ -1,4 +1,4 @@
-//! Requests for leases, and the leases that were granted.
+//! The leader's pending lease requests, and the leases that it has granted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use ringmaster_ring::{Holder, ShardEpoch, ShardId};
 use super::{RoundId, RouteId};
 use crate::{AskId, Mono};
 
-/// A request that waits for a quorum.
+/// A lease request that waits for a quorum to confirm the leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseAsk {
     pub(super) route: RouteId,
@@ -17,11 +17,11 @@ pub(super) struct LeaseAsk {
     pub(super) epoch: ShardEpoch,
     pub(super) holder: Holder,
     pub(super) received_at: Mono,
-    /// The confirmation that was begun after it came; none if the next one is its.
+    /// The quorum round that started after the request arrived. `None` while it waits for the next round.
     round: Option<RoundId>,
 }
 
-/// The requests under way. One confirmation at a time serves all that came before it began.
+/// Pending lease requests. One quorum round runs at a time, and covers all requests that arrived before it started.
 #[derive(Debug, Default)]
 pub(super) struct Asks {
     waiting: Vec<LeaseAsk>,
@@ -34,7 +34,7 @@ impl Asks {
         self.waiting.push(LeaseAsk { route, ask, shard, epoch, holder, received_at: now, round: None });
     }
 
-    /// Begins a confirmation with the number `next`, if one is needed and none is under way.
+    /// Starts round `next` if requests are waiting and no round is in progress.
     pub(super) fn begin_round(&mut self, next: RoundId, now: Mono) -> Option<RoundId> {
         if self.under_way.is_some() || self.waiting.is_empty() {
             return None;
@@ -46,7 +46,7 @@ impl Asks {
         Some(next)
     }
 
-    /// The requests whose confirmation is over, well or not.
+    /// Ends `round`, successful or not, and returns the requests that it covered.
     pub(super) fn end_round(&mut self, round: RoundId) -> Vec<LeaseAsk> {
         if self.under_way.is_none_or(|(under_way, _)| under_way != round) {
             return Vec::new();
@@ -57,7 +57,7 @@ impl Asks {
         done
     }
 
-    /// The confirmation that has taken longer than `max`.
+    /// The current round, if it has taken longer than `max`.
     pub(super) fn overdue(&self, now: Mono, max: Duration) -> Option<RoundId> {
         self.under_way.filter(|(_, since)| now.since(*since) > max).map(|(round, _)| round)
     }
@@ -92,7 +92,7 @@ impl Grants {
         self.until.get(&shard).and_then(|grants| grants.values().copied().max()).unwrap_or_default()
     }
 
-    /// Whether every grant on the shard, of whatever epoch or member, is over: but that of `except`.
+    /// Whether every grant on the shard has expired, whatever its epoch or member. Ignores the grant to `except`.
     pub(super) fn are_over(&self, shard: ShardId, except: Option<Holder>, now: Mono) -> bool {
         self.until.get(&shard).into_iter().flatten().all(|(holder, until)| *until <= now || Some(*holder) == except)
     }

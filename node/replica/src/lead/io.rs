@@ -1,4 +1,4 @@
-//! What goes into a [`Lead`](super::Lead) and what comes out of it.
+//! The inputs and outputs of a [`LeaderCore`](super::LeaderCore).
 
 use std::sync::Arc;
 
@@ -6,38 +6,39 @@ use ringmaster_ring::{BootId, Command, Holder, MemberId, Position, Ring, ShardEp
 
 use crate::{AskId, Suspicion};
 
-/// Where the answer to a request for a lease goes. Given by the shell, returned untouched.
+/// Identifies where to send the answer to a lease request. The I/O driver chooses it, and gets it back unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteId(pub u64);
 
-/// One confirmation by a quorum, unique in its process.
+/// Identifies one round in which a quorum confirms the leader. Unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoundId(pub u64);
 
-/// What a probe of a member found.
+/// The result of probing a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// The member answered: its process, and how far its data goes.
+    /// The member replied with its boot id and its log position.
     Alive { boot: BootId, shard_epoch: ShardEpoch, position: Position },
-    /// Nothing listens where the member was.
+    /// The connection to the member's address was refused.
     Refused,
-    /// No answer in time, neither directly nor through others.
+    /// The probe timed out, both directly and through other members.
     Silent,
 }
 
-/// What happened at this voter.
+/// An event at this voter.
 #[derive(Clone, Debug)]
 pub enum LeadInput {
-    /// This voter leads, and has applied an entry of its own term that this process proposed, hence every entry before.
-    /// Given in once for each term, and anew after a restart in the same one. The newest ring is given in before.
+    /// This voter is the leader. It has applied an entry of its own term that this process proposed, and hence all
+    /// earlier entries. Send this once per term, and again after a restart within a term. Send the newest ring first.
     ///
     /// All outputs until the next `Leading` belong to this term: see [`LeadOutput::Propose`].
     Leading,
-    /// It leads no more.
+    /// This voter is no longer the leader.
     NotLeading,
     /// The ring as applied at this voter.
     Ring(Arc<Ring>),
-    /// Time went on: at least every eighth of a lease, and when [`Lead::next_failover`](super::Lead::next_failover) says.
+    /// A timer tick. Send one at least every eighth of a lease, and at
+    /// [`LeaderCore::next_failover`](super::LeaderCore::next_failover).
     Tick,
     /// A member asks for a lease.
     LeaseAsk {
@@ -47,7 +48,7 @@ pub enum LeadInput {
         epoch: ShardEpoch,
         holder: Holder,
     },
-    /// A replica reports its primary.
+    /// A replica suspects that its primary has failed.
     Suspected(Suspicion),
     /// A quorum acknowledged this leader after [`LeadOutput::ConfirmQuorum`] of this round.
     QuorumConfirmed {
@@ -62,18 +63,19 @@ pub enum LeadInput {
     },
 }
 
-/// What to do, in this order.
+/// An action for the I/O driver. Actions must be performed in order.
 #[derive(Clone, Debug)]
 pub enum LeadOutput {
-    /// Have a quorum acknowledge this leader, by heartbeats sent from now on, in the term of the last
+    /// Confirm this leader with a quorum, using heartbeats sent from now on. The confirmation must be in the term of
+    /// the last [`LeadInput::Leading`]; one in a later term counts as a failure.
     /// [`LeadInput::Leading`]: a confirmation of a later term is a failure.
     ConfirmQuorum { round: RoundId },
     /// Answer a request for a lease.
     Answer { route: RouteId, ask: AskId, granted: bool, prev_over: bool, is_long: bool },
-    /// Propose this to the ring, to be refused unless its log entry is of the term of the last [`LeadInput::Leading`].
-    /// A voter may be deposed and elected again before it hears of either: what it decided in between counts on grants
-    /// that another leader may have given meanwhile. Proposed again while it is still wanted.
+    /// Propose this command to the ring. It must be refused unless its log entry has the term of the last
+    /// [`LeadInput::Leading`]: a voter may be deposed and re-elected before it learns of either, and its decisions in
+    /// between miss the grants of the other leader. The proposal is repeated while it is still needed.
     Propose(Command),
-    /// Find out whether a member is there, directly and through others.
+    /// Check whether a member is alive, both directly and through other members.
     Probe { member: MemberId },
 }

@@ -1,36 +1,38 @@
-//! From which disk a shard goes on that has no replica to fail over to (rule D4).
+//! Chooses the disk from which a shard recovers when it has no replica to fail over to (rule D4).
 
 use std::time::Duration;
 
 use ringmaster_ring::{BootId, CountingDisk, Holder, MemberId, Prospect, Ring, Rule, ShardChange, ShardId};
 
-/// How long a shard that has a disk to go on from waits for another one that is being loaded. That process may end in each attempt.
+/// How long a shard that could already recover from one disk waits for another that is still loading. The wait is
+/// limited because the loading process may crash on every attempt.
 const LOAD_WAIT: Duration = Duration::from_secs(15 * 60);
-/// How long a complete disk waits to be compared with that of another in-sync member, while that member loads it, and while it has not
-/// restarted or does not answer. A disk may have lost writes that it had reported as synced, and nothing but a longer log shows that.
+/// How long recovery from a complete disk waits to compare it with another in-sync member's disk. The first limit
+/// applies while that member is loading, the second while it has not restarted or does not respond. A disk may have
+/// lost writes that it reported as synced, and only a longer log reveals that.
 const COMPARISON_LOAD_WAIT: Duration = Duration::from_secs(2 * 60);
 const COMPARISON_RESTART_WAIT: Duration = Duration::from_secs(5);
 
-/// For how long this leader has known something of a shard.
+/// How long this leader has observed each of these conditions on a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Waited {
-    /// That no in-sync process is left.
+    /// No in-sync process is left.
     pub(super) without_copy: Duration,
-    /// That a complete disk counts.
+    /// A complete disk is eligible.
     pub(super) with_complete_disk: Duration,
 }
 
-/// What the disks of a shard allow.
+/// Whether a shard can recover from its disks.
 #[derive(Debug)]
 pub(super) enum ByDisks {
     Recover(ShardChange),
-    /// A disk or a process may still come that has data.
+    /// A disk or a process with data may still appear.
     Wait,
     /// Nothing is left to wait for.
     Lost,
 }
 
-/// `answers`: whether the process that loaded the disk was found alive lately.
+/// Decides how a shard recovers. `is_alive` returns whether the process that loaded a disk answered a recent probe.
 pub(super) fn by_disks(ring: &Ring, id: ShardId, answers: impl Fn(&CountingDisk) -> bool, waited: Waited) -> ByDisks {
     let there = ring.counting_disks(id).filter(&answers).max_by_key(CountingDisk::rank);
     let recover =

@@ -1,7 +1,7 @@
-//! Who is there: what probes and requests for leases tell of the members.
+//! The leader's failure detector, which uses probes and lease requests as heartbeats.
 //!
-//! The leader expects no signs from the primary of a [self-sufficient](Ring::is_self_sufficient) shard, except while a
-//! replica reports it.
+//! The leader expects no heartbeats from the primary of a [self-sufficient](Ring::is_self_sufficient) shard, except
+//! while a replica reports it as suspect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::Probe;
 use super::recover::Waited;
 use crate::{Gaps, Mono, Suspicion};
 
-/// How many refused connections in a row mean that no process is there.
+/// After this many refused connections in a row, a process counts as dead.
 const REFUSALS_FOR_DEAD: u32 = 2;
 
 /// The primary of a shard in one epoch, as the leader sees it.
@@ -21,53 +21,55 @@ struct Watched {
     holder: Holder,
     epoch: ShardEpoch,
     is_self_sufficient: bool,
-    /// Until when the last report of a replica counts.
+    /// When the latest replica report against this primary expires.
     reported_until: Mono,
-    /// An in-sync process that has withdrawn from grants, and since when this leader knows that.
+    /// An in-sync process that has withdrawn from grants, and when this leader learned that.
     withdrawn: Option<(Holder, Mono)>,
-    /// When it last asked for its lease, or a replica found it healthy; at first, since when it is watched.
+    /// When the primary last requested its lease, or a replica found it healthy. Initially, when watching began.
     asked_at: Mono,
-    /// When it last answered a probe; at first, since when it is watched.
+    /// When the primary last answered a probe. Initially, when watching began.
     answered_at: Mono,
     refusals: u32,
-    /// Another process of the member answered.
+    /// A different process of the same member answered a probe.
     is_replaced: bool,
-    /// Since when there is reason to look for a successor.
+    /// When the primary became suspect, which starts the search for a successor.
     suspected_at: Option<Mono>,
-    /// Since when every in-sync process of the shard is proven gone, and whether a disk has been loaded all that time or none of it.
+    /// Since when every in-sync process of the shard is proven gone, and whether a disk is loading. The time restarts
+    /// when that flag changes.
     without_copy_since: Option<(Mono, bool)>,
-    /// Since when a complete disk of the shard counts.
+    /// Since when the shard has had an eligible complete disk.
     complete_disk_since: Option<Mono>,
 }
 
-/// What the last probe of a member found, and when.
+/// The result and time of a member's last probe.
 #[derive(Clone, Copy, Debug)]
 struct Found {
     at: Mono,
     alive: Option<(BootId, Position)>,
 }
 
-/// How long a member may be silent, and a primary without a lease.
+/// How long a member may stay silent, and how long a primary may go without a lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Patience {
     pub(super) silence: Duration,
     pub(super) lease: Duration,
-    /// How often a member is probed.
     pub(super) between_probes: Duration,
 }
 
 impl Patience {
-    /// A primary asks for its lease every eighth of it. If it has not asked for this long, it may be no more.
+    /// A primary requests its lease every eighth of the lease length. After this long without a request, it may be
+    /// dead.
     fn between_asks(self) -> Duration {
         self.lease / 4
     }
 
-    /// How soon a member is probed again whose host refused the connection. All is known of a dead primary before its last lease ends.
+    /// How soon to probe a member again after a refused connection. Short enough to confirm a primary's death before
+    /// its last lease expires.
     fn after_refusal(self) -> Duration {
         self.lease / 16
     }
 
-    /// A primary that answers probes and yet asks for no lease for this long does not do its work.
+    /// A primary that answers probes but requests no lease for this long counts as stuck.
     fn without_lease(self) -> Duration {
         self.lease * 2 + self.silence
     }
@@ -75,7 +77,7 @@ impl Patience {
 
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// Between the signs of any primary: what slows one down slows others, too.
+    /// Heartbeat gaps, shared by all primaries: whatever slows one primary slows the others too.
     gaps: Gaps,
     primaries: BTreeMap<ShardId, Watched>,
     found: BTreeMap<MemberId, Found>,
@@ -83,18 +85,18 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Who has just begun to lead knows nothing of how busy the members are, and is patient at first.
+    /// A new leader has no latency history, so it starts with a longer failure timeout.
     pub(super) fn new(failover_after: Duration, now: Mono) -> Self {
         Self { gaps: Gaps::new(failover_after / 2, now), ..Self::default() }
     }
 
-    /// How long a member may be silent: `failover_after`, and more where signs come late.
+    /// The current timeouts. A member may stay silent for `failover_after`, or longer if heartbeats have been late.
     pub(super) fn patience(&self, failover_after: Duration, lease: Duration, now: Mono) -> Patience {
         let silence = self.gaps.patience(failover_after, now);
         Patience { silence, lease, between_probes: failover_after / 4 }
     }
 
-    /// Watches the primaries that the ring names now.
+    /// Updates the watched primaries from a new ring.
     pub(super) fn see(&mut self, ring: &Ring, now: Mono) {
         self.primaries.retain(|shard, _| ring.shards.contains_key(shard));
         for (id, shard) in &ring.shards {
@@ -138,7 +140,7 @@ impl Watch {
         self.probed_at.retain(|member, _| ring.members.contains_key(member));
     }
 
-    /// A primary asked for its lease.
+    /// Records a primary's lease request.
     pub(super) fn asked(&mut self, shard: ShardId, holder: Holder, now: Mono) {
         if let Some(watched) = self.primaries.get_mut(&shard).filter(|watched| watched.holder == holder) {
             watched.note_gap(&mut self.gaps, now);
@@ -147,7 +149,7 @@ impl Watch {
         }
     }
 
-    /// A replica reported its primary. Returns whether that is news.
+    /// Records a replica's report against its primary. Returns whether the primary was trusted until now.
     pub(super) fn suspected(&mut self, suspicion: Suspicion, lease: Duration, now: Mono) -> bool {
         let Suspicion { shard, epoch, silent_ms } = suspicion;
         let Some(watched) = self.primaries.get_mut(&shard).filter(|watched| watched.epoch == epoch) else {
@@ -188,8 +190,8 @@ impl Watch {
         }
     }
 
-    /// The members to probe now: each primary that is not trusted, and where one is suspected, every member of its shard. A primary is probed at once when its request
-    /// for a lease is overdue.
+    /// The members to probe now: every primary that is not trusted, and all members of a shard whose primary is
+    /// suspect. A primary is probed at once when its lease request is overdue.
     pub(super) fn due_probes(&mut self, ring: &Ring, now: Mono, patience: Patience) -> Vec<MemberId> {
         let mut wanted = Vec::new();
         for (shard, watched) in &mut self.primaries {
@@ -223,7 +225,7 @@ impl Watch {
             .is_some_and(|watched| !watched.is_trusted(now) && watched.is_dead(ring, now, patience))
     }
 
-    /// Whether the primary of the shard gave a sign lately, although perhaps not the right one.
+    /// Whether the shard's primary sent any recent heartbeat, even if it did not request a lease.
     pub(super) fn answers(&self, shard: ShardId, ring: &Ring, now: Mono, patience: Patience) -> bool {
         self.primaries.get(&shard).is_some_and(|watched| !watched.is_gone(ring, now, patience))
     }
@@ -237,13 +239,14 @@ impl Watch {
         }
     }
 
-    /// How far the data of a process goes that was found alive lately.
+    /// The log position of `holder`, if a recent probe found it alive.
     pub(super) fn position(&self, holder: Holder, now: Mono, patience: Patience) -> Option<Position> {
         let found = self.found.get(&holder.member).filter(|found| now.since(found.at) <= patience.silence)?;
         found.alive.filter(|(boot, _)| *boot == holder.boot).map(|(_, position)| position)
     }
 
-    /// Whether it was found out about `member` since the primary of the shard was suspected, or long enough tried to.
+    /// Whether a probe of `member` has completed since the shard's primary became suspect, or the wait for one has
+    /// timed out.
     pub(super) fn is_known(&self, shard: ShardId, member: MemberId, now: Mono, patience: Patience) -> bool {
         let Some(suspected_at) = self.primaries.get(&shard).and_then(|watched| watched.suspected_at) else {
             return false;
@@ -252,7 +255,7 @@ impl Watch {
         found || now.since(suspected_at) > patience.silence
     }
 
-    /// Extends the deadlines of the primaries by the time for which this process did not run.
+    /// Extends the primaries' deadlines by the time for which this process was paused.
     pub(super) fn forgive(&mut self, gap: Duration) {
         for watched in self.primaries.values_mut() {
             watched.asked_at = watched.asked_at.plus(gap);
@@ -262,7 +265,7 @@ impl Watch {
 }
 
 impl Watched {
-    /// Its replicas watch it, and report nothing.
+    /// Whether the primary's replicas monitor it, and none has reported it recently.
     fn is_trusted(&self, now: Mono) -> bool {
         self.is_self_sufficient && now >= self.reported_until
     }
@@ -277,19 +280,19 @@ impl Watched {
         now.since(self.asked_at.max(self.answered_at))
     }
 
-    /// How long ago its last probe may be.
+    /// The maximum age of this primary's last probe before another is due.
     fn between_probes(&self, now: Mono, patience: Patience) -> Duration {
         if self.refusals > 0 {
             return patience.after_refusal();
         }
         match now.since(self.asked_at).checked_sub(patience.between_asks()) {
-            // One probe since then is enough.
+            // One probe since the lease request became overdue is enough.
             Some(overdue) => overdue.min(patience.between_probes),
             None => patience.between_probes,
         }
     }
 
-    /// Its process is known or taken to be no more.
+    /// Whether the primary's process is known or presumed to be gone.
     fn is_gone(&self, ring: &Ring, now: Mono, patience: Patience) -> bool {
         ring.is_superseded(self.holder)
             || self.is_replaced

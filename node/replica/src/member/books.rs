@@ -1,7 +1,7 @@
-//! A primary's books of its replicas: what each acknowledged in this epoch, and what follows from it.
+//! Tracks which records each replica has acknowledged to the primary in this epoch.
 //!
-//! In: acknowledgements, the log's end, the ring. Out: what is committed, who should join the in-sync set and who
-//! should leave it.
+//! From the acknowledgements, the log's end and the ring, it derives the committed sequence and the replicas to add to
+//! or remove from the in-sync set.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,21 +11,23 @@ use ringmaster_ring::{BootId, Holder, MemberId, Ring, Rule, Seq, Shard, ShardCha
 use super::{DiskAck, StreamId};
 use crate::Mono;
 
-/// A replica whose stream broke has this part of the permitted lag to connect again. A live one does so within milliseconds.
+/// A replica whose stream broke must reconnect within the maximum lag divided by this. A live one does so within
+/// milliseconds.
 const LAG_PARTS_TO_RECONNECT: u32 = 4;
-/// This part of the permitted lag is left for the commit that removes a late replica: writes wait until the ring says that it is out.
+/// The maximum lag divided by this is reserved for the commit that removes a late replica, because writes wait until
+/// the ring shows the removal.
 const LAG_PARTS_TO_LEAVE: u32 = 8;
 
 /// How far the disk of a replica may be behind when it joins the in-sync set: as far as `sync: everySecond` allows.
 const DISK_LAG_MAX: Duration = Duration::from_secs(2);
-/// A replica that syncs before it acknowledges is prompt if it takes so many times as long as others.
+/// A replica that syncs before it acknowledges may take this many times longer than others and still count as prompt.
 const SYNC_TIMES: u32 = 5;
 
-/// What is known of a replica's disk.
+/// The primary's view of a replica's disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DiskBook {
     said: DiskAck,
-    /// A mark that the disk has not reached, and when it was the mark.
+    /// A past value of the mark that the disk has not reached yet, and when the mark had that value.
     goal: (Seq, Mono),
     /// The disk has everything that was committed at this time.
     current_at: Option<Mono>,
@@ -50,12 +52,13 @@ impl DiskBook {
         !self.said.is_stopped && self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX)
     }
 
-    /// The replica will acknowledge nothing more.
+    /// Whether the replica has stopped acknowledging, because it syncs first and its disk has stopped.
     fn holds_up(&self) -> bool {
         self.said.syncs_first && self.said.is_stopped
     }
 
-    /// Whether the disk lets its replica join (rule D7). A copy in memory alone is better than none, unless writes would wait for its disk.
+    /// Whether the disk is far enough for its replica to join the in-sync set (rule D7). A stopped disk is accepted,
+    /// because a copy in memory is better than none, unless writes would wait for that disk.
     fn has_caught_up(&self, disk_mark: Seq, now: Mono) -> bool {
         if self.said.is_stopped {
             return !self.said.syncs_first;
@@ -64,25 +67,25 @@ impl DiskBook {
     }
 }
 
-/// What is known of one member that follows or should follow.
+/// The primary's view of one member that replicates from it, or should.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplicaBook {
     pub(super) boot: BootId,
     pub(super) stream: Option<StreamId>,
-    /// The newest stream that it asked for: a request for an older one came late.
+    /// The newest stream that the replica requested. Requests for older streams are stale.
     pub(super) newest: StreamId,
-    /// What it acknowledged in this epoch, under `boot`.
+    /// The highest sequence that the replica acknowledged in this epoch, under `boot`.
     pub(super) acked: Option<Seq>,
-    /// What came with that. None if it has no disk.
+    /// The disk status sent with its acknowledgements. `None` if it has no disk.
     pub(super) disk: Option<DiskBook>,
-    /// When it last said anything.
+    /// When the replica last sent a message.
     heard_at: Mono,
-    /// When its stream broke, if it has not come again.
+    /// When its stream broke, unless it has reconnected since.
     pub(super) lost_at: Option<Mono>,
     /// A sequence that it has not acknowledged, and since when.
     waiting: Option<(Seq, Mono)>,
-    /// It holds what this primary does not, or lacks what cannot be read any more: it has to leave the set before it
-    /// may discard (rule 2).
+    /// The replica has records that this primary lacks, or needs records that are no longer in the log. It must leave
+    /// the in-sync set before it may discard its data (rule 2).
     pub(super) must_leave: bool,
 }
 
@@ -101,7 +104,8 @@ impl ReplicaBook {
         }
     }
 
-    /// The book of a replica whose stream was refused. Its acknowledgements count again once it comes with a log that fits.
+    /// The state of a replica whose stream was refused. Its acknowledgements count again once it reconnects with a
+    /// matching log.
     pub(super) fn refused(boot: BootId, stream: StreamId, now: Mono) -> Self {
         Self { must_leave: true, newest: stream, ..Self::new(boot, now) }
     }
@@ -124,28 +128,29 @@ impl ReplicaBook {
     }
 }
 
-/// An addition whose outcome is not known (rule 5).
+/// A proposed addition to the in-sync set whose outcome is not known yet (rule 5).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Adding {
     pub(super) replica: Holder,
-    /// The version on which it was proposed.
+    /// The shard version that the proposal is conditional on.
     version: Version,
     since: Mono,
-    /// The replica is not good any more: remove it, on the same version, so that one of the two comes first.
+    /// The replica no longer qualifies. Its removal is proposed on the same version, so only one of the two can commit.
     pub(super) withdrawn: bool,
-    /// It was chosen before it had acknowledged the mark: see [`Books::addition`].
+    /// The replica was chosen before it had acknowledged the mark. See [`ReplicaProgress::addition`].
     is_early: bool,
 }
 
-/// The books of one epoch.
+/// The progress of a primary's replicas within one epoch.
 #[derive(Debug)]
 pub(super) struct Books {
     pub(super) epoch: ShardEpoch,
     /// Where the log ended when this epoch began.
     start: Seq,
-    /// What a replica has to hold before it may be added (rule 3). Never goes back.
+    /// The sequence that a replica needs before it may be added (rule 3). It never decreases.
     mark: Seq,
-    /// What its disk has to hold by then, however recent that is: all from before this epoch, and all slots that the shard took (rule D7).
+    /// The sequence that a joining replica's disk must hold, however recent it is. It covers all earlier epochs and all
+    /// slots that the shard took (rule D7).
     pub(super) disk_mark: Seq,
     /// The highest sequence that was ever counted as committed in this epoch.
     pub(super) committed: Seq,
@@ -154,7 +159,7 @@ pub(super) struct Books {
 }
 
 impl Books {
-    /// The books of a primary that begins `epoch` with a log that ends at `end`.
+    /// Starts tracking for a primary that begins `epoch` with a log that ends at `end`.
     pub(super) fn open(epoch: ShardEpoch, end: Seq, shard: &Shard, now: Mono) -> Self {
         let replicas = shard.in_sync.iter().map(|(member, boot)| (*member, ReplicaBook::new(*boot, now))).collect();
         Self { epoch, start: end, mark: end, disk_mark: end, committed: Seq(0), adding: None, replicas }
@@ -165,12 +170,14 @@ impl Books {
         self.start
     }
 
-    /// Everything from before this epoch is known to be kept: the former primary can answer what it executed.
+    /// Whether all records from earlier epochs are committed, so that the former primary can reply to the commands that
+    /// it executed.
     pub(super) fn start_is_committed(&self) -> bool {
         self.committed >= self.start
     }
 
-    /// The replicas whose acknowledgement a write needs: the in-sync set, and the one that is being added to it (rules 5 and 6).
+    /// The replicas whose acknowledgement a write needs: the in-sync set, and the one that is being added to it (rules
+    /// 5 and 6).
     pub(super) fn needed<'a>(&'a self, me: Holder, shard: &'a Shard) -> impl Iterator<Item = Holder> + 'a {
         let adding = self.adding.iter().filter(|_| Rule::AdditionNeedsUnion.holds()).map(|adding| adding.replica);
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
@@ -193,24 +200,26 @@ impl Books {
         book.acked.filter(|_| same)
     }
 
-    /// Counts as committed what every needed replica has acknowledged, as far as this member `vouches` for it. To be called under a valid lease only.
+    /// Commits the records that every needed replica has acknowledged, up to this member's own limit `ackable`. Call
+    /// only under a valid lease.
     pub(super) fn count(&mut self, me: Holder, shard: &Shard, end: Seq, vouches: Seq) {
         let held = self.needed(me, shard).map(|replica| self.acked(replica).unwrap_or_default()).min();
         let held = held.map_or(end, |held| held.min(end));
         self.committed = self.committed.max(held.min(vouches));
-        // Reads may see all of it, if the disk here stops.
+        // The mark ignores `ackable`, because reads may return all of these records if the local disk stops.
         self.mark = self.mark.max(held);
     }
 
-    /// Slots are to be taken that came with the log up to `own`. Their writes were acknowledged at the source, so whoever is added from now on must have
-    /// them. A take needs no lease, and without one nothing else raises the mark.
+    /// Raises the marks before the shard takes slots that were imported with the records up to `own`. The source
+    /// acknowledged their writes, so every replica added from now on must have them. `TakeSlots` needs no lease, and
+    /// without a lease nothing else raises the mark.
     pub(super) fn note_take(&mut self, own: Seq) {
         self.mark = self.mark.max(own);
         self.disk_mark = self.disk_mark.max(own);
     }
 
-    /// Whether every needed replica acknowledged this log up to `seq`, in this epoch. One that has acknowledged nothing yet may hold anything: it is
-    /// not taken for one that acknowledged an empty log (rule M3).
+    /// Whether every needed replica acknowledged this log up to `seq`, in this epoch. A replica that has acknowledged
+    /// nothing may hold any data, so it does not count as having acknowledged an empty log (rule M3).
     pub(super) fn all_hold(&self, me: Holder, shard: &Shard, seq: Seq) -> bool {
         self.needed(me, shard).all(|replica| self.acked(replica).is_some_and(|acked| acked >= seq))
     }
@@ -220,7 +229,7 @@ impl Books {
         self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has(seq)))
     }
 
-    /// Whether the replica has a disk, and that is no further behind than `everySecond` allows.
+    /// Whether the replica has a disk that lags no more than `everySecond` allows.
     pub(super) fn disk_keeps_up(&self, replica: Holder, now: Mono) -> bool {
         self.disk(replica).is_some_and(|disk| disk.is_current(now))
     }
@@ -233,7 +242,7 @@ impl Books {
         self.disk(replica).is_some_and(|disk| disk.said.syncs_first)
     }
 
-    /// Whether no needed replica owes an acknowledgement for longer than `span`.
+    /// Whether no needed replica has had an acknowledgement outstanding for longer than `limit`.
     pub(super) fn all_answer_within(&self, me: Holder, shard: &Shard, now: Mono, span: Duration) -> bool {
         self.needed(me, shard).all(|replica| {
             let waiting = self.replicas.get(&replica.member).and_then(|book| book.waiting);
@@ -242,13 +251,14 @@ impl Books {
         })
     }
 
-    /// Takes in an acknowledgement of this epoch. False if the stream is not the replica's present one: nothing is sent on it.
+    /// Records an acknowledgement of this epoch. Returns `false` if `stream` is not the replica's current stream, so
+    /// nothing is being sent on it.
     pub(super) fn ack(&mut self, from: Holder, stream: StreamId, seq: Seq, disk: Option<DiskAck>, now: Mono) -> bool {
         let Some(book) = self.replicas.get_mut(&from.member) else { return false };
         if book.boot != from.boot || book.stream != Some(stream) {
             return false;
         }
-        // A replica that begins to sync first has acknowledged more than its disk has.
+        // When a replica switches to syncing first, its earlier acknowledgements may exceed what its disk has.
         let begins = disk.is_some_and(|said| said.syncs_first) && !book.disk.is_some_and(|disk| disk.said.syncs_first);
         book.acked = book.acked.filter(|_| !begins).max(Some(seq));
         book.disk = disk.map(|said| DiskBook::after(book.disk, said, self.mark, now));
@@ -259,7 +269,7 @@ impl Books {
         true
     }
 
-    /// A replica that gets on with a long record has as much time again.
+    /// Restarts the timeout of a replica that is making progress on a long record.
     pub(super) fn busy(&mut self, from: Holder, stream: StreamId, now: Mono) {
         let book =
             self.replicas.get_mut(&from.member).filter(|book| book.boot == from.boot && book.stream == Some(stream));
@@ -268,8 +278,8 @@ impl Books {
         }
     }
 
-    /// Takes in what a newer ring says about an addition: its version is above the condition, or a newer process of the
-    /// replica was announced (rule 5).
+    /// Updates from a newer ring. A pending addition is decided once the shard's version exceeds the proposal's, or a
+    /// newer process of the replica is announced (rule 5).
     pub(super) fn see(&mut self, ring: &Ring, shard: &Shard, now: Mono) {
         if self.adding.is_some_and(|adding| {
             let superseded =
@@ -284,7 +294,7 @@ impl Books {
         self.replicas.retain(|member, _| ring.members.get(member).is_none_or(ringmaster_ring::Member::is_active));
     }
 
-    /// Notes since when each replica owes an acknowledgement.
+    /// Starts the timeout of each replica that has not acknowledged `end`, unless one is already running.
     pub(super) fn watch(&mut self, end: Seq, now: Mono) {
         for book in self.replicas.values_mut() {
             if book.waiting.is_none() && book.acked.is_none_or(|acked| acked < end) {
@@ -293,7 +303,7 @@ impl Books {
         }
     }
 
-    /// Extends the deadlines of the replicas by the time for which this process did not run.
+    /// Extends the replicas' deadlines by the time for which this process was paused.
     pub(super) fn forgive(&mut self, gap: Duration) {
         for book in self.replicas.values_mut() {
             book.heard_at = book.heard_at.plus(gap);
@@ -307,7 +317,7 @@ impl Books {
         }
     }
 
-    /// The in-sync replicas that cannot stay: restarted, gone, too late, or with a log that does not fit.
+    /// The in-sync replicas to remove: those that restarted, are gone, lag too much, or have a diverged log.
     pub(super) fn to_remove(
         &self,
         me: Holder,
@@ -320,7 +330,7 @@ impl Books {
         in_sync.filter(|replica| replica.member != me.member && !self.may_stay(*replica, ring, now, lag_max)).collect()
     }
 
-    /// Whether a replica follows at present, and would not be removed.
+    /// Whether a replica is connected and is not due for removal.
     pub(super) fn keeps_up(&self, replica: Holder, ring: &Ring, now: Mono, lag_max: Duration) -> bool {
         let book = self.replicas.get(&replica.member).filter(|book| book.boot == replica.boot);
         book.is_some_and(|book| book.stream.is_some()) && self.may_stay(replica, ring, now, lag_max)
@@ -334,13 +344,14 @@ impl Books {
             Some(book) if book.boot == replica.boot => {
                 !book.must_leave && !book.is_late(now, lag_max) && !book.disk.is_some_and(|disk| disk.holds_up())
             }
-            // A newer process of this member follows: the one in the set is gone, or soon will be.
+            // A newer process of this member has subscribed, so the one in the in-sync set is gone or soon will be.
             Some(_) => false,
             None => true,
         }
     }
 
-    /// Only where a test dropped the rule that a removal counts once it is seen committed: these count no more from now on.
+    /// Used only when a test disables `Rule::RemovalSeenCommitted`: stops waiting for these replicas before their
+    /// removal commits.
     pub(super) fn count_as_removed(&mut self, replicas: &[Holder]) {
         for replica in replicas {
             if let Some(book) = self.replicas.get_mut(&replica.member) {
@@ -349,7 +360,7 @@ impl Books {
         }
     }
 
-    /// Withdraws an addition whose replica is not good any more. Returns whether another may begin.
+    /// Withdraws the pending addition if its replica no longer qualifies. Returns whether a new addition may begin.
     pub(super) fn review_addition(&mut self, ring: &Ring, now: Mono, lag_max: Duration, timeout: Duration) -> bool {
         let Some(adding) = self.adding else { return true };
         if !Rule::AdditionHasNoTimeout.holds() && now.since(adding.since) > timeout {
@@ -360,8 +371,11 @@ impl Books {
         false
     }
 
-    /// What the ring is asked for about the addition. A replica that syncs first is behind by a sync for as long as the mark moves. So it is chosen by what
-    /// it holds in memory. From then on writes wait for it, the mark stands, and it is proposed once it has acknowledged that.
+    /// The change to propose for the pending addition.
+    ///
+    /// A replica that syncs first stays one sync behind while the mark advances, so it is chosen by the data in its
+    /// memory. From then on writes wait for it and the mark stops. The addition is proposed once the replica has
+    /// acknowledged the mark.
     pub(super) fn addition(&self) -> Option<ShardChange> {
         let Adding { replica, withdrawn, is_early, .. } = self.adding?;
         if withdrawn {
@@ -371,8 +385,8 @@ impl Books {
         (!waits).then_some(ShardChange::Add(replica))
     }
 
-    /// Chooses a replica to add: it acknowledged everything up to the mark, in this epoch, under the boot that it announced
-    /// (rules 3 and 4), and would not be removed again at once.
+    /// Chooses a replica to add. It must have acknowledged the mark in this epoch, under its announced boot (rules 3
+    /// and 4), and must not be due for immediate removal.
     pub(super) fn begin_addition(
         &mut self,
         shard_id: ShardId,

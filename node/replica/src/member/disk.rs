@@ -1,7 +1,7 @@
-//! A member's own disk: what it held at the start, how far it has come since, and what may therefore be acknowledged.
+//! Tracks a member's own disk: its contents at startup, how far it is synced, and so which records may be acknowledged.
 //!
-//! In: what the thread that writes the files says. Out: the claim that is announced, the [`DiskDuty`] of that thread, and limits for
-//! acknowledgements and commits. Rules D1 to D9 are those of "Disks" in `docs/internals/protocol.md`.
+//! From the storage thread's reports, it derives the disk claim to announce, that thread's [`DiskDuty`], and limits for
+//! acknowledgements and commits. Rules D1 to D9 are under "Disks" in `docs/internals/protocol.md`.
 
 use std::time::Duration;
 
@@ -14,35 +14,37 @@ use super::{Held, MemberCore, Output};
 use crate::Mono;
 use crate::time::millis;
 
-/// With `everySecond`, a primary hands over once a write has waited so long for its disk.
+/// With `everySecond`, a primary hands over once a write has stayed unsynced for this long.
 const UNSYNCED_MAX: Duration = Duration::from_secs(3);
-/// A disk that writes have waited for so many times `copyLagMs` counts as stopped: its thread cannot say so from within a call.
+/// A disk counts as stopped once writes have waited this many times `copyLagMs` for it. The storage thread cannot
+/// report that while it is blocked in a system call.
 const LAGS_TO_HANG: u32 = 5;
 
-/// What the thread that writes the files has to go by.
+/// Instructions for the storage thread, which writes the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskDuty {
-    /// The in-sync set names no earlier boot of this member, and never will again. Until then the files stay as they were found (rule D2).
+    /// The files may be modified: the in-sync set names no earlier boot of this member, and never will again (rule D2).
     pub may_change: bool,
-    /// Rises whenever the data is dropped or a walk begins: files of another lineage are of no use.
+    /// Incremented whenever the data is discarded or a full sync begins. Files of another lineage are useless.
     pub lineage: u64,
-    /// The data is that of a log, and no part of a walk.
+    /// The data matches a log, and is not a partial full sync.
     pub is_whole: bool,
-    /// Somebody waits for [`Input::Synced`](super::Input::Synced).
+    /// Sync promptly, because replies or a slot import are waiting for [`Input::Synced`](super::Input::Synced).
     pub is_urgent: bool,
-    /// The disk has all that this process acknowledged, and will have all that it acknowledges: see [`DiskBoot::is_complete`].
+    /// The disk has all that this process acknowledged, and will have all that it acknowledges: see
+    /// [`DiskBoot::is_complete`].
     pub is_complete: bool,
 }
 
-/// What a replica tells its primary of its disk, with each acknowledgement.
+/// The disk status that a replica sends to its primary with each acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskAck {
-    /// How far the data in its memory goes.
+    /// The last sequence in the replica's memory.
     pub held: Seq,
-    /// How far its disk goes. None while that holds no whole copy under this boot.
+    /// The last sequence on its disk. `None` while the disk holds no full copy under this boot.
     pub synced: Option<Seq>,
     pub is_stopped: bool,
-    /// It acknowledges only what is synced.
+    /// The replica acknowledges only synced records.
     pub syncs_first: bool,
 }
 
@@ -50,15 +52,15 @@ pub struct DiskAck {
 pub(super) struct OwnDisk {
     sync: SyncMode,
     lasts: bool,
-    /// None while the files are read.
+    /// `None` while the files are being loaded.
     claim: Option<DiskClaim>,
     may_change: bool,
     lineage: u64,
     synced: Option<Seq>,
     is_stopped: bool,
     is_hung: bool,
-    /// Where the log ended when this process began to sync first: with `always` once the ring knows of disks (rule D3), and otherwise once every copy
-    /// of the shard was asked to end (rule D9).
+    /// The log's end when this process began to sync before acknowledging. With `always`, that is once the ring's
+    /// feature level supports disks (rule D3). Otherwise it is once every copy of the shard is terminating (rule D9).
     syncs_first_from: Option<Seq>,
     /// A sequence that is not synced, and since when.
     waiting: Option<(Seq, Mono)>,
@@ -85,8 +87,8 @@ impl OwnDisk {
 }
 
 impl MemberCore {
-    /// The same for a member that keeps its data on a disk, too. It takes no part before [`Input::Loaded`](super::Input::Loaded).
-    /// `lasts`: see [`DiskClaim::lasts`].
+    /// Configures a member that also stores its data on disk. It is inactive until
+    /// [`Input::Loaded`](super::Input::Loaded). For `lasts`, see [`DiskClaim::lasts`].
     #[must_use]
     pub fn with_disk(self, sync: SyncMode, lasts: bool) -> Self {
         let disk = OwnDisk {
@@ -110,14 +112,14 @@ impl MemberCore {
         self.disk.as_ref().is_some_and(|disk| disk.claim.is_none())
     }
 
-    /// What this process announces of its disk.
+    /// The description of its disk that this process announces to the ring.
     #[must_use]
     pub fn disk_claim(&self) -> Option<DiskClaim> {
         let OwnDisk { claim, lasts, .. } = self.disk.as_ref()?;
         claim.clone().or(Some(DiskClaim { lasts: *lasts, is_loading: true, ..DiskClaim::default() }))
     }
 
-    /// None without a disk.
+    /// The current instructions for the storage thread. `None` without a disk.
     #[must_use]
     pub fn disk_duty(&self) -> Option<DiskDuty> {
         let disk = self.disk.as_ref()?;
@@ -131,7 +133,8 @@ impl MemberCore {
         })
     }
 
-    /// The [lineage](DiskDuty::lineage) of the data and its log, unless it is part of a walk or is being dropped.
+    /// The data's [lineage](DiskDuty::lineage) and log. `None` without a disk, during a full sync, or while the data is
+    /// being discarded.
     #[must_use]
     pub fn whole(&self) -> Option<(u64, Held)> {
         let lineage = self.disk.as_ref()?.lineage;
@@ -161,7 +164,7 @@ impl MemberCore {
         }
     }
 
-    /// The data is about to be another: what the disk has says nothing of it.
+    /// Starts a new lineage because the data is about to be replaced. Earlier syncs no longer count.
     pub(super) fn begin_lineage(&mut self) {
         if let Some(disk) = &mut self.disk {
             disk.lineage = disk.lineage.saturating_add(1);
@@ -171,11 +174,11 @@ impl MemberCore {
         }
     }
 
-    /// Notes what the ring and the time mean for the disk.
+    /// Updates the disk's state from the ring and the current time.
     pub(super) fn mind_disk(&mut self, ring: &Ring, now: Mono) {
         let Some(disk) = &mut self.disk else { return };
         let shard = ring.shards.get(&self.shard_id);
-        // An earlier boot may still enter the set until this one is announced.
+        // An earlier boot may still join the in-sync set until the current boot is announced.
         let is_announced = ring.members.get(&self.me.member).is_some_and(|member| member.boot() == Some(self.me.boot));
         let names_earlier =
             shard.and_then(|shard| shard.in_sync.get(&self.me.member)).is_some_and(|boot| *boot != self.me.boot);
@@ -196,23 +199,23 @@ impl MemberCore {
         let is_asked = matches!(self.end, Some(End::Asked(_)));
         let may_close = is_asked && disk.synced.is_some() && !disk.is_stopped && ring.settings.acks == Acks::InSync;
         let closes = may_close && shard.is_some_and(|shard| all_end(ring, shard, self.me));
-        // An older primary would never find a replica in sync that is always behind by a sync.
+        // A primary of an older version would never add a replica that is always one sync behind.
         if ring.has(Feature::Storage) && (disk.sync == SyncMode::Always || closes) {
             disk.syncs_first_from.get_or_insert(end);
         }
     }
 
-    /// Whether the data has to stay as it was loaded, because the shard may yet go on from it (rule D2).
+    /// Whether the data must stay as it was loaded, because the shard may still recover from it (rule D2).
     pub(super) fn disk_stands(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| !disk.may_change)
     }
 
-    /// Whether nothing is acknowledged or answered here before it is synced.
+    /// Whether this member syncs records before it acknowledges them or replies to clients.
     pub(super) fn syncs_first(&self) -> bool {
         self.disk.as_ref().is_some_and(OwnDisk::syncs_first)
     }
 
-    /// How much of the log this process may vouch for, to its primary or to clients (rule D3).
+    /// The highest sequence that this process may acknowledge, to its primary or to clients (rule D3).
     pub(super) fn vouched(&self, rule: Rule) -> Seq {
         match &self.disk {
             Some(disk) if disk.syncs_first() && rule.holds() => self.log.end.min(disk.synced.unwrap_or_default()),
@@ -226,12 +229,12 @@ impl MemberCore {
         Some(DiskAck { held: self.log.end, synced, is_stopped, syncs_first: disk.syncs_first() })
     }
 
-    /// Whether the disk has the log up to `seq`, or there is none.
+    /// Whether the disk has the log up to `seq`. Always true without a disk.
     pub(super) fn is_on_disk(&self, seq: Seq) -> bool {
         self.disk.as_ref().is_none_or(|disk| disk.has(seq))
     }
 
-    /// Whether no write could be answered here, since it would never be synced.
+    /// Whether writes must be refused, because they would never be synced.
     pub(super) fn disk_refuses_writes(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && (disk.is_stopped || disk.is_hung))
     }
@@ -241,8 +244,8 @@ impl MemberCore {
         self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && disk.is_hung)
     }
 
-    /// The handover that a primary asks for whose disk has stopped or is late. Otherwise its writes would wait, or a disk that is far behind might
-    /// be the last in the set.
+    /// The handover that a primary proposes when its disk has stopped or lags. Otherwise its writes would wait, or its
+    /// outdated disk might become the last one in the in-sync set.
     pub(super) fn hand_over_for_disk(&self, ring: &Ring, shard: &Shard, now: Mono) -> Option<ShardChange> {
         let disk = self.disk.as_ref()?;
         let books = self.books.as_ref().filter(|_| self.is_primary(shard) && !ring.is_superseded(self.me))?;
@@ -264,7 +267,7 @@ impl MemberCore {
     }
 }
 
-/// Whether `me` is in sync, and every process that is was asked to end or is gone.
+/// Whether `me` is in sync, and every in-sync process is terminating or gone.
 fn all_end(ring: &Ring, shard: &Shard, me: Holder) -> bool {
     let ends = |holder: Holder| {
         ring.is_superseded(holder) || ring.members.get(&holder.member).is_some_and(|member| member.leaving)

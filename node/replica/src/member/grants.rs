@@ -1,6 +1,6 @@
-//! Leases from replicas, at both ends: a primary holds them, and a replica grants them and watches its primary.
+//! Leases from replicas, on both sides: a primary holds grants, and a replica gives them and monitors its primary.
 //!
-//! Rules L1 to L12 are those of `docs/internals/leases.md`.
+//! Rules L1 to L12 are in `docs/internals/leases.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use super::{GrantRequest, MemberCore, Output, StreamId, Suspicion};
 use crate::Mono;
 use crate::time::millis;
 
-/// A primary renews its long lease after this part of it: every 10 s.
+/// A primary renews its long lease after the lease's length divided by this: every 10 s.
 const PARTS_TO_RENEW: u32 = 9;
-/// If that fails, it tries again every second.
+/// A failed renewal is retried every second.
 const PARTS_TO_RETRY: u32 = 90;
-/// In the last 5 s, a primary that cannot reach the leader is replaced by one that can.
+/// In the last 5 s of its long lease, a primary that cannot reach the leader is replaced by one that can.
 const PARTS_IN_RESERVE: u32 = 18;
 
 #[derive(Debug, Default)]
 pub(super) struct Grants {
-    /// [`Ring::is_self_sufficient`], by the newest ring.
+    /// [`Ring::is_self_sufficient`] for this shard, according to the newest ring.
     pub(super) is_self_sufficient: bool,
     /// As primary: the end of each replica's grant.
     held: BTreeMap<(ShardEpoch, Holder), Mono>,
@@ -40,7 +40,7 @@ impl MemberCore {
         Self { long_lease, ..self }
     }
 
-    /// What a primary sends to each replica that follows its log, at least four times per lease.
+    /// The grant request that a primary sends to each replica that follows its log, at least four times per lease.
     #[must_use]
     pub fn grant_request(&self, now: Mono) -> Option<GrantRequest> {
         let (ring, shard) =
@@ -72,18 +72,20 @@ impl MemberCore {
         Some(LeaseTerms { length, long: self.long_lease, drift_ppm: self.drift_ppm })
     }
 
-    /// A process that was ever asked to end has withdrawn for good (rule L10).
+    /// A process that was ever asked to terminate has withdrawn from grants permanently (rule L10).
     fn has_withdrawn(&self, ring: &Ring) -> bool {
         (self.end.is_some() && Rule::LeavingEndsGrants.holds()) || ring.is_superseded(self.me)
     }
 
-    /// Tells the ring that this process has withdrawn, so that nobody has to outwait the long lease once it is gone.
+    /// The command that reports this process's withdrawal to the ring, so that the leader need not wait out the long
+    /// lease once the process is gone.
     pub(super) fn tell_withdrawal(&self, ring: &Ring, shard: &Shard) -> Option<Command> {
         let matters = self.end.is_some() && ring.may_have_long_lease(shard) && shard.holds(self.me);
         (matters && !shard.leases.withdrawn.contains(&self.me)).then_some(Command::EndGrants(self.me))
     }
 
-    /// The end of the lease for the epoch that this process served last, from whichever source (rule L1).
+    /// When the lease of the last epoch that this process served expires, whether it came from the leader or the
+    /// replicas (rule L1).
     pub(super) fn lease_until(&self, shard: &Shard) -> Mono {
         self.books.as_ref().map_or(Mono::ZERO, |books| self.lease.until(books.epoch).max(self.granted_until(shard)))
     }
@@ -107,7 +109,8 @@ impl MemberCore {
         *until = terms.end(asked_at, now).max(*until);
     }
 
-    /// Whether the grants may soon end, or the shard is about to need a commit.
+    /// Whether the primary needs short leases from the leader: its replicas' grants may soon expire, or the shard is
+    /// about to need a ring commit.
     fn needs_leader(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let is_steady = self.books.as_ref().is_some_and(|books| books.is_steady(self.me, shard));
         let is_healthy = self.grants.is_self_sufficient && self.is_primary(shard) && is_steady;
@@ -152,7 +155,7 @@ impl MemberCore {
         }
     }
 
-    /// Reports a suspect primary to the leader, which does not watch a self-sufficient shard by itself.
+    /// Reports a suspect primary to the leader, which does not monitor self-sufficient shards itself.
     pub(super) fn watch_primary(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         if !self.grants.is_self_sufficient || self.is_mine(shard) || !shard.holds(self.me) {
             self.grants.healthy_at = now;

@@ -1,8 +1,8 @@
-//! As the target of slot moves: the streams from the sources, and the proposal to take the slots.
+//! The target's side of a slot migration: the streams from the sources, and the proposal to take the slots.
 //!
-//! What comes is written to this shard's own log, so that its replicas hold it, too, and the next primary goes on from there. Once the source has
-//! released the slots and the in-sync set holds them, the ring is asked to give them to this shard. Rules M1 to M10 are those of "Slot moves" in
-//! `docs/internals/protocol.md`.
+//! Incoming data is written to this shard's own log, so that its replicas hold it too and the next primary can resume
+//! the import. Once the source has released the slots and the in-sync set holds them, the primary proposes `TakeSlots`.
+//! Rules M1 to M10 are under "Slot moves" in `docs/internals/protocol.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,17 +15,17 @@ use ringmaster_ring::{
 use super::{AfterPublish, MemberCore, MoveStart, Output, StreamId};
 use crate::Mono;
 
-/// The first pause after a stream failed. The source's slots may be frozen, so it must not be long.
+/// The first backoff after a stream fails. It is short because the source's slots may be frozen.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// How long an unanswered request stands. A source that is about to serve answers once it does.
+/// How long to wait for the answer to a stream request. A source that is about to serve answers only once it serves.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Since when.
+    /// The stream was requested at this time.
     Asked(Mono),
-    /// The source begins with a walk, and the slots were not emptied for it yet.
+    /// The source starts with a scan, and the slots have not been emptied for it yet.
     ToEmpty,
     Open,
 }
@@ -38,16 +38,17 @@ struct Stream {
     stage: Stage,
 }
 
-/// Up to where this shard's log has the source's.
+/// How much of the source's log has been imported into this shard's log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Imported {
     pub(super) position: Position,
     pub(super) is_whole: bool,
-    /// This shard's record that brought it.
+    /// The sequence of the local record that imported `position`.
     pub(super) own: Seq,
 }
 
-/// The source serves the slots no more since its record `last`, while its shard is at this epoch and version.
+/// The source's release: it stopped serving the slots after record `last`. Valid while its shard has this epoch and
+/// version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Released {
     pub(super) epoch: ShardEpoch,
@@ -55,33 +56,35 @@ pub(super) struct Released {
     pub(super) last: Position,
 }
 
-/// Slots on their way here.
+/// An incoming slot migration.
 #[derive(Debug)]
 struct Import {
     begun: RingEpoch,
     from: ShardId,
     stream: Option<Stream>,
-    /// What came on the present stream. The data's own notes say what is there of earlier ones: a piece that did not fit has made it void.
+    /// Progress on the current stream only. Progress from earlier streams is read from the import state stored with the
+    /// data, because a chunk that failed to apply invalidates it.
     imported: Option<Imported>,
     released: Option<Released>,
-    /// This shard's record that had brought everything when the release came. Later ones only say how far the source's log has gone, and never end.
+    /// The local record that had completed the import when the release arrived. Later records only track the source's
+    /// log position, and never stop arriving.
     released_with: Option<Seq>,
     again_at: Mono,
     pause: Duration,
 }
 
-/// A proposal to take slots, of which it is not known whether it will pass (rule M6).
+/// A `TakeSlots` proposal whose outcome is not known yet (rule M6).
 #[derive(Clone, Copy, Debug)]
 struct Take {
     slots: SlotRange,
     from: ShardCondition,
     to: ShardCondition,
-    /// This shard's record that brought the last of them.
+    /// The local record that imported the last data of the slots.
     own: Seq,
 }
 
 impl Take {
-    /// Whether it has passed or cannot pass any more.
+    /// Whether the proposal has committed or can no longer commit.
     fn is_decided(&self, ring: &Ring) -> bool {
         [self.from, self.to]
             .iter()
@@ -89,16 +92,16 @@ impl Take {
     }
 }
 
-/// What a member knows as the target of moves.
+/// A member's state as the target of slot migrations.
 #[derive(Debug, Default)]
 pub(super) struct Target {
     imports: BTreeMap<SlotRange, Import>,
-    /// One at a time: its commit ends all others of this shard.
+    /// At most one at a time, because its commit invalidates every other `TakeSlots` of this shard.
     take: Option<Take>,
 }
 
 impl Target {
-    /// The slots that this member asked to take.
+    /// The slots of the pending `TakeSlots` proposal.
     pub(super) fn taking(&self) -> Option<SlotRange> {
         self.take.map(|take| take.slots)
     }
@@ -128,13 +131,13 @@ impl Import {
         }
     }
 
-    /// What came on the stream counts no more: the next one says what is there.
+    /// Drops the stream and its progress. The next stream reports how far the import is.
     fn end_stream(&mut self) -> Option<Stream> {
         (self.imported, self.released) = (None, None);
         self.stream.take()
     }
 
-    /// The next attempt waits, longer each time.
+    /// Delays the next attempt with exponential backoff.
     fn wait(&mut self, now: Mono) {
         self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
         self.again_at = now.plus(self.pause);
@@ -177,7 +180,7 @@ impl MemberCore {
         }
     }
 
-    /// Does everything for the moves to this shard that the facts allow.
+    /// Advances all incoming slot migrations.
     pub(super) fn take_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         if !self.is_primary(shard) {
             return self.import_no_more(after);
@@ -203,12 +206,12 @@ impl MemberCore {
         }
     }
 
-    /// Keeps the stream that a move needs.
+    /// Opens, restarts or advances the stream of one incoming migration.
     fn import(&mut self, wanted: &SlotMove, ring: &Ring, now: Mono, after: &mut AfterPublish) {
         let SlotMove { slots, from, begun, .. } = *wanted;
         let Some(source) = ring.shards.get(&from) else { return };
         let import = self.target.imports.entry(slots).or_insert_with(|| Import::new(begun, from));
-        // It was frozen under that version, and is no more.
+        // A release is void once the source's version has risen, because that ends the freeze.
         import.released =
             import.released.filter(|released| released.version >= source.version || !Rule::TakeNamesSource.holds());
         if let Some(Stream { source: of, epoch, stage, .. }) = import.stream {
@@ -222,7 +225,7 @@ impl MemberCore {
         }
         let may_pass = self.target.take.is_some_and(|take| take.slots == slots);
         match &mut import.stream {
-            // While the slots may become this shard's, what it holds of them stays (rule M6).
+            // The imported data must not be emptied while `TakeSlots` may still commit (rule M6).
             Some(stream) if stream.stage == Stage::ToEmpty => {
                 if !may_pass || !Rule::ImportStandsWhileTaking.holds() {
                     stream.stage = Stage::Open;
@@ -240,7 +243,8 @@ impl MemberCore {
         }
     }
 
-    /// The slots that can be taken now: the source has stopped them, and every in-sync copy here holds all that it had (rules M1, M4 and D8).
+    /// The next slots that can be taken: the source has released them, and every in-sync copy of this shard holds all
+    /// their data (rules M1, M4 and D8).
     fn next_take(&self, ring: &Ring, shard: &Shard) -> Option<Take> {
         let to = ring.condition(self.shard_id).filter(|_| ring.has_its_copies(self.shard_id))?;
         let has_disks = ring.members_of(self.shard_id).any(|(_, member)| member.has_disk());
@@ -254,7 +258,8 @@ impl MemberCore {
         })
     }
 
-    /// Whether a take of slots that came with the record `own` would have to wait for no replica and no disk.
+    /// Whether all needed replicas and disks hold record `own`, so that taking the slots imported up to it need not
+    /// wait.
     #[must_use]
     pub fn copies_hold(&self, own: Seq) -> bool {
         let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
@@ -268,12 +273,12 @@ impl MemberCore {
         is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())
     }
 
-    /// The proposal that is open. It is repeated until the ring shows what became of it.
+    /// The pending `TakeSlots` proposal. It is repeated until the ring shows its outcome.
     pub(super) fn open_take(&self) -> Option<Command> {
         self.target.take.map(|Take { slots, from, to, own: _ }| Command::TakeSlots { slots, from, to })
     }
 
-    /// Ends this side of every move. What was taken in stays in the log, for the next primary.
+    /// Stops all imports. The imported data stays in the log, for the next primary.
     pub(super) fn import_no_more(&mut self, after: &mut AfterPublish) {
         let Target { imports, take: _ } = std::mem::take(&mut self.target);
         for (_, mut import) in imports {
@@ -282,7 +287,7 @@ impl MemberCore {
     }
 }
 
-/// Whether a log that is known through `position` has the record `last`.
+/// Whether a log that was imported through `position` includes the record `last`.
 fn reaches(position: Position, last: Position) -> bool {
     position >= last || (position.seq >= last.seq && !Rule::ImportMatchesByEpoch.holds())
 }

@@ -1,4 +1,4 @@
-//! What goes into a [`MemberCore`](super::MemberCore) and what comes out of it.
+//! The inputs and outputs of a [`MemberCore`](super::MemberCore).
 
 use std::sync::Arc;
 
@@ -10,27 +10,27 @@ use serde::{Deserialize, Serialize};
 use super::{DiskAck, Held};
 use crate::{GateState, History, Mono};
 
-/// One request for a lease, unique in its process.
+/// Identifies a lease request. Unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct AskId(pub u64);
 
-/// One attempt of a replica to follow its primary. Numbered by the replica, so unique together with its boot id. Everything
-/// that travels on the stream carries it, so that nothing of a former attempt is taken for this one's.
+/// Identifies one attempt of a replica to follow its primary. The replica assigns it, so it is unique together with the
+/// replica's boot id. Every message on the stream carries it, so that messages of an earlier attempt are recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StreamId(pub u64);
 
-/// A primary asks a replica for a grant. It is also the primary's sign of life.
+/// A primary's request for a grant from a replica. It also serves as the primary's heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantRequest {
-    /// By the primary's clock. The replica sends it back.
+    /// The time of the request on the primary's clock. The replica echoes it.
     pub asked_at: Mono,
     /// The primary needs the ring's leader, and gets no lease from it.
     pub is_stuck: bool,
 }
 
-/// An in-sync replica tells the leader that its primary is silent or stuck, or that their stream is broken.
+/// An in-sync replica's report to the leader that its primary is silent or stuck, or that their stream is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspicion {
     pub shard: ShardId,
@@ -42,25 +42,25 @@ pub struct Suspicion {
 /// Where a stream begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamStart {
-    /// With the log record after this one: the replica's log is a beginning of the primary's.
+    /// With the log record after this one, because the replica's log is a prefix of the primary's.
     After(Seq),
-    /// With a walk over all data, then the log: what the replica has is of no use.
+    /// With a full sync: a scan of all data, then the log. The replica's data is discarded.
     Walk,
 }
 
-/// Where the stream of a slot move begins.
+/// Where the stream of a slot migration begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveStart {
-    /// The target goes on with what it took in so far: the source's log follows after this position, and the walk where it is not done.
+    /// The target resumes its import. The source sends its log after this position, and the rest of an unfinished scan.
     After(Position),
-    /// With a walk over the slots, which the target empties first.
+    /// With a scan of the slots, which the target empties first.
     Walk,
 }
 
-/// Whose the slots are, for the threads that serve. What is in neither list belongs to another shard.
+/// Slot ownership, for the serving threads. A slot that is in neither list belongs to another shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotShares {
-    /// The ring that says so.
+    /// The epoch of the ring from which these lists were derived.
     pub ring: RingEpoch,
     pub served: Vec<SlotRange>,
     /// Requests wait: the slots are about to leave this shard, or to become its own.
@@ -72,55 +72,58 @@ pub struct SlotShares {
 pub enum RefuseReason {
     /// This member is not the primary of that epoch.
     NotPrimary,
-    /// The replica would have to discard what it has, and it is, or believes to be, in the in-sync set: it keeps its data
-    /// until the primary has taken it out (rule 2).
+    /// The replica would have to discard its data, but is in the in-sync set or believes that it is. It keeps its data
+    /// until the primary has removed it from the set (rule 2).
     MustLeave,
     /// The replica is retired or unknown to the ring.
     NotWanted,
 }
 
-/// What happened. Inputs of one stream come in the order of that stream.
+/// An event for a member. The inputs of one stream must arrive in that stream's order.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A ring document. Older ones than the newest known are ignored.
+    /// A ring document. It is ignored unless it is newer than the known one.
     Ring(Arc<Ring>),
-    /// Time went on: at [`MemberCore::next_deadline`](super::MemberCore::next_deadline), and at least every eighth of a
-    /// lease unless the member is idle.
+    /// A timer tick. Send one at [`MemberCore::next_deadline`](super::MemberCore::next_deadline), and at least every
+    /// eighth of a lease unless the member is idle.
     Tick,
     /// As primary: the log now ends here. Monotone; may lag behind the data path.
     LogEnd(Seq),
-    /// What [`Output::AskLease`] asked for. Late and unknown ones are ignored; a refusal needs no input.
+    /// The leader granted an [`Output::AskLease`] request. Late and unknown grants are ignored. A refusal needs no
+    /// input.
     LeaseGranted {
         ask: AskId,
-        /// Every other grant on the shard is over (rule 10).
+        /// Every other grant on the shard has expired (rule 10).
         prev_over: bool,
         /// The leader granted the long lease, too.
         is_long: bool,
     },
     /// As replica: the primary asks for a grant.
     GrantAsked { stream: StreamId, request: GrantRequest },
-    /// As primary: what [`Output::SendGrant`] said at a replica.
+    /// As primary: a replica's [`Output::SendGrant`] has arrived.
     Granted { from: Holder, epoch: ShardEpoch, asked_at: Mono },
-    /// The process was asked to end: ask the ring for a replacement.
+    /// The process was asked to terminate, and requests a replacement from the ring.
     Leave,
     /// Withdraws [`Input::Leave`].
     Stay,
 
-    /// The files are read, and the data is `held`. Before this is given in, all of it is synced and the disk names this process, unless that fails.
-    /// It names it as complete only with `sync: always`, and if an earlier boot is: the ring knows of disks then.
+    /// The files are loaded, and `held` describes their log. Before this input, the driver syncs them and records this
+    /// boot on the disk, unless that fails. The boot is recorded as complete only with `sync: always` and if an earlier
+    /// boot is complete, which proves that the ring supports disks.
     Loaded {
         held: Held,
         /// As in [`DiskClaim`](ringmaster_ring::DiskClaim).
         boots: Vec<DiskBoot>,
         written_ms: u64,
     },
-    /// The disk names this process, and holds the data of this [lineage](super::DiskDuty::lineage) up to `seq`. That stays so while the lineage does.
+    /// The disk lists this boot and holds the data of this [lineage](super::DiskDuty::lineage) up to `seq`. That
+    /// remains true until the lineage changes.
     Synced { lineage: u64, seq: Seq },
-    /// Nothing is written to the disk any more, until the next [`Input::Synced`].
+    /// The disk accepts no more writes, until the next [`Input::Synced`].
     DiskStopped,
 
-    /// A replica wants to follow. `kept_after` and `log_end` are the shell's, read from the log when the request came:
-    /// records after `kept_after` can still be read, and `log_end` is the last.
+    /// A replica requests a stream. The I/O driver reads `kept_after` and `log_end` from the log when the request
+    /// arrives: records after `kept_after` are still readable, and `log_end` is the last one.
     Subscribe {
         stream: StreamId,
         from: Holder,
@@ -128,30 +131,32 @@ pub enum Input {
         epoch: ShardEpoch,
         /// The replica's last record; 0:0 if it has none.
         last: Position,
-        /// The replica has seen itself outside the in-sync set in this epoch, or has nothing.
+        /// The replica has seen itself outside the in-sync set in this epoch, or has no data.
         may_discard: bool,
         kept_after: Seq,
         log_end: Seq,
     },
-    /// A replica is in the middle of a record that takes long to send or to apply: it is not late with it, nor with what follows.
+    /// A replica is working on a record that takes long to send or apply. It does not count as late for that record or
+    /// the following ones.
     Busy { stream: StreamId, from: Holder },
     /// A replica's stream broke, was closed by the replica, or could not be served from the log any more.
     ReplicaLost { stream: StreamId, from: Holder },
-    /// A replica holds everything up to `seq`, said in `epoch`.
+    /// A replica acknowledges, in `epoch`, that it holds all records up to `seq`.
     Ack { stream: StreamId, from: Holder, epoch: ShardEpoch, seq: Seq },
-    /// The same from a replica that has a disk.
+    /// Like [`Input::Ack`], from a replica that has a disk.
     AckWithDisk { stream: StreamId, from: Holder, epoch: ShardEpoch, seq: Seq, disk: DiskAck },
-    /// After [`Output::Barrier`]: nothing runs under the old gate any more, and the log ends at `end` for good.
+    /// Answers [`Output::Barrier`]: no command runs under the old gate state any more, and `end` is the log's final
+    /// end.
     Barrier { end: Seq },
 
     /// The primary opened the stream that [`Output::Follow`] asked for.
     Accepted { stream: StreamId, epoch: ShardEpoch, start: StreamStart },
-    /// The primary did not open it. The stream is over.
+    /// The primary refused to open the stream.
     Refused { stream: StreamId, reason: RefuseReason },
-    /// The stream broke, or could not be opened. It is over.
+    /// The stream broke, or could not be opened.
     StreamLost { stream: StreamId },
-    /// Log records came, all of `entry_epoch`. They may be applied only when [`Output::Apply`] says so. Not given in
-    /// during a walk: see [`Output::Walk`].
+    /// Log records arrived, all written in `entry_epoch`. They may be applied only after [`Output::Apply`]. Not used
+    /// during a full sync: see [`Output::BeginScan`].
     Records {
         stream: StreamId,
         /// The epoch under which the primary sends.
@@ -159,23 +164,25 @@ pub enum Input {
         entry_epoch: ShardEpoch,
         first: Seq,
         last: Seq,
-        /// What the primary counts as committed.
+        /// The primary's committed sequence.
         committed: Seq,
     },
-    /// The primary is there. Sent at least three times per `failover_after_ms`, to every replica and during walks too, and
-    /// at once when `committed` has moved and nothing else says so: a former primary answers by it.
+    /// The primary's heartbeat. It is sent to every replica at least three times per `failover_after_ms`, also during a
+    /// full sync. It is also sent at once when `committed` advances and no other message carries it, because a former
+    /// primary's replies wait for that value.
     Heartbeat { stream: StreamId, epoch: ShardEpoch, end: Seq, committed: Seq },
     /// The records up to `last` are applied, as [`Output::Apply`] allowed.
     Applied { last: Position },
-    /// The walk is done: this member's data is that of a log with this history, up to `end`.
+    /// The full sync is complete: this member's data matches a log with this history, up to `end`.
     WalkDone { stream: StreamId, epoch: ShardEpoch, end: Position, history: History },
-    /// The data is dropped, as [`Output::Discard`] said.
+    /// Answers [`Output::Discard`]: the data has been dropped.
     Discarded,
-    /// The former primary has sent its last record and serves no more (rule 7).
+    /// The former primary has sent its last record and no longer serves (rule 7).
     Release { stream: StreamId, epoch: ShardEpoch, last: Position },
 
-    // ---- as the source of a slot move
-    /// The target's primary asks for the slots. Answered by [`Output::OpenMove`] or [`Output::RefuseMove`], perhaps later.
+    // ---- as the source of a slot migration
+    /// The target's primary asks for the slots. Answered by [`Output::OpenMove`] or [`Output::RefuseMove`], perhaps
+    /// later.
     MoveAsked {
         stream: StreamId,
         from: Holder,
@@ -185,74 +192,80 @@ pub enum Input {
         begun: RingEpoch,
         /// The epoch of this shard, as the target knows it.
         epoch: ShardEpoch,
-        /// Up to where the target has this shard's log; none if it has nothing for this move.
+        /// How far the target has imported this shard's log. `None` if it has no data for this migration.
         at: Option<Position>,
         /// As in [`Input::Subscribe`].
         kept_after: Seq,
         log_end: Seq,
     },
-    /// How far the target has come. `is_close`: the walk is done, what the target lacks is little, and no long script runs here.
+    /// The target's progress. `is_close` means that the scan is done, the target has nearly caught up, and no long
+    /// script is running on the source.
     MoveReached { stream: StreamId, from: Holder, is_close: bool },
     /// The stream broke, or could not be served from the log any more.
     MoveLost { stream: StreamId, from: Holder },
-    /// After [`Output::Freeze`]: nothing runs in parked slots any more, and what ran there is in the log up to `end`.
+    /// Answers [`Output::Freeze`]: no command runs in the parked slots any more, and their writes are in the log up to
+    /// `end`.
     Frozen { end: Seq },
 
-    // ---- as the target of a slot move
+    // ---- as the target of a slot migration
     /// The source opened the stream that [`Output::Import`] asked for.
     ImportAccepted { stream: StreamId, start: MoveStart },
-    /// The data now has the source's log up to `position`, whose epoch is that of its record. Given in once after a start with
-    /// [`MoveStart::After`], too.
+    /// The source's log has been imported up to `position`, which carries the epoch of that record. Also sent once
+    /// after a start with [`MoveStart::After`].
     Imported {
         stream: StreamId,
         position: Position,
-        /// The walk is done.
+        /// The scan of the slots is complete.
         is_whole: bool,
-        /// This shard's record that brought it, or a later one.
+        /// The local record that imported `position`, or a later one.
         own: Seq,
     },
-    /// The source serves the slots no more since its log's record `last`, which came before this, in this epoch and version of its shard.
+    /// The source stopped serving the slots after its record `last`, which it sent before this message. The release is
+    /// valid for this epoch and version of its shard.
     MoveReleased { stream: StreamId, epoch: ShardEpoch, version: Version, last: Position },
-    /// The source refused, or the stream broke. It is over.
+    /// The source refused the stream, or the stream broke.
     ImportLost { stream: StreamId },
 
-    /// The answer to [`Output::Empty`]. Not done: the gate did not permit it, and it is asked for again if it is still needed.
+    /// Answers [`Output::Empty`]. `is_done` is false if the gate did not permit the write. The output is then repeated
+    /// if it is still needed.
     Emptied { is_done: bool },
 }
 
-/// What to do, in this order.
+/// An action for the I/O driver. Actions must be performed in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Send this to the ring's leader. It may get lost; another follows.
+    /// Send this lease request to the ring's leader. It may be lost, because it is repeated.
     AskLease {
         ask: AskId,
         shard: ShardId,
         epoch: ShardEpoch,
         holder: Holder,
     },
-    /// Send this to the ring's leader. It may get lost; another follows.
+    /// Send this report to the ring's leader. It may be lost, because it is repeated.
     Suspect(Suspicion),
-    /// Answer a [`GrantRequest`] on the stream that brought it.
+    /// Answer a [`GrantRequest`] on the stream on which it arrived.
     SendGrant {
         stream: StreamId,
         to: Holder,
         epoch: ShardEpoch,
         asked_at: Mono,
     },
-    /// Propose this to the ring. What became of it is seen in the ring alone (rule 5); while it is still wanted it is
-    /// proposed again.
+    /// Propose this command to the ring. Only the ring shows its outcome (rule 5). The proposal is repeated while it is
+    /// still needed.
     Propose(Command),
-    /// New state for the serving threads. After [`Output::Serve`] and before [`Output::Barrier`] and [`Output::Propose`] of the same call.
+    /// Publish this state to the serving threads. Within one call, it comes after [`Output::Serve`] and before
+    /// [`Output::Barrier`] and [`Output::Propose`].
     Publish(GateState),
 
-    /// Serve: the log goes on after `start` with records of `epoch`.
+    /// Start serving: the log continues after `start` with records of `epoch`.
     Serve {
         epoch: ShardEpoch,
         start: Position,
     },
-    /// Take and release every lane once, then give in [`Input::Barrier`].
+    /// Lock and release every lane once, then report [`Input::Barrier`].
     Barrier,
-    /// Open the stream to a replica, on the connection on which it asked. Any earlier stream to this member is replaced.
+    /// Open the stream to a replica, on the connection on which it asked. Any earlier stream to this member is
+    /// replaced.
     OpenStream {
         stream: StreamId,
         to: Holder,
@@ -268,7 +281,7 @@ pub enum Output {
         stream: StreamId,
         to: Holder,
     },
-    /// Send the replica every record up to `last` under `epoch`, on the stream it has, then the release.
+    /// Send the replica every record up to `last` under `epoch`, on its existing stream, and then the release.
     Release {
         stream: StreamId,
         to: Holder,
@@ -276,8 +289,8 @@ pub enum Output {
         last: Position,
     },
 
-    /// Connect to `primary` and send it a `Subscribe` of these values. Replaces the stream followed so far: nothing
-    /// more of that one is applied or given in. Ends with [`Input::Accepted`], [`Input::Refused`] or
+    /// Connect to `primary` and send it a `Subscribe` with these values. This replaces the current stream, whose
+    /// remaining messages must not be applied or reported. Answered by [`Input::Accepted`], [`Input::Refused`] or
     /// [`Input::StreamLost`].
     Follow {
         stream: StreamId,
@@ -286,39 +299,41 @@ pub enum Output {
         last: Position,
         may_discard: bool,
     },
-    /// Close the stream followed so far: nothing more of it is applied or given in.
+    /// Close the current stream. Its remaining messages must not be applied or reported.
     Unfollow {
         stream: StreamId,
     },
-    /// Begin to apply the walk of this stream: its pieces and the filtered records between them, which are the shell's
-    /// business until [`Input::WalkDone`]. The data is empty now.
+    /// Start applying this stream's full sync: the scan's chunks and the filtered records between them. The I/O driver
+    /// handles them on its own until [`Input::ScanDone`]. The data is empty at this point.
     Walk {
         stream: StreamId,
     },
-    /// Apply these records, which the last [`Input::Records`] described, then give in [`Input::Applied`].
+    /// Apply these records, which the last [`Input::Records`] described, then report [`Input::Applied`].
     Apply {
         stream: StreamId,
         first: Seq,
         last: Seq,
     },
-    /// Tell the primary that this member holds everything up to `seq`.
+    /// Acknowledge to the primary that this member holds all records up to `seq`.
     SendAck {
         stream: StreamId,
         to: Holder,
         epoch: ShardEpoch,
         seq: Seq,
-        /// With this it arrives as [`Input::AckWithDisk`]. None below the level of [`Feature::Storage`](ringmaster_ring::Feature::Storage).
+        /// If set, the primary receives [`Input::AckWithDisk`]. `None` below the level of
+        /// [`Feature::Storage`](ringmaster_ring::Feature::Storage).
         disk: Option<DiskAck>,
     },
-    /// Drop all data and reset the log to nothing, then give in [`Input::Discarded`].
+    /// Drop all data and empty the log, then report [`Input::Discarded`].
     Discard,
 
-    /// Whose the slots are, before [`Output::Publish`] of the same call. Not said below the level of
-    /// [`Feature::SlotMoves`](ringmaster_ring::Feature::SlotMoves): the shard's own slots are served then.
+    /// Update slot ownership. Comes before [`Output::Publish`] of the same call. Not emitted below the level of
+    /// [`Feature::SlotMoves`](ringmaster_ring::Feature::SlotMoves), where a shard simply serves its own slots.
     Slots(SlotShares),
 
-    // ---- as the source of a slot move
-    /// Open the stream to the target, on the connection on which it asked. Any earlier stream of these slots is replaced.
+    // ---- as the source of a slot migration
+    /// Open the stream to the target, on the connection on which it asked. Any earlier stream of these slots is
+    /// replaced.
     OpenMove {
         stream: StreamId,
         to: Holder,
@@ -333,7 +348,7 @@ pub enum Output {
         stream: StreamId,
         to: Holder,
     },
-    /// Take and release every lane once, then give in [`Input::Frozen`]. After [`Output::Slots`] of the same call.
+    /// Lock and release every lane once, then report [`Input::Frozen`]. Comes after [`Output::Slots`] of the same call.
     Freeze,
     /// Send the target the log up to `last`, then the release.
     ReleaseMove {
@@ -345,29 +360,32 @@ pub enum Output {
         last: Position,
     },
 
-    // ---- as the target of a slot move. What these write, and [`Output::Empty`], may be written only while this member serves in the epoch in
-    // which they came: the permit has to ask that under the lanes.
-    /// Connect to the primary of the source and ask it for the slots, from where the data's own notes of this move say. Waits until the task of
-    /// an earlier stream of these slots has ended. Ends with [`Input::ImportLost`], unless [`Output::StopImport`] comes first.
+    // ---- as the target of a slot migration
+    // These actions, and [`Output::Empty`], may write only while this member serves the epoch in which they were
+    // emitted. The write permit must check that while the lanes are locked.
+    /// Connect to the source's primary and request the slots, starting from the import position stored with the data.
+    /// First wait for the task of any earlier stream of these slots to exit. Ends with [`Input::ImportLost`], unless
+    /// [`Output::StopImport`] comes first.
     Import {
         stream: StreamId,
         slots: SlotRange,
         begun: RingEpoch,
         from: ShardId,
         source: Holder,
-        /// Of the source's shard.
+        /// The epoch of the source's shard.
         epoch: ShardEpoch,
     },
     StopImport {
         stream: StreamId,
     },
-    /// After a start with [`MoveStart::Walk`]: empty the slots, and take in what comes. Nothing is taken in before.
+    /// After a start with [`MoveStart::Walk`]: empty the slots, then apply the incoming data. None may be applied
+    /// earlier.
     BeginImport {
         stream: StreamId,
     },
 
-    /// Drop what there is in these slots, by records, and note there that the ring of this epoch was known. Then give in [`Input::Emptied`],
-    /// also where there was nothing.
+    /// Delete all data in these slots through log records, which carry the ring epoch `ring`. Then report
+    /// [`Input::Emptied`], even if the slots were already empty.
     Empty {
         slots: Vec<SlotRange>,
         ring: RingEpoch,

@@ -1,4 +1,4 @@
-//! The leases that a primary holds from the ring's leader. Each runs from when the primary asked.
+//! The leases that a primary holds from the ring's leader. Each one starts when the primary sent its request.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use ringmaster_ring::{Rule, ShardEpoch};
 use super::AskId;
 use crate::Mono;
 
-/// How many requests are remembered. An answer to an older one is worth nothing: newer ones run longer.
+/// How many pending requests are remembered. Grants of older ones are useless, because newer ones expire later.
 const ASKS_MAX: usize = 16;
 
-/// A request under way.
+/// A pending lease request.
 #[derive(Clone, Copy, Debug)]
 struct Ask {
     id: AskId,
@@ -29,7 +29,7 @@ pub(super) struct Lease {
     last_ask: u64,
     /// None if the next request is due at once.
     asked_at: Option<Mono>,
-    /// The epoch in which the leader said that every other grant is over.
+    /// The epoch in which the leader confirmed that every other grant has expired.
     previous_over_in: Option<ShardEpoch>,
 }
 
@@ -52,12 +52,12 @@ impl Lease {
         self.previous_over_in == Some(epoch)
     }
 
-    /// Ask at the next opportunity.
+    /// Makes the next request due immediately.
     pub(super) fn ask_at_once(&mut self) {
         self.asked_at = None;
     }
 
-    /// A request for a lease of `epoch`, if one is due.
+    /// Starts a request for a lease in `epoch`, unless the last request is less than `interval` old.
     pub(super) fn ask(&mut self, epoch: ShardEpoch, now: Mono, every: Duration) -> Option<AskId> {
         if self.asked_at.is_some_and(|at| now.since(at) < every) {
             return None;
@@ -72,7 +72,8 @@ impl Lease {
         Some(id)
     }
 
-    /// The request `id` was granted. It counts for the epoch that it named, from when it was sent.
+    /// Records that request `id` was granted. The lease applies to the requested epoch, and starts when the request was
+    /// sent.
     pub(super) fn granted(&mut self, id: AskId, prev_over: bool, is_long: bool, now: Mono, terms: LeaseTerms) {
         let Some(index) = self.asks.iter().position(|ask| ask.id == id) else { return };
         let Some(ask) = self.asks.remove(index) else { return };
@@ -89,7 +90,7 @@ impl Lease {
     }
 }
 
-/// What a grant is worth.
+/// The parameters that determine how long a grant is valid.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseTerms {
     pub(super) length: Duration,
@@ -103,7 +104,8 @@ impl LeaseTerms {
         if Rule::LeaseRunsFromAsk.holds() { asked_at.min(now) } else { now }.plus(self.usable())
     }
 
-    /// The length of a lease by this member's clock, so that it ends before the grant does by the leader's.
+    /// The lease length on this member's clock, reduced by the drift so that it expires before the grant does on the
+    /// leader's clock.
     fn usable(&self) -> Duration {
         if !Rule::LeaseAllowsForDrift.holds() {
             return self.length;

@@ -1,8 +1,9 @@
-//! A process that was asked to end: it asks for its replacement, and serves until another member has taken its place.
+//! Graceful termination: the process requests a replacement, and serves until another member has taken over.
 //!
-//! An operator makes the replacement, and has the shard handed over once that is in sync. The process cannot see when it will be killed: mostly
-//! after ten minutes, on some machines after fifteen seconds. So a primary that nobody hands over in time does it by itself, to a replica that
-//! is there. It goes on as a replica of the new primary, and so the shard keeps its copies for as long as the process lives.
+//! Normally the operator creates the replacement and starts a handover once it is in sync. But the process cannot know
+//! when it will be killed: usually after ten minutes, on some machines after fifteen seconds. So if the operator does
+//! not act in time, the primary hands over to an existing replica by itself. It continues as a replica of the new
+//! primary, so the shard keeps its copies for as long as the process lives.
 
 use std::time::Duration;
 
@@ -12,29 +13,30 @@ use super::MemberCore;
 use crate::Mono;
 use crate::time::millis;
 
-/// How long a primary that was asked to end leaves the handover to an operator. The shortest periods of grace are 10 s, at a node's shutdown, and
-/// 15 s, on some spot instances: the ring may need a new leader within them first.
+/// How long a terminating primary waits for the operator to start the handover. The shortest grace periods are 10 s at
+/// a node shutdown and 15 s on some spot instances, and the ring may first need to elect a new leader in that time.
 const OPERATOR_FIRST: Duration = Duration::from_secs(3);
-/// How long ago a new member must have joined the in-sync set before it takes over in this way. Clients need a while to learn of a new member. An
-/// operator waits for that and then hands over: it comes first here as well, unless it is gone.
+/// How long a new member must have been in the in-sync set before a terminating primary hands over to it. Clients need
+/// time to discover a new member. The operator waits for that and then hands over, so it still acts first unless it is
+/// down.
 const KNOWN_AFTER: Duration = Duration::from_secs(20);
-/// The same with TLS, where an operator also waits until DNS knows the new member's name.
+/// The discovery delay with TLS, where the operator also waits until the new member's name resolves in DNS.
 const KNOWN_OVER_TLS_AFTER: Duration = Duration::from_secs(45);
-/// A replica that was in sync when the primary was asked to end takes over within this time, however new it is. Most pods that are in a hurry
-/// have 30 s.
+/// A replica that was in sync when the primary began to terminate takes over within this time, however new it is. Most
+/// short grace periods are 30 s.
 const ANY_REPLICA_AFTER: Duration = Duration::from_secs(25);
 
-/// What the process was told about its end.
+/// The state of a request to terminate this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// It was asked to end, at this time.
+    /// Termination was requested at this time.
     Asked(Mono),
-    /// That was withdrawn.
+    /// The request was withdrawn.
     Withdrawn,
 }
 
 impl MemberCore {
-    /// Tells the ring whether this process is to end, until it knows.
+    /// The command that reports whether this process is terminating. `None` once the ring is up to date.
     pub(super) fn tell_end(&self, ring: &Ring) -> Option<Command> {
         let leaving = matches!(self.end?, End::Asked(_));
         let member = ring.members.get(&self.me.member).filter(|member| member.boot() == Some(self.me.boot))?;
@@ -42,7 +44,7 @@ impl MemberCore {
         (member.leaving != leaving).then(|| command(self.me))
     }
 
-    /// The handover that a primary asks for by itself, once it has waited for an operator.
+    /// The handover that a terminating primary proposes itself, once it has waited long enough for the operator.
     pub(super) fn hand_over(&self, ring: &Ring, shard: &Shard, now: Mono) -> Option<ShardChange> {
         let Some(End::Asked(at)) = self.end else { return None };
         let is_due = now.since(at) >= OPERATOR_FIRST && shard.pending_from.is_none();
@@ -52,14 +54,15 @@ impl MemberCore {
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
         let able =
             in_sync.filter(|replica| !ring.differs(replica.member) && self.may_take_over(*replica, ring, at, now));
-        // As an operator chooses: rather one that stays, and of those the one whose node serves the fewest shards.
+        // Choose as the operator does: prefer a replica that is not being replaced, then the one whose node serves the
+        // fewest shards.
         let to = able.min_by_key(|replica| {
             (ring.spare_of(replica.member).is_some(), primaries_beside(ring, replica.member), replica.member)
         })?;
         Some(ShardChange::Handover { to })
     }
 
-    /// A replica that leaves, too, is no help: nobody knows which of the two is killed first.
+    /// A replica that is also leaving does not qualify, because either of the two could be killed first.
     fn may_take_over(&self, replica: Holder, ring: &Ring, asked_at: Mono, now: Mono) -> bool {
         let (Some(books), Some(member)) = (&self.books, ring.members.get(&replica.member)) else { return false };
         let joined_at = self.joined_at.get(&replica.member).copied().flatten();
@@ -71,7 +74,7 @@ impl MemberCore {
     }
 }
 
-/// How many shards are served on the node of `member`, as far as the ring knows where its members are.
+/// How many primaries run on the same Kubernetes node as `member`, according to the ring's placement data.
 fn primaries_beside(ring: &Ring, member: MemberId) -> usize {
     let node_of = |id: MemberId| ring.members.get(&id).map(|member| &member.placement.node);
     ring.shards.values().filter(|shard| node_of(shard.primary.member) == node_of(member)).count()

@@ -1,4 +1,4 @@
-//! What a member holds: a log up to some record, part of a walk, or nothing.
+//! Tracks which data a member holds: a log up to some record, a partial full sync, or nothing.
 
 use std::collections::VecDeque;
 
@@ -7,14 +7,14 @@ use ringmaster_ring::{Position, Seq, ShardEpoch};
 use super::Held;
 use crate::History;
 
-/// Whether the data is that of a log.
+/// Whether the member's data matches a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Data {
-    /// It is what the log says, up to its end.
+    /// The data reflects the log up to its end.
     Whole,
-    /// Some of a walk: of no use, unless the walk ends well.
+    /// Part of a full sync. Useless unless that sync completes.
     Partial,
-    /// The shell was told to drop it, and has not said that it did.
+    /// The I/O driver was asked to drop the data, and has not confirmed it yet.
     Discarding,
 }
 
@@ -50,16 +50,16 @@ impl Log {
         self.data == Data::Whole && self.end == Seq(0)
     }
 
-    /// Everything that was allowed is applied.
+    /// Whether every allowed record has been applied.
     pub(super) fn is_quiet(&self) -> bool {
         self.arriving.is_empty()
     }
 
-    /// Whether these records follow those that were allowed so far.
+    /// Whether these records directly follow those that were allowed so far.
     pub(super) fn continues_with(&self, epoch: ShardEpoch, first: Seq, last: Seq) -> bool {
         let (before, before_epoch) = match self.arriving.back() {
             Some(arriving) => (arriving.last, arriving.epoch),
-            // Not the last epoch of the history: one that was served without a record is in there, too.
+            // Not `history.last_epoch()`, which may be an epoch that this member served without writing a record.
             None => (self.end, self.position().epoch),
         };
         first == before.next() && last >= first && epoch >= before_epoch
@@ -69,7 +69,7 @@ impl Log {
         self.arriving.push_back(Arriving { epoch, first, last });
     }
 
-    /// The records up to `last` are applied.
+    /// Marks the records up to `last` as applied.
     pub(super) fn applied(&mut self, last: Seq) {
         while let Some(arriving) = self.arriving.front().copied().filter(|arriving| arriving.first <= last) {
             self.history.begin(arriving.epoch, arriving.first);

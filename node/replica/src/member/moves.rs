@@ -1,9 +1,9 @@
-//! As the source of slot moves: the streams to the targets, the freeze, the release.
+//! The source's side of a slot migration: the streams to the targets, the freeze and the release.
 //!
-//! A primary gives slots away in four steps. It sends them to the target's primary. Once the target lacks little, it freezes them: requests
-//! wait. Once its own in-sync set holds everything that ran there, it releases them. Then the ring gives them to the target, and requests are sent
-//! there. Until that commit the slots are its own: whatever fails on the way, it serves them again. Rules M1 to M10 are those of "Slot moves" in
-//! `docs/internals/protocol.md`.
+//! A primary migrates slots in four steps. It sends their data to the target's primary. Once the target has nearly
+//! caught up, it freezes them, and requests wait. Once its own in-sync set holds all their writes, it releases them.
+//! Then the ring assigns them to the target, and requests are redirected. Until that commit the source owns the slots,
+//! and resumes serving them after any failure. Rules M1 to M10 are under "Slot moves" in `docs/internals/protocol.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,21 @@ use super::{AfterPublish, MemberCore, MoveStart, Output, StreamId};
 use crate::Mono;
 use crate::time::millis;
 
-/// After so long a source asks the ring to end its freeze. Twice as long after each freeze in vain, so that a slow ring does not keep the move
-/// from ending, up to so many times.
+/// After this long, a source asks the ring to end its freeze. The timeout doubles after each failed freeze, up to
+/// [`FREEZE_DOUBLINGS_MAX`] times, so that a slow ring cannot keep the migration from finishing.
 const FREEZE_FIRST: Duration = Duration::from_millis(50);
 const FREEZE_DOUBLINGS_MAX: u32 = 2;
-/// The same where the target's disks have to sync before it takes the slots.
+/// The limit on doublings when the target's disks have to sync before it takes the slots.
 const FREEZE_DOUBLINGS_WITH_DISKS_MAX: u32 = 4;
-/// The pause after a freeze in vain. Twice as long after each, up to so many times.
+/// The backoff after a failed freeze. It doubles after each failure, up to [`BACKOFF_DOUBLINGS_MAX`] times.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_DOUBLINGS_MAX: u32 = 5;
-/// Replicas that owe an acknowledgement for longer would make clients wait for the release.
+/// No freeze starts while a replica's acknowledgement is outstanding for longer, because clients would wait for the
+/// release.
 const PROMPT: Duration = Duration::from_millis(20);
 
-/// A target's request for slots. It is kept until it can be answered: this member may be about to serve, or know an older ring.
+/// A target's request for slots. It is queued until it can be answered, because this member may be about to serve or
+/// have an older ring.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     pub(super) stream: StreamId,
@@ -46,41 +48,42 @@ struct Giving {
     stream: StreamId,
     to: Holder,
     begun: RingEpoch,
-    /// What the target lacks is little.
+    /// The target has nearly caught up.
     is_close: bool,
     /// When these slots were frozen last.
     frozen_at: Mono,
 }
 
-/// Slots that this member does not serve, although they are its shard's.
+/// Slots that this member's shard still owns, but that it has stopped serving for a migration.
 #[derive(Clone, Copy, Debug)]
 struct Freeze {
     slots: SlotRange,
-    /// The freeze is over once the shard has another one (rule M2).
+    /// The freeze ends once the shard's epoch or version differs from these (rule M2).
     epoch: ShardEpoch,
     version: Version,
     since: Mono,
-    /// The last record that may be of these slots. None while commands may still run there.
+    /// The last record that can affect these slots. `None` while commands may still be running in them.
     end: Option<Seq>,
     released_on: Option<StreamId>,
 }
 
-/// What a member knows as the source of moves.
+/// A member's state as the source of slot migrations.
 #[derive(Debug, Default)]
 pub(super) struct Source {
     asked: BTreeMap<SlotRange, Asked>,
     giving: BTreeMap<SlotRange, Giving>,
-    /// One at a time: the commit that ends one ends all of its shard.
+    /// At most one at a time, because the commit that ends one freeze ends all freezes of the shard.
     freeze: Option<Freeze>,
-    /// [`Output::Freeze`] was not answered yet. What answers it says nothing of a later freeze, so none begins before.
+    /// An [`Output::Freeze`] is unanswered. Its answer would not cover a later freeze, so no new freeze starts
+    /// meanwhile.
     is_stopping: bool,
-    /// So many freezes in a row ended without the slots being taken.
+    /// How many consecutive freezes ended without the target taking the slots.
     in_vain: u32,
     again_at: Mono,
 }
 
 enum Decision {
-    /// It cannot be answered yet.
+    /// The request cannot be answered yet.
     Keep,
     Refuse,
     Open(MoveStart),
@@ -91,14 +94,14 @@ impl Source {
         !self.giving.is_empty()
     }
 
-    /// The slots that requests have to wait for.
+    /// The frozen slots, whose requests have to wait.
     pub(super) fn frozen(&self, now: Mono) -> Option<SlotRange> {
         let freeze = self.freeze.filter(|_| Rule::FreezeBeforeTake.holds())?;
         let is_over = !Rule::FreezeEndsByVersion.holds() && now.since(freeze.since) > FREEZE_FIRST;
         (!is_over).then_some(freeze.slots)
     }
 
-    /// Only where a test dropped the rule that they are emptied after they were taken.
+    /// The released slots, but only when a test disables the rule that slots are emptied after `TakeSlots` commits.
     pub(super) fn emptied_early(&self) -> Option<SlotRange> {
         let released = self.freeze.filter(|freeze| freeze.released_on.is_some())?;
         (!Rule::EmptyAfterTake.holds()).then_some(released.slots)
@@ -106,7 +109,7 @@ impl Source {
 }
 
 impl MemberCore {
-    /// Takes in a request, unless the same process has asked anew since.
+    /// Queues a target's request, unless the same process has sent a newer one.
     pub(super) fn on_move_asked(&mut self, slots: SlotRange, asked: Asked, after: &mut AfterPublish) {
         let Asked { stream, from, .. } = asked;
         let waiting = self.source.asked.get(&slots).filter(|other| other.from == from).map(|other| other.stream);
@@ -130,7 +133,7 @@ impl MemberCore {
         self.source.giving.retain(|_, giving| (giving.stream, giving.to) != (stream, from));
     }
 
-    /// Nothing runs any more in slots that were frozen when [`Output::Freeze`] came.
+    /// Called once no command is running in the slots that were frozen when [`Output::Freeze`] was emitted.
     pub(super) fn on_frozen(&mut self, end: Seq) {
         self.source.is_stopping = false;
         if self.executing || self.draining {
@@ -141,11 +144,11 @@ impl MemberCore {
         }
     }
 
-    /// Does everything for the moves away from this shard that the facts allow.
+    /// Advances all outgoing slot migrations.
     pub(super) fn give_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         self.end_freeze(shard, now);
         if ring.moves.iter().all(|moved| moved.from != self.shard_id) {
-            // What held up a move that was given up says nothing of the next one.
+            // Failures of an aborted migration must not delay the next one.
             self.source.in_vain = 0;
         }
         self.close_moves(Some((ring, shard)), after);
@@ -154,7 +157,7 @@ impl MemberCore {
         self.release_slots(shard, after);
     }
 
-    /// A freeze ends with the version of its shard, and only with that (rule M2).
+    /// Ends the freeze when the shard's version has changed, and only then (rule M2).
     fn end_freeze(&mut self, shard: &Shard, now: Mono) {
         let Some(freeze) = self.source.freeze else { return };
         if self.is_primary(shard) && (freeze.epoch, freeze.version) == (shard.epoch, shard.version) {
@@ -170,7 +173,8 @@ impl MemberCore {
         }
     }
 
-    /// Closes the streams of moves that are over, or whose target has another primary. All of them where this member serves no shard.
+    /// Closes the streams of migrations that have ended or whose target has a new primary. Closes all of them if this
+    /// member is not serving.
     pub(super) fn close_moves(&mut self, served: Option<(&Ring, &Shard)>, after: &mut AfterPublish) {
         let served = served.filter(|(_, shard)| self.is_primary(shard));
         self.source.giving.retain(|slots, giving| {
@@ -214,7 +218,8 @@ impl MemberCore {
         if !self.is_mine(shard) || !ring.moves.contains(&wanted) {
             return Decision::Refuse;
         }
-        // The ring known here may be behind the target's. If it is not, the target soon hears that it was deposed, and hangs up.
+        // The local ring may be older than the target's. Otherwise the requester soon learns that it was deposed, and
+        // disconnects.
         if !self.is_primary(shard) || ring.shards.get(&to).is_none_or(|target| target.primary != from) {
             return Decision::Keep;
         }
@@ -226,7 +231,7 @@ impl MemberCore {
         Decision::Open(known.map_or(MoveStart::Walk, MoveStart::After))
     }
 
-    /// Freezes the slots of one move, where it is likely to end within moments: clients wait meanwhile.
+    /// Freezes the slots of one migration, if it is likely to finish within moments. Clients wait during the freeze.
     fn freeze_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         let Source { asked: _, giving, freeze, is_stopping, in_vain: _, again_at } = &self.source;
         let is_idle = giving.is_empty() || freeze.is_some() || *is_stopping || now < *again_at;
@@ -248,17 +253,17 @@ impl MemberCore {
         after.freeze = true;
     }
 
-    /// Whether nothing is in sight that would end a freeze, or make it long.
+    /// Whether nothing foreseeable would abort a freeze or prolong it.
     fn may_freeze(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let Some(books) = self.books.as_ref().filter(|_| self.is_primary(shard)) else { return false };
-        // A commit alone ends the freeze, and the ring's lease was renewed lately only if the ring has a leader.
+        // Only a ring commit ends a freeze. A recently renewed lease shows that the ring has a leader.
         let lease = millis(ring.settings.lease_ms);
         let has_leader = self.lease.is_valid(shard.epoch, now.plus(lease / 2));
         let answer = books.all_answer_within(self.me, shard, now, PROMPT) || !Rule::ReleaseNeedsCopies.holds();
         has_leader && shard.pending_from.is_none() && books.adding.is_none() && answer
     }
 
-    /// Releases frozen slots once every in-sync copy holds all that ran there (rule M3).
+    /// Releases frozen slots once every in-sync copy holds all their writes (rule M3).
     fn release_slots(&mut self, shard: &Shard, after: &mut AfterPublish) {
         let (Some(books), Some(freeze)) = (&self.books, &mut self.source.freeze) else { return };
         let (Some(end), Some(giving)) = (freeze.end, self.source.giving.get(&freeze.slots)) else { return };
@@ -276,8 +281,9 @@ impl MemberCore {
         }
     }
 
-    /// What ends a freeze that takes too long: a change that only raises the shard's version. The target's primary is in no in-sync set of this
-    /// shard. Like each change of a shard it names a version, so it does nothing if it comes late.
+    /// The change that ends a freeze which takes too long. It removes the target's primary, which is never in this
+    /// shard's in-sync set, so it only raises the shard's version. Like every shard change it is conditional on a
+    /// version, so it has no effect if it arrives late.
     pub(super) fn end_of_freeze(&self, ring: &Ring, now: Mono) -> Option<ShardChange> {
         let freeze = self.source.freeze.filter(|_| Rule::FreezeEndsByVersion.holds())?;
         let to = ring.moves.iter().find(|other| other.slots == freeze.slots)?.to;
@@ -288,7 +294,7 @@ impl MemberCore {
         (now.since(freeze.since) > patience).then_some(ShardChange::Remove(target))
     }
 
-    /// Ends this side of every move.
+    /// Stops all outgoing migrations.
     pub(super) fn give_no_more(&mut self, after: &mut AfterPublish) {
         self.source.freeze = None;
         self.close_moves(None, after);

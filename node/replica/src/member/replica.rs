@@ -1,4 +1,4 @@
-//! A replica: whom it follows, what it takes, and when it drops what it has.
+//! A member's behaviour as replica: which primary it follows, which records it accepts, and when it discards its data.
 
 use ringmaster_ring::{Feature, Holder, Member, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
@@ -9,7 +9,7 @@ use crate::time::millis;
 use crate::{History, Mono};
 
 impl MemberCore {
-    /// Keeps the stream that the ring asks for, and no other.
+    /// Maintains a stream to the primary that the ring names, and closes any other.
     pub(super) fn follow_primary(
         &mut self,
         ring: &Ring,
@@ -35,7 +35,7 @@ impl MemberCore {
             return;
         }
         if self.log.data == Data::Partial {
-            // Part of a walk is of no use, and nothing of it was acknowledged.
+            // A partial full sync is useless, and none of it was acknowledged.
             return self.discard(after, out);
         }
         let Some(primary) = target else { return };
@@ -53,7 +53,8 @@ impl MemberCore {
             .then_some(whom)
     }
 
-    /// Outside the in-sync set in this epoch, by its own view, or with nothing to lose (rule 2).
+    /// Whether this replica may discard its data: it has seen itself outside the in-sync set in this epoch, or has no
+    /// data (rule 2).
     fn may_discard(&self, shard: &Shard, epoch: ShardEpoch) -> bool {
         let outside = shard.epoch == epoch && !shard.holds(self.me);
         outside || self.log.is_empty() || !Rule::NoDiscardInSet.holds()
@@ -65,7 +66,7 @@ impl MemberCore {
         }
     }
 
-    /// Ends a stream that brought what it should not have.
+    /// Closes a stream that delivered an unexpected message.
     fn give_up_stream(&mut self, now: Mono, out: &mut Vec<Output>) {
         self.unfollow(out);
         self.follow.over(now);
@@ -107,7 +108,7 @@ impl MemberCore {
         }
     }
 
-    /// From now on nothing of an older epoch counts here.
+    /// Accepts `epoch`, after which this member rejects all older epochs.
     fn accept_epoch(&mut self, epoch: ShardEpoch, out: &mut Vec<Output>) {
         if epoch > self.accepted {
             self.accepted = epoch;
@@ -120,7 +121,8 @@ impl MemberCore {
     pub(super) fn on_refused(&mut self, id: StreamId, reason: RefuseReason, now: Mono) {
         if self.follow.heard(id, now).is_some() {
             match reason {
-                // A later ring hurries the next attempt: it names another primary, or takes this member out of the set.
+                // A newer ring cancels the backoff: it may name another primary, or remove this member from the in-sync
+                // set.
                 RefuseReason::NotPrimary | RefuseReason::MustLeave | RefuseReason::NotWanted => self.follow.over(now),
             }
         }
@@ -176,7 +178,7 @@ impl MemberCore {
         }
     }
 
-    /// Tells the primary how far this member has come, in the epoch of the stream.
+    /// Sends the primary an acknowledgement of this member's progress, under the stream's epoch.
     pub(super) fn acknowledge(&self, out: &mut Vec<Output>) {
         if let Some(stream) = self.follow.stream.filter(|stream| stream.stage == Stage::Following) {
             let (to, epoch, seq) = (stream.primary, stream.epoch, self.vouched(Rule::AcksFollowSync));
@@ -222,7 +224,8 @@ impl MemberCore {
         out.push(Output::Walk { stream });
     }
 
-    /// Notes the release of a former primary. It may come before this member has seen the handover in the ring, and counts once it has.
+    /// Records a former primary's release. It may arrive before this member sees the handover in the ring, and takes
+    /// effect only then.
     pub(super) fn on_release(&mut self, id: StreamId, epoch: ShardEpoch, last: Position, now: Mono) {
         if let Some(stream) = self.follow.heard(id, now)
             && stream.carries(epoch)
@@ -231,12 +234,13 @@ impl MemberCore {
         }
     }
 
-    /// The highest sequence held here that the primary counts as committed (rules 8 and 15).
+    /// The highest local sequence that the primary has reported as committed (rules 8 and 15).
     pub(super) fn replica_mark(&self) -> Seq {
         if Rule::FormerAnswersByMark.holds() { self.primary_mark.min(self.log.end) } else { self.log.end }
     }
 
-    /// Until when READONLY reads are answered here: in sync, and the primary of this epoch was heard lately.
+    /// Until when this replica may answer READONLY reads. It must be in sync, and have a recent message from this
+    /// epoch's primary.
     pub(super) fn fresh_until(&self, ring: &Ring, shard: &Shard) -> Mono {
         let stream = self.follow.stream.filter(|stream| stream.stage == Stage::Following);
         match stream {

@@ -6,8 +6,8 @@ use super::books::ReplicaBook;
 use super::{DiskAck, MemberCore, Output, RefuseReason, StreamId, StreamStart};
 use crate::Mono;
 
-/// A replica's request for a stream. It is kept until it can be answered: the successor in a handover accepts its replicas
-/// the moment it serves.
+/// A replica's request for a stream. It is queued until it can be answered, so that a handover's successor accepts its
+/// replicas the moment it starts to serve.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Subscription {
     pub(super) stream: StreamId,
@@ -20,14 +20,15 @@ pub(super) struct Subscription {
 
 /// What to do with a request for a stream.
 enum Decision {
-    /// It cannot be answered yet.
+    /// The request cannot be answered yet.
     Keep,
     Refuse(RefuseReason),
     Open(StreamStart),
 }
 
 impl MemberCore {
-    /// Answers the requests for streams that can be answered, and releases the shard once it is drained.
+    /// Answers the queued stream requests that can be decided, and sends the handover release once running commands
+    /// have finished.
     pub(super) fn tend_streams(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         self.close_streams_of_frozen(shard, out);
         for subscription in self.subscriptions.values().copied().collect::<Vec<_>>() {
@@ -53,7 +54,7 @@ impl MemberCore {
         self.release(shard, out);
     }
 
-    /// Takes in a request, unless the same process has asked anew since.
+    /// Queues a replica's request, unless the same process has sent a newer one.
     pub(super) fn subscribe(&mut self, wanted: Subscription, out: &mut Vec<Output>) {
         let Subscription { stream, from, .. } = wanted;
         let waiting = self.subscriptions.get(&from.member).filter(|s| s.from == from).map(|s| s.stream);
@@ -73,7 +74,7 @@ impl MemberCore {
         }
         match ring.members.get(&from.member) {
             Some(member) if member.is_active() && member.shard == Some(self.shard_id) => {
-                // The ring known here may be behind the replica's.
+                // The local ring may be older than the replica's.
                 if epoch > shard.epoch || member.boot() != Some(from.boot) {
                     return Decision::Keep;
                 }
@@ -105,10 +106,12 @@ impl MemberCore {
         }
     }
 
-    /// From where a replica goes on. One whose acknowledgement counts may not discard: it has to leave first (rule 2).
+    /// Decides where a replica's stream starts. A replica whose acknowledgements are needed must leave the in-sync set
+    /// before a full sync (rule 2).
     fn decide_start(&self, wanted: &Subscription, needed: bool, has_usage: bool) -> Decision {
         let may_walk = wanted.may_discard && !needed;
-        // The whole log would give an empty replica the same keys, but only a walk says which of them are in use.
+        // Replaying the whole log would give an empty replica the same keys, but only a full sync carries their usage
+        // hints.
         let prefers_walk = has_usage && may_walk && wanted.last.seq == Seq(0) && self.log.end > Seq(0);
         if self.fits(wanted) && !prefers_walk {
             Decision::Open(StreamStart::After(wanted.last.seq))
@@ -119,7 +122,7 @@ impl MemberCore {
         }
     }
 
-    /// Whether the replica's log is a beginning of this one, and what follows can still be read.
+    /// Whether the replica's log is a prefix of the local one, and the records after it are still readable.
     fn fits(&self, wanted: &Subscription) -> bool {
         let Subscription { last, kept_after, .. } = *wanted;
         last.seq >= kept_after && self.log.history.is_prefix(last, self.log.end)
@@ -129,7 +132,8 @@ impl MemberCore {
         let Some(books) = &mut self.books else { return };
         let Subscription { stream, from, last, .. } = *wanted;
         let before = books.replicas.get(&from.member).filter(|book| book.boot == from.boot);
-        // Earlier acknowledgements of this epoch still count, unless the replica begins anew or holds less than it acknowledged.
+        // Earlier acknowledgements of this epoch still count, unless the replica starts a full sync or holds less than
+        // it acknowledged.
         let acked = before.and_then(|book| book.acked).filter(|acked| match start {
             StreamStart::After(_) => *acked <= last.seq,
             StreamStart::Walk => false,
@@ -168,7 +172,8 @@ impl MemberCore {
         }
     }
 
-    /// Once frozen, only the successor's stream goes on: others must not take this member for one that serves.
+    /// A frozen primary keeps only its successor's stream open, so that other replicas do not assume that it still
+    /// serves.
     fn close_streams_of_frozen(&mut self, shard: &Shard, out: &mut Vec<Output>) {
         let keep = self.is_frozen(shard).then_some(shard.primary);
         let Some(books) = self.books.as_mut().filter(|books| books.epoch < shard.epoch) else { return };
@@ -182,7 +187,8 @@ impl MemberCore {
         }
     }
 
-    /// Sends the successor the records that it lacks, and the release: this member serves no more (rule 7).
+    /// Sends the successor its missing records and then the release, which confirms that this member no longer serves
+    /// (rule 7).
     fn release(&mut self, shard: &Shard, out: &mut Vec<Output>) {
         // Rule 9: only a member that served in the epoch before releases.
         if !self.is_frozen(shard) || !Rule::StoppedReleases.holds() {
@@ -197,7 +203,7 @@ impl MemberCore {
         }
     }
 
-    /// Drops the books, and with them the streams of an epoch that is over.
+    /// Drops the [`ReplicaProgress`](super::ReplicaProgress) of an epoch that has ended, and closes its streams.
     pub(super) fn close_books(&mut self, out: &mut Vec<Output>) {
         let Some(books) = self.books.take() else { return };
         for (member, book) in books.replicas {

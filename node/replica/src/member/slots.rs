@@ -1,4 +1,4 @@
-//! Which slots this member serves, and what it empties because they are another shard's.
+//! Decides which slots this member serves, and deletes the stale data of slots that belong to other shards.
 
 use std::time::Duration;
 
@@ -7,39 +7,40 @@ use ringmaster_ring::{Feature, Ring, RingEpoch, Rule, Shard, ShardEpoch, SlotRan
 use super::{AfterPublish, MemberCore, Output, SlotShares};
 use crate::Mono;
 
-/// After so long the gate may permit what it did not.
+/// How long to wait before retrying a deletion that the gate did not permit.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a client may take to flush all primaries of a cluster, one after the other.
+/// How long departed slots are remembered: the time that a client may take to flush all primaries one after another.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
-/// After slots were emptied, others wait for a moment.
+/// The pause between emptying one set of slots and the next.
 const PAUSE_AFTER_EMPTYING: Duration = Duration::from_millis(2);
 
-/// What [`SlotShares`] follow from: the ring, the frozen slots, and those that this member asked to take.
+/// The inputs that determine [`SlotShares`]: the ring's epoch, the frozen slots, and the slots of a pending
+/// `TakeSlots`.
 pub(super) type SharesOf = (RingEpoch, Option<SlotRange>, Option<SlotRange>);
 
-/// Data in slots that the shard neither owns nor imports: what a move left behind.
+/// Tracks the deletion of stale data, which migrations leave in slots that the shard neither owns nor imports.
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
-    /// The epoch that this member serves. What an earlier primary emptied is not known.
+    /// The epoch that this member serves. It does not know which slots earlier primaries emptied.
     epoch: ShardEpoch,
-    /// Slots that were emptied in it.
+    /// The slots that were emptied in this epoch.
     clean: Vec<SlotRange>,
-    /// What [`Output::Empty`] named, in which epoch, until it is answered.
+    /// The epoch and slots of the unanswered [`Output::Empty`], if any.
     emptying: Option<(ShardEpoch, Vec<SlotRange>)>,
-    /// The ring after which nothing more had to be emptied, and what is emptied early.
+    /// The last ring epoch in which nothing was left to empty, with the result of `Source::emptied_early` at that time.
     settled: Option<(RingEpoch, Option<SlotRange>)>,
     again_at: Mono,
 }
 
 impl Leftovers {
-    /// Whether some of these slots are being emptied: nothing may be taken in there before that is done.
+    /// Whether any of these slots are being emptied. No import into them may start until that is done.
     pub(super) fn is_emptying(&self, slots: SlotRange) -> bool {
         self.emptying.iter().flat_map(|(_, emptying)| emptying).any(|emptying| emptying.overlaps(&slots))
     }
 }
 
-/// Slots that have left this shard, and when this member saw that.
+/// Slots that have left this shard, each with the time at which this member saw it leave.
 #[derive(Debug, Default)]
 pub(super) struct Departed(Vec<(SlotRange, Mono)>);
 
@@ -51,7 +52,8 @@ impl Departed {
 }
 
 impl MemberCore {
-    /// Slots that have left this shard lately and are still another one's. A client that flushes one primary after the other means these, too.
+    /// Slots that recently left this shard and have not returned. A client that flushes each primary in turn expects
+    /// them to be flushed too.
     #[must_use]
     pub fn slots_that_left(&self, now: Mono) -> Vec<SlotRange> {
         let lately = self.departed.0.iter().filter(|(_, left_at)| now.since(*left_at) < REMEMBERED);
@@ -60,8 +62,8 @@ impl MemberCore {
         SlotRange::difference(&left, shard.map(|shard| shard.slots.as_slice()).unwrap_or_default())
     }
 
-    /// Tells the serving threads whose the slots are, if that is news. Slots that a proposal of this member may take are parked: it serves them
-    /// once it sees the commit, and not before (rule M7).
+    /// Publishes slot ownership to the serving threads, if it has changed. The slots of a pending `TakeSlots` are
+    /// parked, and are served only once this member sees the commit (rule M7).
     pub(super) fn share_slots(&mut self, ring: &Ring, now: Mono, out: &mut Vec<Output>) {
         let of = (ring.epoch, self.source.frozen(now), self.target.taking());
         if !ring.has(Feature::SlotMoves) || self.shares_of == Some(of) {
@@ -76,8 +78,8 @@ impl MemberCore {
         out.push(Output::Slots(SlotShares { ring: ring.epoch, served: SlotRange::difference(&own, &parked), parked }));
     }
 
-    /// Has the slots emptied that are another shard's and not on their way here. Records of the log do it, so that no replica goes by a view
-    /// of its own (rule M9).
+    /// Empties the slots that belong to other shards and are not being imported. This goes through log records, so that
+    /// no replica acts on its own view of the ring (rule M9).
     pub(super) fn empty_leftovers(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         let early = self.source.emptied_early();
         let settled = Some((ring.epoch, early));
@@ -94,7 +96,8 @@ impl MemberCore {
         let imports = ring.moves.iter().filter(|other| other.to == self.shard_id);
         let imported: Vec<SlotRange> = imports.map(|import| import.slots).collect();
         let used = SlotRange::union(&shard.slots, &imported);
-        // Before any waiting: an import may begin and be given up while other slots are emptied.
+        // Do this before the early return below: an import may start and be aborted while other slots are being
+        // emptied.
         *clean = SlotRange::difference(clean, &used);
         if emptying.is_some() || now < *again_at {
             return;
@@ -115,7 +118,7 @@ impl MemberCore {
         match emptying.take() {
             Some((of, slots)) if is_done && of == *epoch => {
                 *clean = SlotRange::union(clean, &slots);
-                // Without some rules there is always something to be emptied.
+                // When a test disables certain rules, there is always something to empty, so pause between rounds.
                 *again_at = now.plus(PAUSE_AFTER_EMPTYING);
             }
             Some(_) => *again_at = now.plus(PAUSE),

@@ -1,4 +1,4 @@
-//! What tools and people see of a member. Nothing here decides anything.
+//! Read-only status of a member, for tools and users. No protocol decision depends on it.
 
 use ringmaster_ring::{Holder, Position, ReplicaStatus, Role, ShardEpoch};
 
@@ -30,7 +30,7 @@ impl MemberCore {
         }
     }
 
-    /// Whether the ring, as known here, has this process in the in-sync set.
+    /// Whether this process is in the in-sync set, according to the newest ring that it knows.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
@@ -43,7 +43,7 @@ impl MemberCore {
         self.log.position()
     }
 
-    /// Where the epochs of the held log began. Travels at the end of a walk.
+    /// Where each epoch of the local log began. Sent to a replica at the end of a full sync.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.log.history
@@ -59,7 +59,7 @@ impl MemberCore {
         }
     }
 
-    /// Whom this member follows, and in which epoch it accepted the stream.
+    /// The primary that this member follows, and the epoch in which it accepted the stream.
     #[must_use]
     pub fn following(&self) -> Option<(Holder, ShardEpoch)> {
         self.follow.accepted().map(|stream| (stream.primary, stream.epoch))
@@ -71,7 +71,7 @@ impl MemberCore {
         self.follow.accepted().map_or(0, |stream| stream.primary_end.0.saturating_sub(self.log.end.0))
     }
 
-    /// As primary, each replica that follows or should follow.
+    /// On a primary, the status of each replica that follows it or should.
     #[must_use]
     pub fn replicas(&self) -> Vec<ReplicaStatus> {
         let Some(books) = &self.books else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! One member core, driven by hand.
+//! A test fixture that feeds inputs to one `MemberCore`.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl Member {
         self.give(Input::Ring(ring.clone()))
     }
 
-    /// Lets time pass, a tick every 50 ms, and answers every request for a lease.
+    /// Advances time by `ms`, with a tick every 50 ms, and grants every lease request.
     pub fn live(&mut self, ms: u64) -> Vec<Output> {
         let mut all = Vec::new();
         for _ in 0..ms / 50 {
@@ -52,7 +52,7 @@ impl Member {
         asks.into_iter().flat_map(|ask| self.give(grant(ask))).collect()
     }
 
-    /// A replica that has nothing asks to follow.
+    /// Delivers a replica's request for a stream in epoch 1.
     pub fn subscribe(&mut self, from: Holder, stream: u64, last: Position, may_discard: bool) -> Vec<Output> {
         self.give(Input::Subscribe {
             stream: StreamId(stream),

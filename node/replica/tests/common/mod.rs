@@ -1,4 +1,4 @@
-//! A ring of one shard for tests of single parts.
+//! Helpers that build a ring of one shard, for tests of individual components.
 
 pub mod member;
 
@@ -29,7 +29,7 @@ pub fn presence(holder: Holder, level: u32) -> Presence {
     Presence { boot: holder.boot, voter, address, feature_level: FeatureLevel(level), pod: None, disk: None }
 }
 
-/// `members` of one shard, all in sync, of which 0 is the primary.
+/// A ring with `members` in one shard. All are in sync, and member 0 is the primary.
 pub fn ring(members: u32, settings: Settings) -> Arc<Ring> {
     let founder = |member: u32| FoundingMember {
         shard: Some(SHARD),

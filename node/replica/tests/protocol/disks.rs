@@ -1,4 +1,5 @@
-//! Shards whose members have disks: random schedules with power cuts and disks that fail, and each rule of the protocol's table, dropped.
+//! Tests of shards with disks: random schedules with power cuts and disk failures, and a scripted failure for each
+//! disabled rule.
 //!
 //! Members 0 and 1 hold the first shard, 0 serves it, and a witness leads the ring.
 
@@ -14,7 +15,7 @@ use crate::protocol::world::{Envelope, Fate, MS, Packet, Setup, World, slots_of}
 
 // --- random schedules ---
 
-/// Every member with data loses power within a moment, and comes back in its own time.
+/// Every data member loses power at almost the same moment, and restarts after a random delay.
 fn cut_power(world: &mut World, back_ms_max: u64) {
     for index in 0..world.nodes.len() {
         if world.nodes[index].alive && world.nodes[index].shard.is_some() {
@@ -45,7 +46,7 @@ fn disk_fault(world: &mut World, per_mille: u64) {
     }
 }
 
-/// One run with power cuts, during recoveries too, beside everything else that may go wrong.
+/// One run with power cuts, also during recoveries, in addition to all other faults.
 fn faulty(seed: u64, modes: &[SyncMode]) -> World {
     let mut choice = Rng::new(seed ^ 0xD15C);
     let (shards, copies) = (choice.between(1, 2) as u16, choice.between(1, 2));
@@ -73,7 +74,7 @@ fn faulty(seed: u64, modes: &[SyncMode]) -> World {
         world.run_ms(SLICE_MS);
     }
     (0..world.nodes.len()).for_each(|index| world.stop_disk(index, false));
-    // A pause puts off a restart, and a member that does not run cannot be made the leader.
+    // Let pauses end first: a pause delays a restart, and a member that is not running cannot become the leader.
     world.run_ms(1_000);
     world
 }
@@ -112,7 +113,7 @@ fn with_members_of_both_modes_each_disk_keeps_its_promise() {
     run_seeds(&[Always, EverySecond, EverySecond], "both_modes");
 }
 
-// --- schedules ---
+// --- scripted schedules ---
 
 struct Script {
     rule: Rule,
@@ -159,7 +160,7 @@ fn each_dropped_rule_of_disks_fails_and_no_schedule_fails_with_all_rules() {
     }
 }
 
-/// Shards of two members that wait a second for disks, and have acknowledged a write long ago.
+/// Shards of two members that wait one second for disks. They acknowledged one write several seconds ago.
 fn begun(shards: u16, sync: SyncMode) -> World {
     let setup = Setup { shards, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::with_disks(&setup, &[sync]);
@@ -196,7 +197,7 @@ fn new_beginnings(e: &Envelope) -> bool {
     matches!(change, ShardChange::Recover { .. } | ShardChange::StartEmpty { .. })
 }
 
-/// These members lose power, and the first `lost` of them their disks. All come back.
+/// Cuts the power of `members`, and destroys the disks of the first `lost` of them. All of them restart.
 fn cut(world: &mut World, members: &[usize], lost: usize) {
     members.iter().for_each(|index| world.power_off(*index, 100 * MS));
     members[..lost].iter().for_each(|index| world.lose_disk(*index));
@@ -213,7 +214,7 @@ fn removed_replica_is_back_first(world: &mut World) {
     world.power_off(1, 2_500 * MS);
     world.run_ms(2_000);
     acknowledged_write(world, 0);
-    // For longer than a complete disk waits for it.
+    // Longer than recovery from a complete disk waits for this member.
     world.power_off(0, 7_000 * MS);
     world.run_ms(9_000);
 }
@@ -227,7 +228,7 @@ fn power_is_cut_in_mid_recovery(world: &mut World) {
 
 fn slow_disk_is_left(world: &mut World, slow: usize, other: usize) {
     world.filter(Fate::Hold, stores(slow));
-    // The sync of the first is under way, and may be kept.
+    // The sync of the first write is in progress, and may survive the power cut.
     world.write(0);
     world.run_ms(20);
     world.write(0);
@@ -258,7 +259,7 @@ fn sync_of_a_dropped_tail_is_told_late(world: &mut World) {
     cut(world, &[1, 0], 1);
 }
 
-/// The disk of a member hangs, and lacks a write that is old by now.
+/// Makes a member's disk hang, so that it lacks a write that is several seconds old.
 fn leave_behind(world: &mut World, index: usize) {
     world.filter(Fate::Hold, stores(index));
     world.run_ms(1_200);
@@ -309,7 +310,7 @@ fn power_is_cut_after_a_take(world: &mut World) {
     cut(world, &[0, 1, 2, 3], 0);
 }
 
-// --- what users are promised beside that ---
+// --- other guarantees to users ---
 
 fn recovery(world: &World) -> (Option<bool>, u32, u32) {
     assert_eq!(world.violation, None, "{}", told(world));

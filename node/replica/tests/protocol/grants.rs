@@ -1,5 +1,5 @@
-//! Leases from replicas: what they make possible, and a failure without each rule. Member 0 is the first primary, and a
-//! witness leads the ring.
+//! Tests of leases from replicas: what they make possible, and a failure for each disabled rule. Member 0 is the first
+//! primary, and a witness leads the ring.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -139,7 +139,7 @@ fn serving_by_grants(data: usize) -> World {
     world
 }
 
-/// These members reach only each other.
+/// Partitions the network, so that the members in `island` reach only each other.
 fn cut_off(world: &mut World, island: &'static [usize]) {
     world.filter(Fate::Lose, |e: &Envelope| island.contains(&e.from) != island.contains(&e.to));
 }

@@ -1,4 +1,4 @@
-//! What clients were told, and what must therefore be true.
+//! Records which writes clients have observed, so that the tests can check that none is lost.
 
 use crate::protocol::world::{REGIONS, Region};
 
@@ -42,7 +42,7 @@ impl Writes {
         }
     }
 
-    /// What both sets have.
+    /// The intersection of both sets.
     pub fn only(&self, other: &Self) -> Self {
         let mut common = *self;
         for (mine, theirs) in common.0.iter_mut().zip(other.0) {
@@ -59,7 +59,7 @@ impl Writes {
         (0..WRITES_MAX as u16).filter(move |id| self.has(*id))
     }
 
-    /// The highest number in it.
+    /// The highest write number in the set.
     pub fn last(&self) -> Option<u16> {
         let (word, ones) = self.0.iter().enumerate().rfind(|(_, ones)| **ones != 0)?;
         Some((word * 64 + 63) as u16 - ones.leading_zeros() as u16)
@@ -77,16 +77,16 @@ impl Writes {
     }
 }
 
-/// Everything that some client has been told: acknowledged writes, and writes that a read showed.
+/// All writes that a client has observed, through an acknowledgement or a read.
 #[derive(Clone)]
 pub struct Ledger {
     pub observed: Writes,
-    /// Writes that went with all copies of their shard, acknowledged or not.
+    /// Writes that were lost together with all copies of their shard, acknowledged or not.
     pub gone: Writes,
     pub acknowledged: usize,
     pub reads: usize,
     pub reruns: usize,
-    /// Replies withheld for good, with the connection closed.
+    /// The number of replies that were never sent because the connection was closed.
     pub closed: usize,
 }
 
@@ -95,13 +95,13 @@ impl Ledger {
         Self { observed: Writes::NONE, gone: Writes::NONE, acknowledged: 0, reads: 0, reruns: 0, closed: 0 }
     }
 
-    /// A client was told of these.
+    /// Records that a client has observed these writes.
     pub fn observe(&mut self, writes: &Writes) {
         self.observed.add(writes);
         self.observed.remove_all(&self.gone);
     }
 
-    /// These are lost with all copies of their shard. Clients may hear of them still.
+    /// Marks these writes as lost together with all copies of their shard. Clients may still receive replies to them.
     pub fn lose(&mut self, writes: &Writes) {
         self.gone.add(writes);
         self.observed.remove_all(writes);

@@ -1,6 +1,8 @@
-//! Slots on their way between two shards: random schedules with everything that may go wrong, and each rule of the protocol's table, dropped.
+//! Tests of slot migration between two shards: random schedules with all kinds of faults, and a scripted failure for
+//! each disabled rule.
 //!
-//! Members 0 and 1 hold the first shard, 2 and 3 the second, and a witness leads the ring. Region 1 moves from the first to the second.
+//! Members 0 and 1 hold the first shard, 2 and 3 the second, and a witness leads the ring. Region 1 moves from the
+//! first to the second.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -16,7 +18,7 @@ const MOVED: Region = 1;
 
 // --- random schedules ---
 
-/// Moves the regions in the middle to and fro, aborts some moves, and begins some again.
+/// Migrates the two middle regions back and forth, aborts some migrations, and restarts others.
 pub fn move_some(world: &mut World, per_mille: u64) {
     if !world.rng.per_mille(per_mille) {
         return;
@@ -60,7 +62,7 @@ fn two_shards(seed: u64, choice: &mut crate::protocol::rng::Rng) -> World {
     World::of_seed(&setup, &[])
 }
 
-/// One run with moves, planned work, and everything that may go wrong.
+/// One run with migrations, planned operations and all kinds of faults.
 fn faulty(seed: u64) -> World {
     let mut choice = crate::protocol::rng::Rng::new(seed ^ 0x30FA);
     let mut world = two_shards(seed, &mut choice);
@@ -80,7 +82,7 @@ fn faulty(seed: u64) -> World {
     world
 }
 
-/// Counts the moves that ended with another owner.
+/// Counts the migrations that changed a region's owner.
 fn taken(world: &World) -> usize {
     let owners = |ring: &Ring| [1, 2].map(|region| ring.shard_of_slot(slots_of(region).first).map(|(id, _)| id));
     world.rings.windows(2).filter(|pair| owners(&pair[0]) != owners(&pair[1])).count()
@@ -131,12 +133,12 @@ fn moves_without_faults_end_soon_and_close_no_connection() {
     assert!(moved > 500 || seeds(40).count() < 40, "{moved} moves");
 }
 
-// --- each rule, dropped ---
+// --- one script for each disabled rule ---
 
 struct Script {
     rule: Rule,
     copies: u16,
-    /// What goes wrong without the rule.
+    /// The start of the violation message that is expected without the rule.
     fails_by: &'static str,
     run: fn(&mut World),
 }
@@ -184,7 +186,7 @@ fn each_dropped_rule_of_moves_fails_and_no_schedule_fails_with_all_rules() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
 }
 
-/// The target takes the slots without a lease, and so without counting its replica's acknowledgements.
+/// The target takes the slots without a lease, and therefore without committing its replica's acknowledgements.
 #[test]
 fn nobody_is_added_without_the_slots_that_were_taken() {
     let setup =
@@ -231,13 +233,13 @@ fn play(script: &Script) -> World {
     world
 }
 
-// --- what filters name ---
+// --- packet filters ---
 
 fn take(e: &Envelope) -> bool {
     matches!(&e.packet, Packet::Propose { command: Command::TakeSlots { .. }, .. })
 }
 
-/// What ends a freeze.
+/// Matches the proposal that ends a freeze.
 fn end_of_freeze(e: &Envelope) -> bool {
     let of_other_shard = |replica: &Holder| replica.member >= MemberId(2);
     matches!(&e.packet, Packet::Propose { command: Command::Shard { shard: FIRST, change: ShardChange::Remove(replica), .. }, .. } if of_other_shard(replica))
@@ -251,7 +253,7 @@ fn progress(e: &Envelope) -> bool {
     matches!(e.packet, Packet::MoveAck { .. })
 }
 
-// --- what happens in many of them ---
+// --- shared steps ---
 
 fn begin(world: &mut World) {
     assert!(world.commit(&Command::MoveSlots { slots: slots_of(MOVED), from: FIRST, to: SECOND }));
@@ -264,7 +266,8 @@ fn write_and_see(world: &mut World) {
     assert!(world.ledger.acknowledged > before || world.violation.is_some());
 }
 
-/// Begins the move and stops time when the target has asked to take the slots. The source does not end its freeze.
+/// Starts the migration, and runs until the target's `TakeSlots` proposal is held back. The source is still frozen
+/// then.
 fn begin_and_hold_the_take(world: &mut World) {
     world.filter(Fate::Hold, take);
     begin(world);
@@ -277,7 +280,7 @@ fn begin_and_hold_the_take(world: &mut World) {
     panic!("nobody asks to take the slots: {}", told(world));
 }
 
-/// Makes the source unable to go on after anything that the target may have.
+/// Trims the source's log, so that it cannot resume from any position that the target may have.
 fn forget_the_log(world: &mut World) {
     world.filter(Fate::Lose, given(|what| matches!(what, Given::Log { .. })));
     world.write_to(0, 0).unwrap();
@@ -344,7 +347,8 @@ fn target_dies_before_its_replica_has_it(world: &mut World) {
 }
 
 fn former_source_answers(world: &mut World) {
-    // A write that only member 0 has. Member 1 is promoted, although 0 is there: it gets no lease.
+    // Only member 0 gets this write. Member 1 is then promoted although member 0 is alive, because member 0 gets no
+    // lease.
     world.filter(Fate::Hold, frames(0, 1));
     world.filter(Fate::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. }));
     world.filter(Fate::Lose, removal);
@@ -360,7 +364,7 @@ fn former_source_answers(world: &mut World) {
 
 fn source_goes_on_before_the_take(world: &mut World) {
     begin_and_hold_the_take(world);
-    // Raises the version of the source alone.
+    // Raises only the source's version.
     let nobody = world.holder(5);
     assert!(world.change(ShardChange::Remove(nobody)));
     world.run_ms(3);
@@ -411,7 +415,8 @@ fn target_is_written_before_the_take(world: &mut World) {
 }
 
 fn sources_with_tails_of_equal_length(world: &mut World) {
-    // The target gets a write that only member 0 has. Member 1 is promoted and has another one in its place.
+    // The target imports a write that only member 0 has. Member 1 is promoted and executes a different write with the
+    // same sequence.
     world.filter(Fate::Hold, frames(0, 1));
     world.write_to(0, MOVED).unwrap();
     begin(world);

@@ -1,4 +1,4 @@
-//! Random schedules: planned work, in which nothing may go wrong, and faults of every kind.
+//! Random schedules: planned operations, which must cause no disruption, and faults of every kind.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -8,12 +8,13 @@ use crate::protocol::world::{MS, Network, REGIONS, Setup, World};
 pub const SLICE_MS: u64 = 20;
 pub const SLICES: u64 = 150;
 const NODES_MAX: usize = 9;
-/// Far more than any run needs.
+/// An upper bound on the ring commits in one run, far above what any run needs.
 const COMMITS_MAX: usize = 400;
-/// How many runs of planned work there are as a rule.
+/// The default number of runs with planned operations.
 const PLANNED_SEEDS: u64 = 200;
 
-/// One run with everything that may go wrong: crashes with and without disk, cuts, delays, losses, pauses, drift.
+/// One run with all kinds of faults: crashes with and without a disk, partitions, delays, packet loss, pauses and clock
+/// drift.
 fn faulty(seed: u64) -> World {
     let mut choice = crate::protocol::rng::Rng::new(seed ^ 0xFA);
     let setup = Setup {
@@ -39,7 +40,7 @@ fn faulty(seed: u64) -> World {
     world
 }
 
-/// Clocks that run apart and a bad network. Returns how rough the rest is, and how often processes crash, of a thousand.
+/// Picks random clock drift and network quality. Returns the per-mille rates of other faults and of crashes.
 pub fn weather(world: &mut World, choice: &mut crate::protocol::rng::Rng) -> (u64, u64) {
     for index in 0..world.nodes.len() {
         let rate = world.rng.between(0, 18_000) as i64 - 9_000;
@@ -94,7 +95,7 @@ pub fn fault(world: &mut World, rough: u64, crashes: u64) {
     }
 }
 
-/// What an operator does: handovers, spares, retirements.
+/// Performs random operator actions: handovers, new spares and retirements.
 pub fn operate(world: &mut World, id: ShardId, per_mille: u64) {
     let shard = world.ring().shards[&id].clone();
     if world.rng.per_mille(per_mille) {
@@ -131,7 +132,8 @@ fn clients(world: &mut World) {
     }
 }
 
-/// Without further faults every slot is served again, the copies that are there come back into their sets, and no slot is on its way.
+/// Checks that, once faults stop, every slot is served again, all live copies rejoin their in-sync sets, and all
+/// migrations finish.
 pub fn recovers(world: &mut World) -> Result<(), String> {
     world.heal();
     world.network = Network::calm();
@@ -171,7 +173,7 @@ pub fn recovers(world: &mut World) -> Result<(), String> {
     Err(format!("does not recover: {:?} {state:?} unanswered {unanswered}, {:?}", ring.shards, world.unfinished()))
 }
 
-/// One run of planned work alone.
+/// One run with only planned operations.
 fn planned(seed: u64) -> World {
     let mut choice = crate::protocol::rng::Rng::new(seed ^ 0x91);
     let copies = choice.between(1, 3);
@@ -204,7 +206,7 @@ fn planned(seed: u64) -> World {
     world
 }
 
-/// Those that the environment names, or so many.
+/// The seeds that the environment variables select, or the first `default` seeds.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match (number("RINGMASTER_SEED"), number("RINGMASTER_SEEDS")) {
@@ -242,7 +244,7 @@ fn no_fault_loses_a_write_or_makes_two_primaries_and_every_shard_recovers() {
         acknowledged += world.ledger.acknowledged;
         reads += world.ledger.reads;
         epochs += world.shard().epoch.0;
-        // Members that are added and removed in turn without end would show here.
+        // This count would reveal members that are endlessly added and removed.
         commits = commits.max(world.rings.len());
         steps += world.steps;
         losses += world.losses;
@@ -265,7 +267,7 @@ fn planned_work_keeps_every_copy_and_answers_every_write() {
     }
     println!("{acknowledged} writes, {handovers} handovers");
     let runs = seeds(PLANNED_SEEDS).count() as u64;
-    // One run alone may have nothing to hand over.
+    // A single run may contain no handover.
     assert!(runs < PLANNED_SEEDS || handovers > 2 * runs, "{handovers} handovers in {runs} runs: they show little");
     assert!(acknowledged as u64 > 20 * runs, "{acknowledged} writes in {runs} runs: they show little");
 }

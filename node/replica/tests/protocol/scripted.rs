@@ -1,16 +1,18 @@
-//! Each rule of the protocol's table, dropped: the shortest failure that it keeps away is found, and with the rule the
-//! same schedule does no harm. Members 0, 1 (and 2) hold the shard, 0 serves it, and a witness leads the ring.
+//! One scripted scenario for each protocol rule. With the rule disabled, it produces the shortest failure that the rule
+//! prevents. With the rule enabled, it does no harm.
+//!
+//! Members 0, 1 (and 2) hold the shard, 0 serves it, and a witness leads the ring.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
 use crate::protocol::world::{Envelope, Fate, Frame, MS, Packet, Setup, World};
 
-/// One schedule.
+/// One scripted scenario.
 struct Script {
     rule: Rule,
     data: usize,
-    /// What goes wrong without the rule.
+    /// The start of the violation message that is expected without the rule.
     fails_by: &'static str,
     run: fn(&mut World),
 }
@@ -62,20 +64,21 @@ fn each_dropped_rule_fails_and_no_schedule_fails_with_all_rules() {
     }
 }
 
-/// A voter that was deposed and elected again before it heard of either still acts on what it knew.
+/// A voter that was deposed and re-elected before it learned of either still acts on outdated knowledge.
 #[test]
 fn a_decision_of_an_earlier_leadership_changes_nothing_in_a_later_one() {
     let setup =
         Setup { shards: 1, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::new(&setup);
     world.run_ms(500);
-    // 3 leads and loses sight of 0; then 2 leads, unknown to 3, and gives 0 its leases.
+    // Member 3 leads and loses contact with member 0. Then member 2 becomes leader without 3 noticing, and grants 0 its
+    // leases.
     world.cut.extend([(0, 3), (3, 0)]);
     world.deposed_hears = false;
     world.set_leader(2);
     world.run_ms(600);
     assert_eq!(world.serving(), [0]);
-    // 3 leads again, and hears of it only later.
+    // Member 3 is re-elected, and learns of it only later.
     world.leading_heard_after = 300 * MS;
     world.set_leader(3);
     for _ in 0..1_500 {
@@ -102,7 +105,7 @@ pub fn told(world: &World) -> String {
     world.trace.iter().flatten().map(|line| format!("{line}\n")).collect()
 }
 
-// --- what filters name ---
+// --- packet filters ---
 
 pub fn frames(from: usize, to: usize) -> impl Fn(&Envelope) -> bool + 'static {
     move |e| e.from == from && e.to == to && matches!(e.packet, Packet::Stream { .. })
@@ -142,7 +145,7 @@ pub fn hand_over_to(world: &mut World, index: usize) {
     world.change(ShardChange::Handover { to });
 }
 
-/// Crashes the primary for good and keeps the leader from finding `hidden`, so that the other in-sync copy is promoted.
+/// Crashes the primary permanently and drops the probes to `hidden`, so that the other in-sync copy is promoted.
 fn promote_other_than(world: &mut World, primary: usize, hidden: usize) {
     world.crash(primary, false, None);
     world.filter(Fate::Lose, probe(hidden));
@@ -175,7 +178,7 @@ fn clock_of_primary_is_slow(world: &mut World) {
 fn primary_back_in_failover(world: &mut World) {
     world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Propose { leadership: Some(_), .. }));
     world.filter(Fate::Hold, learn(0));
-    // What the primary makes of the streams that broke would change the shard's version.
+    // The primary's reaction to the broken streams, a removal, would change the shard's version.
     world.filter(Fate::Lose, removal);
     world.isolate(0);
     while world.held() == 0 {
@@ -291,7 +294,8 @@ fn removal_overtakes_addition(world: &mut World) {
 fn longer_tail_of_former_primary(world: &mut World) {
     world.write(0);
     world.run_ms(100);
-    // Another write reaches 2 and not 1. 1 is promoted, although 0 is there: it gets no lease.
+    // Another write reaches member 2 but not member 1. Member 1 is promoted although member 0 is alive, because member
+    // 0 gets no lease.
     world.filter(Fate::Hold, frames(0, 1));
     world.filter(Fate::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. }));
     world.filter(Fate::Lose, probe(2));

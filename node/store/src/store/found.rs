@@ -1,4 +1,4 @@
-//! What a process finds in its directories when it starts. Nothing changes there before [`Found::claim`].
+//! Opens and loads the files that a process finds at startup. Nothing is modified before [`OpenedStore::claim`].
 
 use std::collections::BTreeSet;
 use std::io::BufReader;
@@ -15,11 +15,12 @@ use crate::log::{self, READ_BYTES};
 use crate::manifest::{ListedBoot, LogFile, MANIFEST, Manifest, SnapshotFile, file_name, serials};
 use crate::{FormatError, Logs, Origin, SnapshotPart, SnapshotReader, StoreError, Volumes};
 
-/// Files whose manifest and log were checked. The snapshot is checked while it is loaded.
+/// Files whose manifest and log have been verified, but that are not claimed for writing yet. The snapshot is verified
+/// while it is loaded.
 #[derive(Debug)]
 pub struct Found {
     config: StoreConfig,
-    /// With the files of the log as far as they are whole.
+    /// The manifest, with each log file cut to its readable part.
     manifest: Manifest,
     /// The part of the open file that is known to be durable.
     durable: Option<LogFile>,
@@ -28,10 +29,10 @@ pub struct Found {
 }
 
 impl Store {
-    /// Looks at the directories, which may be empty.
+    /// Inspects the directories, which may be empty.
     ///
     /// # Errors
-    /// The files are damaged, of another member or of a later version, or cannot be read.
+    /// The files are damaged, belong to another member, have a later version, or cannot be read.
     pub fn open(config: StoreConfig) -> Result<Found, StoreError> {
         let Volumes { main, log } = &config.volumes;
         let manifest = Manifest::read(&**main)?;
@@ -39,7 +40,8 @@ impl Store {
             config.check_owner(MANIFEST, origin)?;
         }
         let mut has_files = false;
-        // Also files that the manifest does not name: they would be removed, and the log's volume may be somebody else's.
+        // Also check files that the manifest does not list: they would be removed, and the log volume may belong to
+        // another member.
         for (files, kind) in [(main, FileKind::Snapshot), (log, FileKind::Log)] {
             for serial in serials(&**files, kind)? {
                 let name = file_name(kind, serial);
@@ -84,7 +86,7 @@ impl Found {
         Position { epoch: self.held.history.epoch_at(self.held.end).unwrap_or_default(), seq: self.held.end }
     }
 
-    /// The earlier processes under which the files are whole.
+    /// The earlier processes under which the files hold a full copy.
     #[must_use]
     pub fn boots(&self) -> &[ListedBoot] {
         &self.manifest.boots
@@ -96,7 +98,7 @@ impl Found {
         self.manifest.written_ms
     }
 
-    /// How many bytes at the end of the log cannot be read, and are left out.
+    /// The number of unreadable bytes at the end of the log, which are ignored.
     #[must_use]
     pub fn torn_bytes(&self) -> u64 {
         self.torn_bytes
@@ -109,9 +111,10 @@ impl Found {
         snapshot.saturating_add(self.logs().bytes_after(self.manifest.snapshot_seq()))
     }
 
-    /// Leaves out the records that a later primary has replaced, by that primary's history. Returns how many these are.
+    /// Drops the records that a later primary has replaced, according to that primary's history. Returns their number.
     ///
-    /// The log stays as it is unless the history has a later epoch, and unless both have a position in common that the snapshot has not passed.
+    /// The log is only truncated if the history has a later epoch, and both logs share a position at or after the
+    /// snapshot's.
     pub fn cut_to(&mut self, primary: &History) -> u64 {
         let (own, end) = (&self.held.history, self.held.end);
         let is_common = |seq: Seq| own.epoch_at(seq).is_some() && own.epoch_at(seq) == primary.epoch_at(seq);
@@ -133,10 +136,11 @@ impl Found {
         end.0 - common.0
     }
 
-    /// Applies the snapshot to an empty engine. `goes_on` hears how many more bytes were loaded, and may end the work.
+    /// Applies the snapshot to an empty engine. `on_progress` receives the number of newly loaded bytes, and can cancel
+    /// the load.
     ///
     /// # Errors
-    /// The file is damaged or cannot be read. The engine's data is of no use then.
+    /// The file is damaged or cannot be read. The engine's data is then unusable.
     pub fn load_snapshot(
         &self,
         engine: &Engine,
@@ -166,7 +170,7 @@ impl Found {
         }
     }
 
-    /// Applies the log to the engine that has the snapshot. Otherwise as [`Found::load_snapshot`].
+    /// Replays the log on an engine that has loaded the snapshot. Otherwise like [`OpenedStore::load_snapshot`].
     pub fn load_log(
         &self,
         engine: &Engine,
@@ -183,17 +187,19 @@ impl Found {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Makes durable what was found, and adds this process to the manifest. `is_complete`: it acknowledges no write before it is synced.
+    /// Makes the existing data durable, and adds this process to the manifest. `is_complete` means that the process
+    /// acknowledges no write before it is synced.
     ///
     /// # Errors
-    /// The disk cannot be written now. The files hold what they held, and this may be called again.
+    /// The disk is not writable at the moment. The files' data is unchanged, and the call can be retried.
     pub fn claim(&self, is_complete: bool) -> Result<Store, StoreError> {
         let mut store = self.store(is_complete)?;
         let mut manifest = self.manifest.clone();
         if let Some((open, durable)) = manifest.logs.pop_if(|last| last.is_open).zip(self.durable) {
             let durable = LogFile { last: durable.last.min(open.last), is_open: false, ..durable };
             manifest.logs.extend(Some(durable).filter(|log| log.last > log.after));
-            // The tail is copied, not synced: after a failed fsync the page cache shows bytes that no later fsync will write.
+            // The tail is copied, not synced: after a failed fsync the page cache shows bytes that no later fsync will
+            // write.
             store.skip_to(durable.last);
             let mut tail = self.logs().read_after(durable.last);
             while let Some(batch) = tail.next_batch()? {
@@ -210,17 +216,19 @@ impl Found {
         Ok(store)
     }
 
-    /// As [`Found::claim`] and then [`Store::clear`], for a process that holds other data: no manifest lists it for these files.
+    /// Like [`OpenedStore::claim`] followed by [`Store::clear`], for a process that holds different data. No manifest
+    /// ever lists that process together with these files.
     pub fn claim_cleared(&self, is_complete: bool) -> Result<Store, StoreError> {
         let mut store = self.store(is_complete)?;
         store.clear()?;
         Ok(store)
     }
 
-    /// A store that has no data yet, and leaves alone the files that were found and those of an earlier attempt to claim them.
+    /// Creates a store without data. It preserves the existing files, including those of an earlier attempt to claim
+    /// them.
     fn store(&self, is_complete: bool) -> Result<Store, StoreError> {
         let Volumes { main, log } = &self.config.volumes;
-        // A process that was killed may have left its last manifest in the page cache alone.
+        // A killed process may have left its last manifest only in the page cache.
         main.sync_names().map_err(StoreError::sync(MANIFEST))?;
         let on_disk = Manifest::read(&**main)?.unwrap_or((self.config.origin, Manifest::default())).1;
         let named: BTreeSet<u64> = on_disk.serials().chain(self.manifest.serials()).collect();
@@ -238,7 +246,7 @@ impl Found {
             new_snapshot: None,
             is_complete,
         };
-        // Half a snapshot may take the room that the manifest needs.
+        // An unfinished snapshot may occupy the space that the manifest needs.
         store.remove_unused()?;
         Ok(store)
     }
@@ -247,7 +255,8 @@ impl Found {
         Logs { files: Arc::clone(&self.config.volumes.log), logs: self.manifest.logs.clone() }
     }
 
-    /// Finds where the log ends. Files that the snapshot has replaced are not read: they are there for replicas alone.
+    /// Finds where the log ends. Files that the snapshot has replaced are not read, because they are kept only for
+    /// replicas.
     fn check_logs(&mut self) -> Result<(), StoreError> {
         let begins = self.manifest.snapshot_seq();
         let Manifest { snapshot, logs, written_ms, boots: _ } = &mut self.manifest;
@@ -279,7 +288,8 @@ fn held_through(mut history: History, end: Seq) -> Held {
     Held { history, end }
 }
 
-/// A record that fails for the disk tier says nothing about its file, which may be loaded again.
+/// Converts an error from applying a record. A failure of the disk tier does not mean that the record's file is
+/// damaged, so the load may be retried.
 fn not_applied(file: &str, error: BadRecord, why: impl ToString) -> StoreError {
     match error {
         BadRecord::Unreadable => StoreError::io(file)(std::io::Error::other(error)),

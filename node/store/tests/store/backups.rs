@@ -1,4 +1,5 @@
-//! `backup.json` of version 1, which every later program has to read, and snapshots that are cut to other shards.
+//! Tests of `backup.json` version 1, which every later release must read, and of restoring snapshots into a different
+//! shard layout.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ fn index() -> BackupIndex {
     }
 }
 
-/// `WRITE_GOLDEN=1` writes it anew, which is allowed only for a version that nobody runs yet.
+/// `WRITE_GOLDEN=1` regenerates the file, which is allowed only for a version that is not in use yet.
 #[test]
 fn the_index_of_version_1_is_these_bytes() {
     if std::env::var_os("WRITE_GOLDEN").is_some() {
@@ -64,7 +65,7 @@ fn an_index_describes_each_slot_once_and_names_nothing_outside_of_its_folder() {
     }
 }
 
-/// The piece that the snapshot of version 1 makes for some slots.
+/// The restore piece for `slots`, cut from the golden snapshot of version 1.
 fn piece_of_golden(slots: SlotRange) -> bytes::Bytes {
     let golden = include_bytes!("../golden/version-1/snap-0000000002");
     let (mut snapshot, mut cut) = (SnapshotReader::new(&golden[..]).unwrap(), Cut::new(vec![slots], BTreeMap::new()));

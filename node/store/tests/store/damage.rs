@@ -1,4 +1,5 @@
-//! Files that are damaged, foreign or of a later version are refused and left alone. A tail that a later primary has replaced is cut.
+//! Tests that damaged, foreign and later-version files are refused and left unchanged, and that a log tail which a
+//! later primary replaced is truncated.
 
 use ringmaster_replica::History;
 use ringmaster_ring::*;
@@ -9,7 +10,7 @@ use crate::shard::{Shard, config, digest, engine, load, origin, run};
 /// The size of a header, and that of a block without a payload.
 const HEADER: usize = 60;
 
-/// A snapshot and a few files of the log, all synced, of a process that was killed.
+/// The files of a killed process: a snapshot and a few log files, all synced.
 fn written() -> (Shard, MemoryDisk) {
     let (mut shard, disk) = (Shard::new(5), MemoryDisk::new(5));
     let mut store = Store::open(config(&disk, 1)).unwrap().claim(true).unwrap();
@@ -141,7 +142,7 @@ fn a_tail_is_cut_only_where_a_later_epoch_has_replaced_it() {
         let (mut found, engine) = (Store::open(config(&disk, 2)).unwrap(), engine());
         assert_eq!(found.cut_to(&history(&[(1, 1), (2, common + 1)])), end - common);
         assert_eq!(shard.check(&found, &engine).unwrap(), Seq(common));
-        // The other primary's records take the numbers of those that were cut.
+        // The other primary's records reuse the sequences of the truncated ones.
         let mut store = found.claim(true).unwrap();
         engine.log().begin_epoch(ShardEpoch(2));
         run(&engine, "SET {a}text other");
@@ -177,7 +178,7 @@ fn the_first_boot_stays_listed_however_often_a_process_begins() {
 #[test]
 fn a_snapshot_of_a_replica_has_no_record_twice() {
     let (primary, replica, loaded) = (engine(), engine(), engine());
-    // Each batch changes every list, so a walk that read one in the middle of a batch would be ahead of the log.
+    // Each batch changes every list, so a scan that read a list in the middle of a batch would be ahead of the log.
     (0..6_000).for_each(|n| drop(run(&primary, &format!("LPUSH list-{} {n}", n % 200))));
     let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();
     let position = std::thread::scope(|threads| {

@@ -1,7 +1,7 @@
-//! A fault at every call of a seeded life of a store, and another one while it recovers.
+//! Injects a fault at every file system call of a seeded workload, and another one while the store recovers.
 //!
-//! The files always open, hold the data as it was after some record, and lack none that was reported as synced.
-//! `RINGMASTER_STORE_SEEDS` says how many lives each class of faults gets.
+//! The files must always open, hold the data as it was after some record, and include every record that was reported as
+//! synced. `RINGMASTER_STORE_SEEDS` sets the number of workloads for each class of faults.
 
 use std::io::ErrorKind;
 
@@ -14,13 +14,13 @@ use crate::shard::{Shard, config, engine};
 enum Step {
     Follow(Seq),
     Sync,
-    /// The log goes on after a gap.
+    /// The log continues after a gap.
     Skip(Seq),
     /// A full sync has replaced the data.
     Clear(Seq),
     Snapshot(Vec<SnapshotPart>, u64),
     Complete,
-    /// The process is killed, and the next one begins.
+    /// The process is killed, and the next one starts.
     Restart(Seq),
 }
 
@@ -44,18 +44,18 @@ fn life(shard: &mut Shard) -> Vec<Step> {
     steps
 }
 
-/// The processes of one member, one after the other.
+/// The successive processes of one member.
 struct Member<'a> {
     shard: &'a Shard,
     engine: &'a Engine,
     disk: MemoryDisk,
     boot: u64,
-    /// What a process has reported as synced, and under which boot.
+    /// The last sequence that a process reported as synced, and that process's boot.
     promised: Option<(Seq, BootId)>,
 }
 
 impl Member<'_> {
-    /// Only the disk's own errors may stop a store: never damage.
+    /// Asserts that any error is an I/O error, and never damage.
     fn passes<T>(result: Result<T, StoreError>) -> Option<T> {
         result.inspect_err(|error| assert!(error.io_kind().is_some(), "{error}")).ok()
     }
@@ -80,7 +80,7 @@ impl Member<'_> {
         }
     }
 
-    /// Goes on after errors, as far as it can. Returns the store, unless a process could not begin.
+    /// Runs the steps, continuing after errors where possible. Returns the store, unless a process failed to start.
     fn live(&mut self, steps: &[Step]) -> Option<Store> {
         let mut store = self.start()?;
         for step in steps {
@@ -114,7 +114,7 @@ impl Member<'_> {
         Some(store)
     }
 
-    /// Appends all records, cuts the power, and finds all of them.
+    /// Appends all records, cuts the power, and checks that all of them are recovered.
     fn catch_up(&mut self, mut store: Store) {
         self.shard.follow(&mut store, self.shard.end()).unwrap();
         store.sync().unwrap();
@@ -125,7 +125,7 @@ impl Member<'_> {
     }
 }
 
-/// Calls `after` for each call of each life, once the life has gone on with this fault at that call.
+/// For every file system call of every workload, runs the workload with a fault at that call, and then calls `after`.
 fn at_every_call(fault: impl Fn(u64) -> Fault, after: impl Fn(&mut Member<'_>, Option<Store>, u64)) {
     let seeds = std::env::var("RINGMASTER_STORE_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
     let engine = engine();
@@ -150,7 +150,7 @@ fn at_every_call(fault: impl Fn(u64) -> Fault, after: impl Fn(&mut Member<'_>, O
     }
 }
 
-/// The next process loses its power while it begins, and the one after that goes on.
+/// The next process loses power during startup, and the one after it catches up.
 fn recover(member: &mut Member<'_>, call: u64) {
     member.disk.fail_after(call * 7 % 48, Fault::End);
     member.start();

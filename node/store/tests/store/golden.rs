@@ -1,5 +1,5 @@
-//! The files of version 1. Every later program has to load them. `WRITE_GOLDEN=1` writes them anew, which is allowed only for a version that
-//! nobody runs yet.
+//! Golden files of format version 1, which every later release must load. `WRITE_GOLDEN=1` regenerates them, which is
+//! allowed only for a version that is not in use yet.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ fn folder(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 
-/// A snapshot with records between its chunks, a closed file of the log, and an open one with a tail that is not synced.
+/// Writes a snapshot with records between its chunks, a closed log file, and an open one with an unsynced tail.
 fn write(level: FeatureLevel) -> BTreeMap<String, Vec<u8>> {
     let (disk, engine, mut history) = (MemoryDisk::new(0), Engine::new(EngineConfig::default()), History::new());
     engine.set_feature_level(level);

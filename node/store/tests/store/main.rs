@@ -1,4 +1,5 @@
-//! A store on a disk in memory: through faults at every call, with damaged and foreign files, and with the files of the first version.
+//! Tests of a store on an in-memory disk: faults at every call, damaged and foreign files, and golden files of the
+//! first version.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
 

@@ -1,4 +1,4 @@
-//! A shard under seeded writes, which remembers what its data was after each record.
+//! A test shard that receives seeded writes, and remembers a digest of its data after each record.
 
 use std::ops::ControlFlow;
 
@@ -39,9 +39,9 @@ pub fn digest(engine: &Engine) -> Vec<u64> {
     KEYS.iter().map(|key| engine.slot_digest(Slot::of_key(key.as_bytes()))).collect()
 }
 
-/// Puts what was found into an engine, in place of the [`KEYS`] that it held.
+/// Loads the opened files into an engine, replacing the [`KEYS`] that it held.
 pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
-    // `clear` would go through all slots, which takes longer than the rest of a life.
+    // `clear` would visit all slots, which takes longer than the rest of a workload.
     for key in KEYS {
         run(engine, &format!("DEL {key}"));
     }
@@ -56,7 +56,7 @@ pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
 pub struct Shard {
     pub engine: Engine,
     pub history: History,
-    /// By sequence.
+    /// Indexed by sequence.
     pub digests: Vec<Vec<u64>>,
     random: u64,
 }
@@ -84,7 +84,7 @@ impl Shard {
         self.engine.log().begin_epoch(epoch);
     }
 
-    /// Writes that would show if they were applied twice. Some are longer than a page.
+    /// Executes writes that are not idempotent, so that applying one twice is detected. Some are longer than a page.
     pub fn write(&mut self, records: u64) -> Seq {
         let until = self.end().0 + records;
         while self.end().0 < until {
@@ -105,7 +105,7 @@ impl Shard {
         self.end()
     }
 
-    /// The pieces of a snapshot, with writes between them.
+    /// Takes a snapshot while executing further writes, and returns its parts.
     pub fn snapshot(&mut self) -> Vec<SnapshotPart> {
         let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();
         let mut walk = SnapshotWalk::begin(&self.engine);
@@ -127,7 +127,7 @@ impl Shard {
         parts
     }
 
-    /// Appends what the store lacks, up to a record.
+    /// Appends the records that the store lacks, up to `through`.
     pub fn follow(&self, store: &mut Store, through: Seq) -> Result<(), StoreError> {
         while let Some(batch) = self.engine.log().read_through(store.end(), through, 6_000).unwrap() {
             store.append(&batch, WALL_MS)?;
@@ -135,7 +135,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Writes a snapshot, and has the data begin with it.
+    /// Writes a snapshot, and makes it the base of the store's data.
     pub fn adopt(&self, store: &mut Store, parts: &[SnapshotPart], keep_bytes: u64) -> Result<(), StoreError> {
         let mut new = store.begin_snapshot()?;
         for part in parts {
@@ -144,7 +144,7 @@ impl Shard {
                 SnapshotPart::Records(batch) => new.writer.records(batch),
                 SnapshotPart::End(end) => {
                     let written = new.finish(end.clone())?;
-                    // The snapshot counts also where the log cannot follow.
+                    // The snapshot is adopted even if appending to the log fails.
                     drop(self.follow(store, written.seq()));
                     return store.adopt(written, keep_bytes);
                 }
@@ -154,7 +154,7 @@ impl Shard {
         panic!("a snapshot has an end")
     }
 
-    /// Asserts that the files hold the data as it was after some record, and returns that.
+    /// Asserts that the files hold the data as it was after some record, and returns that record's sequence.
     pub fn check(&self, found: &Found, engine: &Engine) -> Result<Seq, StoreError> {
         load(found, engine)?;
         let end = found.held().end;

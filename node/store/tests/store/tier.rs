@@ -1,4 +1,4 @@
-//! The segments of the disk tier: rewritten, damaged, on a disk that fails at every call, and in their first version.
+//! Tests of disk tier segments: rewriting, damage, a fault at every call, and the golden file of the first version.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -102,14 +102,14 @@ impl Tiered {
         self.segments.remove_unused()
     }
 
-    /// Whether the key has its value. Any other reply than that has to be an error.
+    /// Whether `GET` returns the key's value. Any other reply must be an I/O error.
     fn has(&self, number: usize) -> bool {
         let reply = run(&self.engine, &format!("GET k{number}"));
         assert!(reply.starts_with("-IOERR") || reply.lines().nth(1) == Some(&text(number)), "k{number}: {reply}");
         reply.starts_with('$')
     }
 
-    /// Writes four segments, deletes all but every fifth key, and tidies up.
+    /// Writes four segments, deletes all but every fifth key, and compacts.
     fn thin_out(&mut self) -> Vec<Result<(), StoreError>> {
         let mut outcomes = Vec::new();
         for round in 0..4 {
@@ -186,7 +186,7 @@ fn changed_bytes_are_an_error_and_never_a_value() {
     assert_eq!([Some(&swapped[..]), Some(&file[..4_000]), None, Some(&file)].map(readable), [0, 1, 0, 2]);
 }
 
-/// One segment of which every fifth value is live, and the offset of a byte in the value of this number.
+/// One segment in which every fifth value is live, and the offset of a byte inside the value of key `number`.
 fn mostly_dead(number: usize) -> (Tiered, usize) {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
     tiered.write(0..100);
@@ -233,7 +233,7 @@ fn an_error_that_passes_costs_a_rewrite_no_value() {
 #[test]
 fn errors_that_have_passed_do_not_count_against_the_next_value() {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
-    // The slot of b comes long before that of a.
+    // The slot of key `b` is much lower than that of key `a`.
     for line in ["SET b earlier", "SET a further", "SETRANGE dead 400000 end"] {
         run(&tiered.engine, line);
     }
@@ -281,7 +281,7 @@ fn the_segments_of_an_earlier_process_are_removed_and_nothing_else() {
     assert_eq!(disk.files().into_keys().collect::<Vec<_>>(), ["notes"]);
 }
 
-/// No later program reads this file. It is here so that the format does not change unnoticed while its version stays.
+/// No later release reads this file. It only ensures that the format does not change without a new version.
 #[test]
 fn a_segment_of_version_1_has_the_bytes_that_it_always_had() {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));

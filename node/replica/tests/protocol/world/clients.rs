@@ -1,4 +1,4 @@
-//! What clients do and are told, and what must therefore hold at every step.
+//! Simulated clients, and the invariants that are checked after every step.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -13,7 +13,8 @@ pub(super) fn number_of(region: Region, nth: u16) -> u16 {
 }
 
 impl World {
-    /// A write at a member, to the region whose turn it is. Returns its number if it was executed.
+    /// Executes a write on a member, in the region with the fewest writes. Returns the write's number if it was
+    /// executed.
     pub fn write(&mut self, index: usize) -> Option<u16> {
         let region = (0..REGIONS).min_by_key(|region| self.writes[*region])?;
         self.write_to(index, region)
@@ -38,7 +39,7 @@ impl World {
         Some(id)
     }
 
-    /// Whether a member's own lists let a command use a region. The gate is asked beside them.
+    /// Whether a member's slot ownership lets a command use a region. The gate is checked separately.
     fn may_use(&self, index: usize, access: Access, region: Region) -> bool {
         let node = &self.nodes[index];
         let Some(shares) = &node.shares else { return true };
@@ -46,7 +47,7 @@ impl World {
         if is_stale && node.gate.ticket(Access::ReplicaRead).kind == TicketKind::ReplicaRead {
             return false;
         }
-        // What is parked at a source is its own.
+        // A source still owns its parked slots.
         let reads_on = access != Access::Write && !Rule::FreezeStopsReads.holds();
         let is_own = |ring: &Ring| ring.shard_of_slot(slots_of(region).first).map(|(id, _)| id) == node.shard;
         let known = || self.rings.iter().find(|ring| ring.epoch == shares.ring);
@@ -58,7 +59,7 @@ impl World {
         node.alive && node.shard.is_some() && node.paused_until <= self.now
     }
 
-    /// A read at a member of everything that it serves, by a thread that may have looked at its clock at `looked_at`.
+    /// Reads all regions that a member serves, as a thread that last read its clock at `clock_read_at`.
     pub fn read(&mut self, index: usize, access: Access, looked_at: Mono) -> bool {
         if !self.can_run(index) {
             return false;
@@ -89,7 +90,7 @@ impl World {
         true
     }
 
-    /// Lets every withheld reply go that may.
+    /// Sends every withheld reply that the gate now allows.
     pub fn flush(&mut self, index: usize) {
         if !self.can_run(index) {
             return;
@@ -130,7 +131,7 @@ impl World {
         if of_primary && let Some(missing) = pending.before.missing_in(&pending.seen) {
             self.fail(format!("stale read at {index}: it does not show write {missing}"));
         }
-        // Such a read may show a write that a power cut takes away.
+        // With `reads_uncommitted`, a read may return a write that a power cut later loses.
         if !self.nodes[index].replica.gate_state().reads_wait_for_nobody {
             self.tell(&pending.seen);
         }
@@ -152,7 +153,7 @@ impl World {
         running.flat_map(|node| &node.pending).filter(|pending| pending.wrote.is_some()).count()
     }
 
-    /// The members that serve by their own gates, now: one in each shard, at most.
+    /// The members whose gates currently admit writes. There should be at most one per shard.
     pub fn serving(&self) -> Vec<usize> {
         let can = |index: &usize| {
             let node = &self.nodes[*index];
@@ -162,7 +163,7 @@ impl World {
         (0..self.nodes.len()).filter(can).collect()
     }
 
-    /// The members that would execute a write to a region, now.
+    /// The members that would currently execute a write to `region`.
     pub fn serving_region(&self, region: Region) -> Vec<usize> {
         self.serving().into_iter().filter(|index| self.may_use(*index, Access::Write, region)).collect()
     }
@@ -199,7 +200,7 @@ impl World {
         }
     }
 
-    /// Planned work never leaves fewer copies than are wanted.
+    /// Checks that planned operations never leave fewer copies than configured.
     fn check_copies(&mut self) {
         for (id, shard) in &self.ring().shards {
             let mut told = Writes::NONE;
@@ -217,7 +218,8 @@ impl World {
         }
     }
 
-    /// What is left to do once faults have stopped: moves under way, and data in regions that are another shard's.
+    /// Describes work that remains after faults have stopped: a migration in progress, or stale data in another shard's
+    /// region.
     pub fn unfinished(&self) -> Option<String> {
         if let Some(under_way) = self.ring().moves.first() {
             return Some(format!("{under_way:?} does not end"));

@@ -1,4 +1,4 @@
-//! The abstract consensus, the processes, and what an operator does to them.
+//! A simplified consensus, the lifecycle of processes, and operator actions.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(super) fn held_of(log: &[Entry]) -> Held {
 }
 
 impl World {
-    /// What the ring says to a command, as if the leader had proposed it this moment.
+    /// Applies a command to the ring as if the leader had just proposed it. Returns whether the ring accepted it.
     pub fn commit(&mut self, command: &Command) -> bool {
         let Ok(next) = self.ring().apply(command) else { return false };
         if let Command::Shard {
@@ -51,7 +51,7 @@ impl World {
         true
     }
 
-    /// A change of the first shard.
+    /// Commits a change to the first shard.
     pub fn change(&mut self, change: ShardChange) -> bool {
         self.change_of(SHARD, change)
     }
@@ -61,7 +61,7 @@ impl World {
         self.commit(&command)
     }
 
-    /// A shard that starts empty may do so only when no in-sync process is left.
+    /// Records that a shard starts empty, and checks that no in-sync process is left.
     pub(super) fn lose_everything(&mut self, id: ShardId) {
         let shard = self.ring().shards[&id].clone();
         let left = shard.in_sync.iter().find(|(member, boot)| {
@@ -88,7 +88,7 @@ impl World {
         made
     }
 
-    /// Makes `index` the leader. The former hears of it later, the others soon.
+    /// Makes `index` the leader. The former leader learns of it after a delay, and the other members at once.
     pub fn set_leader(&mut self, index: usize) {
         if let Some(former) = self.leader.filter(|former| *former != index && self.deposed_hears) {
             let delay = self.rng.between(1, 300) * MS;
@@ -110,13 +110,14 @@ impl World {
         self.leadership += 1;
     }
 
-    /// Stops a process for a while. What comes meanwhile waits, and is then taken in the order in which it came: so no pause ends early.
+    /// Pauses a process for `ms`. Packets that arrive meanwhile are delivered afterwards, in order. To keep that order,
+    /// a pause is never shortened.
     pub fn pause(&mut self, index: usize, ms: u64) {
         let node = &mut self.nodes[index];
         node.paused_until = node.paused_until.max(self.now + ms * MS);
     }
 
-    /// Declares a process gone that runs on, as after its pod was force-deleted.
+    /// Declares a process gone although it keeps running, as after its pod was force-deleted.
     pub fn forget(&mut self, index: usize) {
         self.forgotten.insert(self.holder(index));
         assert!(self.commit(&Command::Gone(self.holder(index))));
@@ -129,7 +130,7 @@ impl World {
         self.stop(index, keeps_disk, back_after);
     }
 
-    /// Takes away a machine: nobody is told, and its connections fall silent.
+    /// Powers off a machine. No peer is notified, and its connections go silent.
     pub fn power_off(&mut self, index: usize, back_after: u64) {
         self.note(|| format!("      power off {index}"));
         self.stop(index, false, Some(back_after));
@@ -184,7 +185,7 @@ impl World {
         self.local(index, TICK, Packet::Tick);
     }
 
-    /// The network repeats what a member missed.
+    /// Resends the newest ring to every member.
     pub fn gossip(&mut self) {
         let newest = self.rings.len() - 1;
         if let Some(leader) = self.leader {
@@ -195,7 +196,7 @@ impl World {
         }
     }
 
-    /// A new member of the first shard, as an operator makes it.
+    /// Creates a new member of the first shard, as the operator would.
     pub fn reserve(&mut self) -> Option<usize> {
         self.reserve_for(SHARD)
     }
@@ -221,7 +222,7 @@ impl World {
         Holder { member: MemberId(index as u32), boot: self.nodes[index].boot }
     }
 
-    /// The log may drop what is older than its last `keep` records.
+    /// Trims a member's log to its last `keep` records.
     pub fn trim(&mut self, index: usize, keep: u64) {
         let node = &mut self.nodes[index];
         node.kept_after = node.kept_after.max((node.log.len() as u64).saturating_sub(keep));

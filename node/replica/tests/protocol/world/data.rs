@@ -1,15 +1,15 @@
-//! What a shard's log says, and what a member's data is by it.
+//! The simulated log records, and the data that results from applying them.
 //!
-//! The slots are cut into four regions. Shard 0 begins with the first three and shard 1, where there is one, with the last. The two in the middle
-//! move. Each write adds its number to its region's value, deletes the key of the write before it, and sets a key of its own: so a region with two
-//! keys has one that was deleted.
+//! The slots are divided into four regions. Shard 0 starts with the first three, and shard 1, if it exists, with the
+//! last. The two middle regions migrate. Each write adds its number to its region's value, deletes the previous write's
+//! key, and sets a key of its own. So if a region has two keys, a deleted key has reappeared.
 
 use ringmaster_replica::SlotShares;
 use ringmaster_ring::*;
 
 use crate::protocol::ledger::Writes;
 
-/// A part of the slots, by number.
+/// The index of a range of slots.
 pub type Region = usize;
 
 pub const REGIONS: usize = 4;
@@ -25,7 +25,7 @@ pub fn regions_in(slots: &[SlotRange]) -> Vec<Region> {
     (0..REGIONS).filter(|region| SlotRange::difference(&[slots_of(*region)], slots).is_empty()).collect()
 }
 
-/// What a member's core said of the regions.
+/// The slot ownership that a member's core published, by region.
 #[derive(Clone, Copy, Debug)]
 pub struct Shares {
     pub ring: RingEpoch,
@@ -57,12 +57,12 @@ pub enum Op {
     Empty { regions: Vec<Region>, ring: RingEpoch },
 }
 
-/// How far an import is.
+/// The progress of an import, as stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Note {
     pub region: Region,
     pub begun: RingEpoch,
-    /// In the source's log. None before the walk.
+    /// The position in the source's log. `None` before the scan.
     pub position: Option<Position>,
     /// The ring that the writer of the record knew.
     pub ring: RingEpoch,
@@ -76,19 +76,19 @@ pub enum Brings {
     Log(Vec<Op>),
 }
 
-/// What a walk found in a region.
+/// The data that a scan found in a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Walked {
     pub set: Writes,
     pub keys: Writes,
 }
 
-/// What a member holds.
+/// A member's data.
 #[derive(Clone)]
 pub struct Data {
-    /// Every write that its region's value has.
+    /// Every write that has been added to its region's value.
     pub set: Writes,
-    /// The keys that are there.
+    /// The keys that exist.
     pub keys: Writes,
     pub imports: [Option<Note>; REGIONS],
     /// Whether a region's data is neither emptied nor half imported.

@@ -1,4 +1,4 @@
-//! Members' disks, the thread that writes them, and what a shard may lose when it goes on from one.
+//! Simulated disks and storage threads, and the check of which writes a shard may lose when it recovers from a disk.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -8,36 +8,36 @@ use super::data::{Data, Entry, regions_in};
 use super::{Envelope, MS, Packet, World};
 use crate::protocol::ledger::Writes;
 
-/// How often a disk is synced that nobody waits for.
+/// How often a disk is synced when no sync is urgent.
 const PERIOD: u64 = 1_000 * MS;
-/// What `everySecond` may lose.
+/// The window of writes that `everySecond` may lose.
 const TAIL: u64 = 2_000 * MS;
 
-/// What outlives a process.
+/// A member's disk, which outlives its processes.
 pub struct Volume {
     pub sync: SyncMode,
     boots: Vec<DiskBoot>,
     log: Vec<Entry>,
-    /// When its process last looked at the data for something that is on the disk now.
+    /// When the storage thread last read the data that is now on the disk.
     looked_at: u64,
-    /// The lineage of the present process that the files are of.
+    /// The lineage, within the current process, to which the files belong.
     lineage: u64,
-    /// What is being written. A power cut may keep any beginning of it.
+    /// The write in progress. A power cut may keep any prefix of it.
     writing: Option<Stored>,
     is_complete: bool,
     has_told: bool,
     is_stopped: bool,
-    /// It was lost, or has stopped, since the in-sync set last ceased to name an earlier process.
+    /// Whether the disk was lost, or has stopped, since the in-sync set last ceased to name an earlier process.
     was_lost: bool,
     has_stopped: bool,
     is_released: bool,
 }
 
-/// One step of the thread that writes the files.
+/// One step of the storage thread.
 #[derive(Clone, Debug)]
 pub struct Stored {
     duty: DiskDuty,
-    /// None if the files are deleted, since the data is of another lineage.
+    /// `None` if the step deletes the files, because the data has a new lineage.
     log: Option<Vec<Entry>>,
     looked_at: u64,
 }
@@ -72,7 +72,7 @@ impl Volume {
 }
 
 impl World {
-    /// A process begins on its volume: it has no data before it has read the files.
+    /// Starts a process on its volume. It has no data until it has loaded the files.
     pub(super) fn begin_to_load(&mut self, index: usize) {
         let Some(sync) = self.nodes[index].volume.as_ref().map(|volume| volume.sync) else { return };
         let core = self.replica(index, self.nodes[index].shard, self.nodes[index].boot, Held::default());
@@ -102,7 +102,7 @@ impl World {
         self.announce(index);
     }
 
-    /// Begins the next step of the thread that writes the files, if one is due.
+    /// Starts the storage thread's next step, if one is due.
     pub(super) fn store(&mut self, index: usize) {
         let me = self.holder(index);
         let names_earlier = |shard: &Shard| shard.in_sync.contains_key(&me.member) && !shard.holds(me);
@@ -138,7 +138,7 @@ impl World {
         self.after_a_sync(index, Packet::Stored(step));
     }
 
-    /// Something that happens inside a member, and that a schedule may hold back.
+    /// Delivers a local event after a random sync delay. A test's filter may hold it back.
     fn after_a_sync(&mut self, index: usize, packet: Packet) {
         let envelope = Envelope { from: index, to: index, to_boot: Some(self.nodes[index].boot), packet };
         self.filter_or(envelope, |world, envelope| {
@@ -164,13 +164,13 @@ impl World {
     }
 
     pub(super) fn synced(&mut self, index: usize, lineage: u64, seq: Seq) {
-        // The thread says nothing of an earlier sync after it has said that it stopped.
+        // The storage thread reports no earlier sync after it has reported that the disk stopped.
         if self.nodes[index].volume.as_ref().is_some_and(|volume| !volume.is_stopped) {
             self.input(index, Input::Synced { lineage, seq });
         }
     }
 
-    /// The process ends. Of what was being appended, any beginning stays.
+    /// Called when the process exits. A random prefix of the append in progress survives.
     pub(super) fn leave_volume(&mut self, index: usize) {
         let Some(volume) = &mut self.nodes[index].volume else { return };
         if let Some(Stored { log: Some(log), .. }) = volume.writing.take()
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// The disk of a member that does not run is replaced by an empty one.
+    /// Replaces the disk of a stopped member with an empty one.
     pub fn lose_disk(&mut self, index: usize) {
         assert!(!self.nodes[index].alive);
         self.note(|| format!("      disk of {index} is lost"));
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// A disk takes no more writes, or takes them again.
+    /// Makes a disk reject writes, or accept them again.
     pub fn stop_disk(&mut self, index: usize, is_stopped: bool) {
         let volume = self.nodes[index].volume.as_mut().filter(|volume| volume.is_stopped != is_stopped);
         let Some(volume) = volume else { return };
@@ -200,14 +200,15 @@ impl World {
         self.note(|| format!("      disk of {index} is stopped: {is_stopped}"));
     }
 
-    /// Judges a commit by which a shard goes on from a disk, or from none, and strikes from the ledger what that may lose.
+    /// Checks a commit that recovers a shard from a disk or starts it empty, and removes the writes that it may lose
+    /// from the ledger.
     pub(super) fn judge_disks(&mut self, id: ShardId, next: &Ring) {
         let (before, shard) = (self.ring().clone(), &next.shards[&id]);
         let recovery = shard.disks.recovery.filter(|recovery| recovery.epoch == shard.epoch);
         let kept = match recovery {
             Some(DiskRecovery { member, position, .. }) => {
                 let log = &self.nodes[member.0 as usize].volume.as_ref().unwrap().log;
-                // A disk that was lost since its announcement shows in the next commit.
+                // If the disk was lost after it was announced, the next commit reveals that.
                 let Some(log) = log.get(..position.seq.0 as usize) else { return };
                 Data::of(log).set
             }

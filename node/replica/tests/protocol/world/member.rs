@@ -1,4 +1,4 @@
-//! What a member's shell does: it gives in what came, and does what comes out.
+//! The simulated I/O driver of a member: it turns packets into inputs, and performs the outputs.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -7,7 +7,7 @@ use super::data::Data;
 use super::{Connection, Envelope, Frame, MS, OutStream, Packet, TICK, World, presence};
 
 impl World {
-    /// The process is not there, or is another one: whoever connects is told.
+    /// Handles a packet for a process that is down or was replaced: the sender's connection is refused.
     pub(super) fn refuse(&mut self, envelope: Envelope) {
         let Envelope { from, to, packet, .. } = envelope;
         match packet {
@@ -368,7 +368,7 @@ impl World {
         }
     }
 
-    /// Sends on each stream what it lacks.
+    /// Sends each replica the records that it lacks.
     pub(super) fn pump(&mut self, index: usize) {
         let committed = self.nodes[index].gate.committed();
         for member in self.nodes[index].out.keys().copied().collect::<Vec<_>>() {

@@ -1,5 +1,5 @@
-//! A small world around the protocol: members with clocks of their own, an abstract consensus, and a network that may
-//! delay, cut and hold. One queue of events in the order of true time; nothing else moves.
+//! A discrete-event simulation around the protocol: members with their own clocks, a simplified consensus, and a
+//! network that can delay, drop and hold packets. One queue of events, ordered by real time, drives everything.
 
 mod clients;
 mod consensus;
@@ -29,7 +29,7 @@ pub const MS: u64 = 1_000_000;
 const SHARD: ShardId = ShardId(0);
 const TICK: u64 = 50 * MS;
 
-/// What travels, or happens inside a member.
+/// A message between members, or an event inside one member.
 #[derive(Clone, Debug)]
 pub enum Packet {
     // Inside one member.
@@ -87,7 +87,7 @@ pub enum Packet {
         is_long: bool,
     },
     Suspect(Suspicion),
-    /// To the consensus. `leadership`: refused in any other.
+    /// A proposal to the ring. If `leadership` is set, it is refused in any other leadership.
     Propose {
         command: Command,
         leadership: Option<u64>,
@@ -97,7 +97,7 @@ pub enum Packet {
         member: MemberId,
         result: Probe,
     },
-    // On a stream; `boot` is the copy's.
+    // On a replication stream. `boot` is the replica's.
     Subscribe {
         stream: StreamId,
         boot: BootId,
@@ -128,7 +128,7 @@ pub enum Packet {
     StreamLost {
         stream: StreamId,
     },
-    // On a stream of slots; `boot` is the target's.
+    // On a slot migration stream. `boot` is the target's.
     MoveAsk {
         stream: StreamId,
         boot: BootId,
@@ -149,7 +149,7 @@ pub enum Packet {
     },
 }
 
-/// What a primary sends on a stream.
+/// A message from a primary on a replication stream.
 #[derive(Clone, Debug)]
 pub enum Frame {
     Accepted { epoch: ShardEpoch, start: StreamStart },
@@ -192,13 +192,13 @@ impl Ord for Queued {
     }
 }
 
-/// A stream as the primary's shell sends it.
+/// The primary's end of a replication stream.
 #[derive(Clone, Debug)]
 struct OutStream {
     stream: StreamId,
     to: Holder,
     epoch: ShardEpoch,
-    /// Still to be sent in full.
+    /// A full sync still has to be sent.
     walk: bool,
     next: u64,
     release: Option<(ShardEpoch, Position)>,
@@ -211,16 +211,16 @@ struct Pending {
     after: Seq,
     /// The write, or none for a read.
     wrote: Option<u16>,
-    /// What a read showed.
+    /// The writes that a read returned.
     seen: Writes,
-    /// What clients had been told when the read came.
+    /// The writes that clients had observed when the read arrived.
     before: Writes,
 }
 
 pub struct Node {
     pub alive: bool,
     pub boot: BootId,
-    /// None for a witness.
+    /// `None` for a witness.
     pub shard: Option<ShardId>,
     clock_rate_ppm: i64,
     clock_offset: u64,
@@ -229,25 +229,25 @@ pub struct Node {
     pub lead: Lead,
     log: Vec<Entry>,
     data: Data,
-    /// None if its data is in memory alone.
+    /// `None` if the data is only in memory.
     volume: Option<Volume>,
-    /// Whose the slots are. Unknown where no slots can move: all are the shard's.
+    /// Slot ownership. `None` if slots cannot migrate, in which case the shard owns all of them.
     shares: Option<Shares>,
     giving: Vec<Giving>,
     taking: Vec<Taking>,
     kept_after: u64,
     log_epoch: ShardEpoch,
     out: BTreeMap<MemberId, OutStream>,
-    /// The walk that may be taken in, and one that came before it might.
+    /// The stream whose full sync may be applied, and a full sync that arrived before it was allowed.
     walk_allowed: Option<StreamId>,
     walk_waiting: Option<(StreamId, Frame)>,
     records: Vec<(Seq, Entry)>,
     pending: Vec<Pending>,
     announced_at: u64,
     paused_until: u64,
-    /// The leadership in which its leader's part believes to be.
+    /// The leadership that this node's `LeaderCore` believes to be current.
     leads_in: u64,
-    /// The newest commit that its Raft part knows.
+    /// The index of the newest ring that this node's Raft state knows.
     known: usize,
 }
 
@@ -256,14 +256,14 @@ pub struct Node {
 pub struct Network {
     /// Usual delay, in µs.
     pub delay_us: (u64, u64),
-    /// Of a thousand packets, this many take long, and how long in ms.
+    /// How many packets per thousand are slow, and the range of their delay in ms.
     pub slow_per_mille: u64,
     pub slow_ms: (u64, u64),
     pub lost_per_mille: u64,
 }
 
 impl Network {
-    /// Every packet takes as long as any other, and arrives.
+    /// A network with a constant delay and no packet loss.
     pub fn calm() -> Self {
         Self { delay_us: (500, 500), slow_per_mille: 0, slow_ms: (0, 0), lost_per_mille: 0 }
     }
@@ -271,7 +271,7 @@ impl Network {
 
 type Predicate = Box<dyn Fn(&Envelope) -> bool>;
 
-/// What a filter does with the packets that it names.
+/// What a filter does with the packets that it matches.
 pub enum Fate {
     Hold,
     Lose,
@@ -286,30 +286,30 @@ pub struct World {
     pub rings: Vec<Arc<Ring>>,
     pub leader: Option<usize>,
     leadership: u64,
-    /// Whom each member takes for the leader.
+    /// The leader according to each member.
     pub believed_leader: Vec<Option<usize>>,
-    /// Whether a leader that was deposed hears of it.
+    /// Whether a deposed leader is notified.
     pub deposed_hears: bool,
-    /// How much later than usual a new leader hears that it is.
+    /// An extra delay before a new leader learns that it was elected.
     pub leading_heard_after: u64,
     drift_ppm: u32,
     pub network: Network,
-    /// Pairs (from, to) between which nothing passes.
+    /// Pairs `(from, to)` between which all packets are dropped.
     pub cut: BTreeSet<(usize, usize)>,
     connections: BTreeMap<(usize, BootId, StreamId), Connection>,
     filters: Vec<(Fate, Predicate)>,
     held: Vec<Envelope>,
     pub ledger: Ledger,
     owners: [ShardId; REGIONS],
-    /// So many writes were made in each region.
+    /// The number of writes executed in each region.
     writes: [u16; REGIONS],
-    /// The level of every member.
+    /// The feature level of every member.
     pub level: FeatureLevel,
-    /// How far each import is, where a test dropped the rule that the log says so.
+    /// Import positions kept outside the log. Used only when a test disables `Rule::ImportInLog`.
     beside: BTreeMap<(Region, RingEpoch), Position>,
-    /// Nothing but planned work happens: the number of copies never falls below what is wanted.
+    /// Only planned operations happen, so the number of copies must never fall below the configured number.
     pub planned: bool,
-    /// Processes that were declared gone while they run.
+    /// Processes that were declared gone but are still running.
     forgotten: BTreeSet<Holder>,
     pub violation: Option<String>,
     pub steps: u64,
@@ -317,11 +317,11 @@ pub struct World {
     pub hash: u64,
     pub losses: usize,
     pub recoveries: usize,
-    /// Members have disks that sync in these ways, in turn.
+    /// The sync modes of the members' disks, assigned round-robin.
     modes: Vec<SyncMode>,
     /// How long a sync takes at most.
     pub sync_ms_max: u64,
-    /// When a client first heard of each write, where members have disks.
+    /// When a client first observed each write. Recorded only if members have disks.
     told_at: BTreeMap<u16, u64>,
     /// Writes from before their shard started empty.
     voided: Writes,
@@ -335,7 +335,7 @@ struct Connection {
 }
 
 pub struct Setup {
-    /// One or two, each with `data` members. Slots can move where there are two.
+    /// One or two, each with `data` members. Slots can migrate if there are two.
     pub shards: u16,
     pub data: usize,
     pub copies: u16,
@@ -360,7 +360,7 @@ impl World {
         Self::at_level(setup, modes, if modes.is_empty() { level } else { Feature::Storage.level() })
     }
 
-    /// Odd seeds have leases from replicas, and even ones the lowest level that the setup needs.
+    /// Odd seeds use leases from replicas. Even seeds use the lowest feature level that the setup needs.
     pub fn of_seed(setup: &Setup, modes: &[SyncMode]) -> Self {
         match setup.seed % 2 {
             0 => Self::with_disks(setup, modes),
@@ -480,21 +480,21 @@ impl World {
         self.local(index, self.now % 7 * MS, Packet::Tick);
     }
 
-    /// A witness has one, too, and gives nothing in to it.
+    /// Creates a member's core. A witness gets one too, but passes it no inputs.
     fn replica(&self, index: usize, shard: Option<ShardId>, boot: BootId, held: Held) -> MemberCore {
         let me = MemberId(index as u32);
         MemberCore::new(MemberCoreConfig { me, boot, shard: shard.unwrap_or(SHARD), drift_ppm: self.drift_ppm, held })
     }
 
     pub fn set_clock_rate_ppm(&mut self, index: usize, rate: i64) {
-        // The clock goes on from where it is.
+        // Adjust the offset so that the clock continues from its current value.
         let before = self.clock(index);
         self.nodes[index].clock_rate_ppm = rate;
         let after = self.clock(index);
         self.nodes[index].clock_offset += before.0.saturating_sub(after.0);
     }
 
-    /// What a member's clock says.
+    /// The time on a member's own clock.
     pub fn clock(&self, index: usize) -> Mono {
         let node = &self.nodes[index];
         let gone = i128::from(self.now) * i128::from(1_000_000 + node.clock_rate_ppm) / 1_000_000;

@@ -1,4 +1,4 @@
-//! Slots on their way between two shards: what the source sends, and what the target writes to its log.
+//! Simulated slot migration: what the source sends, and what the target writes to its log.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use super::data::{Brings, Entry, Note, Op, Region, Shares, Walked, regions_in, s
 use super::{Connection, MS, Packet, World};
 use crate::protocol::ledger::Writes;
 
-/// What the source sends on a stream of slots.
+/// A message from the source on a slot migration stream.
 #[derive(Clone, Debug)]
 pub enum Given {
     Accepted { start: MoveStart },
@@ -19,7 +19,7 @@ pub enum Given {
     Released { epoch: ShardEpoch, version: Version, last: Position },
 }
 
-/// A stream as its source's shell sends it.
+/// The source's end of a slot migration stream.
 #[derive(Clone, Debug)]
 pub(super) struct Giving {
     pub(super) stream: StreamId,
@@ -30,14 +30,14 @@ pub(super) struct Giving {
     release: Option<(ShardEpoch, Version, Position)>,
 }
 
-/// A stream as its target's shell takes it in.
+/// The target's end of a slot migration stream.
 #[derive(Clone, Debug)]
 pub(super) struct Taking {
     pub(super) stream: StreamId,
     source: usize,
     region: Region,
     begun: RingEpoch,
-    /// The epoch in which it may write.
+    /// The epoch in which the import may write.
     epoch: ShardEpoch,
     to_begin: bool,
     may_write: bool,
@@ -63,7 +63,8 @@ impl World {
         end
     }
 
-    /// Whether a task of this epoch may write: it may have slept through a failover and back.
+    /// Whether a task started in `epoch` may write. It may have been suspended while the member was deposed and
+    /// promoted again.
     fn permits(&self, index: usize, epoch: ShardEpoch) -> bool {
         let node = &self.nodes[index];
         let admission = node.gate.may_execute(Access::Write, self.clock(index));
@@ -158,7 +159,7 @@ impl World {
         self.send_on_stream(from, target, (target, to.boot), stream, Packet::Given { stream, what });
     }
 
-    /// Sends on each stream of slots what it lacks.
+    /// Sends each migration's target the data that it lacks.
     pub(super) fn pump_moves(&mut self, index: usize) {
         for at in 0..self.nodes[index].giving.len() {
             loop {
@@ -214,7 +215,7 @@ impl World {
         }
     }
 
-    /// Writes what came on the streams of slots, as far as the gate permits it.
+    /// Writes the data received on migration streams to the log, as far as the gate permits.
     pub(super) fn take_in(&mut self, index: usize) {
         for stream in self.nodes[index].taking.iter().map(|taking| taking.stream).collect::<Vec<_>>() {
             while self.take_in_one(index, stream) {}
@@ -257,7 +258,7 @@ impl World {
         true
     }
 
-    /// Tells the source how far this member has come.
+    /// Reports this member's import progress to the source.
     fn tell_progress(&mut self, index: usize, stream: StreamId, position: Position) {
         let boot = self.nodes[index].boot;
         let source = self.nodes[index].taking.iter().find(|taking| taking.stream == stream).map(|taking| taking.source);
@@ -281,7 +282,7 @@ impl World {
         self.input(index, Input::Emptied { is_done });
     }
 
-    /// Only where a test dropped the rule that the log empties slots.
+    /// Used only when a test disables the rule that slots are emptied through the log.
     fn empty_by_own_view(&mut self, index: usize) {
         let node = &self.nodes[index];
         let (shard, epoch) = (node.shard, node.shares.as_ref().map(|shares| shares.ring));

@@ -1,4 +1,4 @@
-//! Delays, losses, cuts, and streams that keep their order until they break.
+//! The simulated network: delays, packet loss, partitions, and streams that preserve order until they break.
 
 use ringmaster_replica::*;
 use ringmaster_ring::*;
@@ -12,7 +12,7 @@ impl World {
         self.queue.push(Reverse(Queued { at, order: self.order, envelope }));
     }
 
-    /// Something that happens inside a member after `delay`, if it is still the same process.
+    /// Schedules an event inside a member after `delay`. It is dropped if the process has restarted by then.
     pub(super) fn local(&mut self, index: usize, delay: u64, packet: Packet) {
         let to_boot = match packet {
             Packet::Restart => None,
@@ -43,7 +43,7 @@ impl World {
         });
     }
 
-    /// Sends on a stream of the copy `(copy, boot)`: in order, until it breaks.
+    /// Sends on a stream that the process `copy` opened. Packets arrive in order until the stream breaks.
     pub(super) fn send_on_stream(
         &mut self,
         from: usize,
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// Both ends hear of it some time later; what was under way is lost.
+    /// Breaks a stream. Both ends are notified after a random delay, and packets in flight are lost.
     pub(super) fn break_stream(&mut self, key: (usize, BootId, StreamId), primary: usize) {
         let (copy, boot, stream) = key;
         let Some(connection) = self.connections.get_mut(&key).filter(|c| c.alive) else { return };
@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    /// Breaks the streams of slots from this member.
+    /// Breaks the slot migration streams of which this member is the source.
     pub fn break_moves_from(&mut self, index: usize) {
         let streams: Vec<_> = self.nodes[index].giving.iter().map(|giving| (giving.to, giving.stream)).collect();
         for (to, stream) in streams {
@@ -115,12 +115,12 @@ impl World {
         }
     }
 
-    /// Holds or loses every packet that `names` names, from now on.
+    /// From now on, holds or drops every packet that matches `predicate`.
     pub fn filter(&mut self, fate: Fate, names: impl Fn(&Envelope) -> bool + 'static) {
         self.filters.push((fate, Box::new(names)));
     }
 
-    /// Takes away every filter; what was held arrives now, in the order in which it was sent.
+    /// Removes all filters, and delivers the held packets now, in the order in which they were sent.
     pub fn release_held(&mut self) {
         self.filters.clear();
         for envelope in std::mem::take(&mut self.held) {
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// What was held and is named arrives now. The filters stay.
+    /// Delivers the held packets that match `predicate`. The filters stay.
     pub fn release_where(&mut self, names: impl Fn(&Envelope) -> bool) {
         let (released, held) = std::mem::take(&mut self.held).into_iter().partition(|envelope| names(envelope));
         self.held = held;
