@@ -1,20 +1,23 @@
-//! Whether a request that the gate lets in may use its slot. The simulation's members ask here, too, so its seeds test this very code.
+//! Decides whether a request that has passed the gate may access its slot. Simulated members call this too, so the
+//! simulation tests the production code.
 
 use ringmaster_engine::{SlotState, SlotStates};
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Rule, Slot};
 
-/// The answer for a request with keys of this slot, or without keys. It holds for as long as the slot's lane is held.
+/// Admits a request whose keys are in `slot` (`None` if it has no keys). The result is valid while the caller holds the
+/// slot's lane.
 #[inline]
 #[must_use]
 pub fn admission_to_slot(slots: &SlotStates, slot: Option<Slot>, access: Access) -> Admission {
     if access == Access::ReplicaRead && !slots.is_current() && Rule::ReplicasGoByNoOlderRing.holds() {
-        // The primary knew a later ring when it emptied or took in some slots: only that ring says whether they are to be read here.
+        // The primary had a newer ring when it cleared or imported some slots. Only that ring says whether they may be
+        // read here.
         return Admission::Park;
     }
     let Some(slot) = slot else { return Admission::Yes };
     match slots.of(slot) {
-        // The slot is on its way to another shard, which has to catch up.
+        // The slot is migrating to another shard, which has to catch up.
         SlotState::Served if access == Access::Write && slots.pauses_writes(slot) => Admission::Park,
         SlotState::Served => Admission::Yes,
         SlotState::Parked if access != Access::Write && !Rule::FreezeStopsReads.holds() => Admission::Yes,

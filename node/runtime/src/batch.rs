@@ -1,7 +1,8 @@
-//! A serving thread announces its writes once for each batch: when every connection that was ready has had its turn.
+//! Batches write announcements: a serving thread announces its writes once, after every ready connection has been
+//! polled.
 //!
-//! To wake another thread costs more than a write does. Owns whether the present thread has writes to announce. Other threads have no batches, and announce
-//! each write at once.
+//! Waking another thread costs more than a write. This module tracks whether the current thread has unannounced writes.
+//! Other threads do not batch, and announce each write immediately.
 
 use std::cell::RefCell;
 use std::task::{Poll, Waker};
@@ -11,20 +12,20 @@ thread_local! {
 }
 
 enum Batch {
-    /// This thread has no batches.
+    /// This thread does not batch.
     Never,
-    /// The waker is that of the task which announces.
+    /// No writes yet. The waker belongs to the announcing task.
     Empty(Waker),
     HasWrites,
 }
 
-/// Notes a write of this thread. Returns whether it will be announced at the end of the batch.
+/// Records a write on this thread. Returns whether it will be announced at the end of the batch.
 pub fn add_write() -> bool {
     BATCH.with_borrow_mut(|batch| match batch {
         Batch::Never => false,
         Batch::HasWrites => true,
         Batch::Empty(announcer) => {
-            // The task queues up behind the connections that are ready.
+            // The announcing task is scheduled after the connections that are already ready.
             announcer.wake_by_ref();
             *batch = Batch::HasWrites;
             true
@@ -32,7 +33,8 @@ pub fn add_write() -> bool {
     })
 }
 
-/// Gives the thread that runs this its batches, and calls `announce` after each one that has writes. It has to run for as long as the thread writes.
+/// Enables batching on the calling thread, and calls `announce` after each batch that has writes. Must keep running for
+/// as long as the thread writes.
 pub async fn after_each(announce: impl Fn()) {
     std::future::poll_fn(|cx| {
         if let Batch::HasWrites = BATCH.replace(Batch::Empty(cx.waker().clone())) {

@@ -1,4 +1,4 @@
-//! The queue in which serving threads leave messages for other members.
+//! The queue of pub/sub messages that serving threads send to other members.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-/// How many messages, and bytes of them, may wait for the streams' thread to hand them on, and as many for each member: one client can
-/// publish more in a moment than go out in it.
+/// Limits, in messages and in bytes, for the queue to the streams' thread and for each per-member queue. One client can
+/// publish faster than messages are sent.
 pub const QUEUE_MAX: usize = 1 << 20;
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// What a message takes beside its bytes, about.
+/// The approximate overhead of a message.
 const MESSAGE_BYTES: usize = 128;
 
 /// A message for the subscribers of a channel.
@@ -19,15 +19,17 @@ pub struct Message {
     pub scope: Scope,
     pub channel: Vec<u8>,
     pub payload: Vec<u8>,
-    /// The bucket whose private channel this is. Older members would ignore the field, so they never get such a message.
+    /// The bucket whose private channel this is. Older members would ignore the field, so they never get such a
+    /// message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<u8>,
-    /// A shard channel has subscribers at the proxy port, which may be at any member. Only the sender needs this.
+    /// Whether a shard channel has subscribers at the proxy port, which may be on any member. Only the sender needs
+    /// this.
     #[serde(skip)]
     pub leaves_shard: bool,
 }
 
-/// Whom a message is for.
+/// Which members receive a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
     /// The members of the sender's shard.
@@ -46,12 +48,12 @@ impl Message {
     }
 }
 
-/// How many bytes of messages wait in a queue.
+/// The total size of the messages in a queue.
 #[derive(Clone, Debug, Default)]
 pub struct QueuedBytes(Arc<AtomicUsize>);
 
 impl QueuedBytes {
-    /// Puts a message of so many bytes into the queue, unless too many wait there. Says whether it did.
+    /// Queues a message of `size` bytes unless the queue is full. Returns whether it was queued.
     pub fn put<T>(&self, queue: &mpsc::Sender<T>, message: T, size: usize) -> bool {
         let fits = self.0.fetch_add(size, Ordering::Relaxed).saturating_add(size) <= QUEUE_BYTES_MAX;
         let is_put = fits && queue.try_send(message).is_ok();
@@ -61,13 +63,13 @@ impl QueuedBytes {
         is_put
     }
 
-    /// So many bytes wait no more.
+    /// Subtracts the size of a message that has left the queue.
     pub fn took(&self, size: usize) {
         self.0.fetch_sub(size, Ordering::Relaxed);
     }
 }
 
-/// Where serving threads put their messages.
+/// The sending end of the queue, used by serving threads.
 #[derive(Clone, Debug)]
 pub struct Bus {
     outgoing: mpsc::Sender<Arc<Message>>,
@@ -87,7 +89,7 @@ impl Bus {
         (bus, Outgoing { queued, waiting, dropped, sent })
     }
 
-    /// Sends a message to other members, unless too many wait already.
+    /// Sends a message to other members, or drops it if the queue is full.
     pub fn send(&self, message: Message) {
         let size = message.bytes();
         if !self.waiting.put(&self.outgoing, Arc::new(message), size) {
@@ -101,14 +103,14 @@ impl Bus {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// How many messages some member did not get.
+    /// How many messages were dropped before reaching some member.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 }
 
-/// What serving threads have sent.
+/// The receiving end of the [`Bus`].
 #[derive(Debug)]
 pub struct Outgoing {
     pub queued: mpsc::Receiver<Arc<Message>>,

@@ -1,4 +1,4 @@
-//! What the server asks of the cluster. Neither crate imports the other: they meet at these traits.
+//! The traits through which the server calls the cluster crate, so that neither crate imports the other.
 
 use std::pin::Pin;
 
@@ -43,7 +43,7 @@ pub trait ControlPlane: Send + Sync {
         false
     }
 
-    /// Starts to write this member's shard as an RDB file. Dropping the receiver stops that.
+    /// Starts exporting this member's shard as an RDB file. Dropping the receiver cancels the export.
     fn export_file(&self, _functions_only: bool) -> mpsc::Receiver<ExportEvent<()>> {
         mpsc::channel(1).1
     }
@@ -67,10 +67,10 @@ pub trait Persistence: Send + Sync {
 
     fn facts(&self) -> StorageFacts;
 
-    /// Has a snapshot written soon. Returns false if one is being written, or the disk takes no writes.
+    /// Requests a snapshot. Returns false if one is already being written, or the disk rejects writes.
     fn ask_for_snapshot(&self) -> bool;
 
-    /// The figures of the tier; none without one. INFO has the same names.
+    /// The disk tier's metrics, under the same names as in INFO. Empty without a tier.
     fn tier_samples(&self) -> Vec<Sample>;
 
     /// Checks the tier. Returns whether it has lost a value, which a restarted process will load from the files.
@@ -80,34 +80,34 @@ pub trait Persistence: Send + Sync {
     fn finish_tier_reads(&self) -> Pin<Box<dyn Future<Output = ()> + '_>>;
 }
 
-/// What INFO, ROLE and WAIT say about replication, beyond what the ring says.
+/// The replication state that INFO, ROLE and WAIT report in addition to the ring's contents.
 #[derive(Clone, Debug, Default)]
 pub struct Replication {
-    /// At a primary: who follows it, and how far they are.
+    /// On a primary: its replicas and their progress.
     pub copies: Vec<ReplicaStatus>,
-    /// At a replica: the full sync under way.
+    /// On a replica: the full sync in progress.
     pub sync: Option<SyncProgress>,
-    /// At a replica: whether records or heartbeats of the primary arrive.
+    /// On a replica: whether records or heartbeats are arriving from the primary.
     pub linked: bool,
 }
 
-/// The output of an export. Its bytes count only if a successful end follows them.
+/// The output of an export. The bytes are valid only if a successful `End` follows them.
 #[derive(Debug)]
 pub enum ExportEvent<T> {
     Bytes(Vec<u8>),
     End(Result<T, ExportError>),
 }
 
-/// What came of a proposal.
+/// The outcome of a proposal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Proposed {
     Applied(RingEpoch),
     Rejected(Rejection),
-    /// Nobody knows yet whether it is or will be applied.
+    /// It is not known yet whether the proposal was or will be applied.
     Unknown,
 }
 
-/// What the storage thread knew at its last step.
+/// The storage thread's state as of its last step.
 #[derive(Clone, Debug, Default)]
 pub struct StorageFacts {
     pub state: StorageState,
@@ -115,14 +115,14 @@ pub struct StorageFacts {
     pub synced: Position,
     /// Every write from before this time is durable.
     pub covered_at: Mono,
-    /// Of the snapshots' volume, and of the log's.
+    /// Disk space on the snapshot volume and on the log volume.
     pub rooms: [DiskSpace; 2],
-    /// How many bytes were loaded at the start, and of about how many.
+    /// Bytes loaded at startup, and the estimated total.
     pub load_bytes: (u64, u64),
     pub keys_loaded: u64,
     /// How many bytes of the log a restart would replay.
     pub replay_bytes: u64,
-    /// When the snapshot that counts was taken, in milliseconds since 1970, and its size.
+    /// The time of the current snapshot, in milliseconds since 1970, and its size.
     pub snapshot: Option<(u64, u64)>,
     pub is_snapshotting: bool,
     pub is_snapshot_asked_for: bool,

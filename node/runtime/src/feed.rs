@@ -25,7 +25,7 @@ pub enum Kind {
 impl Kind {
     pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
 
-    /// The words that confirm a subscription and its end.
+    /// The reply keywords that confirm subscribing and unsubscribing.
     #[must_use]
     pub fn confirmations(self) -> (&'static str, &'static str) {
         match self {
@@ -82,7 +82,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// A change of a member's listeners.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
-    /// Grows each time that the sender starts over.
+    /// Increases each time the sender starts over.
     pub session: u64,
     /// The first announcement of a session replaces all earlier ones.
     pub is_first: bool,
@@ -101,7 +101,7 @@ pub struct Subscribers {
     pub counts: Vec<(Vec<u8>, usize)>,
 }
 
-/// What a publisher must have of another member's announcements to know all of that member's subscriptions.
+/// Which of another member's announcements a publisher needs in order to know all of that member's subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Announced {
     /// The tables of this session.
@@ -114,7 +114,8 @@ pub enum Announced {
 pub trait Listeners: Send + Sync + 'static {
     fn announcer(&self) -> &Announcer;
     fn followers(&self) -> &Followers;
-    /// The topics of [`Followers`] may have changed. Once this returns, every change that they want is queued.
+    /// Called when the topics of [`Followers`] may have changed. Once this returns, every change that they want is
+    /// queued.
     fn followers_changed(&self);
     /// Delivers a message that was published at another member.
     fn deliver_message(&self, message: &crate::bus::Message);

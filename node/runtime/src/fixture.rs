@@ -1,4 +1,4 @@
-//! What unit tests of the node's crates have in common.
+//! Shared fixtures for the unit tests of the node's crates.
 #![allow(clippy::unwrap_used, reason = "only tests use this module")]
 
 use ringmaster_ring::{
@@ -26,7 +26,8 @@ pub fn ring_of_one() -> Ring {
     form(&[ME], FeatureLevel::FIRST, Settings { copies: 1, ..Settings::default() })
 }
 
-/// A ring of two shards with one copy each. `ME` has `mine`, and the slots 0 to 99 are on their way from the first to the second. Leases last long.
+/// A ring of two shards with one copy each, and long leases. `ME` serves shard `mine`. Slots 0 to 99 are migrating from
+/// the first shard to the second.
 pub fn ring_that_moves(mine: ShardId) -> Ring {
     let other = Holder { member: MemberId(2), boot: BootId(2) };
     let primaries = if mine == ShardId(0) { [ME, other] } else { [other, ME] };
@@ -36,7 +37,7 @@ pub fn ring_that_moves(mine: ShardId) -> Ring {
     ring.apply(&Command::MoveSlots { slots, from: ShardId(0), to: ShardId(1) }).unwrap()
 }
 
-/// Each of these serves a shard, numbered from 0.
+/// Forms a ring with one shard for each of `primaries`, numbered from 0.
 fn form(primaries: &[Holder], feature_level: FeatureLevel, settings: Settings) -> Ring {
     let founder = |(shard, holder): (u16, &Holder)| {
         let (voter, address) = (VoterId(holder.member.0.into()), address(1));

@@ -1,11 +1,13 @@
-//! The allocator of every thread, and how memory that the data no longer needs goes back to the system.
+//! The global allocator, and returning freed memory to the operating system.
 //!
-//! mimalloc gives each thread a heap of its own. What another thread frees stays with the heap that it is from until that heap's thread
-//! looks, which it does when it allocates much. But data is mostly dropped by threads that serve nobody, and after that a member may be
-//! idle: so a serving thread whose data has shrunk looks by itself ([`Returns`]). A look goes through everything that has come back, and clients
-//! wait meanwhile. Who drops much has all threads look again and again ([`have_all_look`]), so that no look takes long.
+//! mimalloc gives each thread its own heap. Memory that another thread frees stays in the original heap until the
+//! owning thread collects it, which normally happens when that thread allocates a lot. But data is mostly dropped by
+//! background threads, and the member may be idle afterwards. So a serving thread collects on its own once the data has
+//! shrunk ([`Purger`]). A collection processes everything freed since the last one, and clients wait meanwhile. A
+//! thread that drops a lot of data therefore has all threads collect repeatedly ([`collect_all`]), which keeps each
+//! collection short.
 //!
-//! Memory in pages that are partly free goes back only after `memory::defrag` has emptied them.
+//! Partly free pages are returned only after `memory::defrag` has emptied them.
 
 mod allocator;
 
@@ -18,15 +20,15 @@ use parking_lot::{Condvar, Mutex};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use tokio::sync::watch;
 
-/// A thread may be busy with a command for longer. Then the others are not held up.
+/// How long to wait for all threads to collect. A thread that is busy with a long command must not hold up the others.
 const LOOK_LIMIT: Duration = Duration::from_millis(20);
 
 static LOOKS: LazyLock<Looks> = LazyLock::new(Looks::default);
 
-/// The threads that look when they are asked to.
+/// Coordinates the threads that collect their heaps on request.
 #[derive(Debug, Default)]
 struct Looks {
-    /// One thread asks at a time.
+    /// Held by the thread that requests a round, so that only one does at a time.
     asks: Mutex<()>,
     /// The number of the last round.
     asked: watch::Sender<u64>,
@@ -34,13 +36,13 @@ struct Looks {
     is_done: Condvar,
 }
 
-/// Who has looked in a round, and for how long at most.
+/// How many threads have collected in a round, and the longest time that one took.
 #[derive(Debug, Default)]
 struct Done {
     round: u64,
     threads: usize,
     longest: Duration,
-    /// From then on, who waits for nobody may ask again.
+    /// The earliest time at which [`request_collection`] may start another round.
     next_at: Option<Instant>,
 }
 
@@ -51,7 +53,7 @@ impl Looks {
         self.asked.send_replace(round);
     }
 
-    /// A thread has looked for so long.
+    /// Records that a thread has collected, and how long it took.
     fn note(&self, round: u64, look: Duration) {
         let mut done = self.done.lock();
         if done.round == round {
@@ -65,26 +67,27 @@ impl Looks {
     }
 }
 
-/// Has the thread that runs this look whenever it is asked to.
+/// Registers the calling thread, and collects its heap on each request.
 pub async fn look_when_asked() {
     look_when_asked_and(|| {}).await;
 }
 
-/// The same, with a call after each look. The thread that asked does not wait for that call.
+/// Like [`collect_on_request`], and calls `afterwards` after each collection. The requester does not wait for that
+/// call.
 pub async fn look_when_asked_and(afterwards: impl Fn()) {
     let mut asked = LOOKS.asked.subscribe();
     while asked.changed().await.is_ok() {
         let (round, began) = (*asked.borrow_and_update(), Instant::now());
         collect();
         LOOKS.note(round, began.elapsed());
-        // It may have been asked again meanwhile. First it serves clients.
+        // Another request may have arrived meanwhile. Serve clients first.
         tokio::task::yield_now().await;
         afterwards();
     }
 }
 
-/// Returns once every thread with [`look_when_asked`] has looked, or after a moment. Says how long that took the slowest of them. Not for such a
-/// thread.
+/// Asks every thread that runs [`collect_on_request`] to collect, and waits for them up to a short timeout. Returns how
+/// long the slowest took. Must not be called from one of those threads.
 pub fn have_all_look() -> Duration {
     let _in_turn = LOOKS.asks.lock();
     LOOKS.begin_round();
@@ -93,7 +96,8 @@ pub fn have_all_look() -> Duration {
     done.longest
 }
 
-/// Has the same threads look, and waits for none of them. Does nothing while one of them still looks, and then for as long as its look took.
+/// Asks each registered thread to collect its heap. Does not wait. Does nothing during a round, or after it for as long
+/// as its slowest collection took.
 pub fn have_all_look_soon() {
     let Some(_in_turn) = LOOKS.asks.try_lock() else { return };
     let next_at = LOOKS.done.lock().next_at;
@@ -104,39 +108,42 @@ pub fn have_all_look_soon() {
 
 /// With base pages of 64 KiB, a huge page has 512 MiB. Memory that grows in such steps would exceed the pod's limit.
 const HUGE_PAGE_BYTES_MAX: u64 = 2 << 20;
-/// Whether this process chooses between small and large pages.
+/// Whether this process switches between small and huge pages.
 static CHOOSES_PAGES: AtomicBool = AtomicBool::new(false);
-/// Whether it has chosen large ones.
+/// Whether huge pages are currently allowed.
 static ARE_LARGE: AtomicBool = AtomicBool::new(false);
 
-/// Has the system give small pages at first: each thread would begin with some of 2 MiB, which it hardly uses while there is no data. To be called
-/// as early as can be, since what a process has touched stays as it is.
+/// Disables huge pages at startup. Otherwise each thread would start with several 2 MiB pages that it hardly uses while
+/// there is no data. Call this as early as possible, because memory that was already touched keeps its page size.
 pub fn begin_with_small_pages() {
-    // Where the kernel knows no such switch, a member takes some more memory. Whoever started this process may want small pages throughout.
+    // If the kernel lacks this switch, the member just uses a little more memory. If the parent process disabled huge
+    // pages, they stay disabled.
     let are_large = transparent_huge_pages_are_disabled().is_ok_and(|disabled| !disabled);
     let size = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size").unwrap_or_default();
     let are_too_large = size.trim().parse().is_ok_and(|bytes: u64| bytes > HUGE_PAGE_BYTES_MAX);
     CHOOSES_PAGES.store(are_large && disable_transparent_huge_pages(true).is_ok() && !are_too_large, Ordering::Relaxed);
 }
 
-/// Allows or forbids transparent huge pages, which make large data faster. It holds for memory that is touched afterwards.
+/// Allows or forbids transparent huge pages, which speed up large data sets. Applies to memory that is touched
+/// afterwards.
 pub fn allow_large_pages(allowed: bool) {
     if CHOOSES_PAGES.load(Ordering::Relaxed) && ARE_LARGE.swap(allowed, Ordering::Relaxed) != allowed {
-        // The same call succeeded at the start.
+        // The same call succeeded at startup.
         let _ = disable_transparent_huge_pages(!allowed);
     }
 }
 
-/// When the data has shrunk by this part since its peak, memory is given back.
+/// Memory is returned once the data has shrunk from its peak by the peak divided by this.
 const SHRUNK_DIVISOR: u64 = 8;
-/// Less than this is not worth it.
+/// A smaller decrease is not worth a purge.
 const SHRUNK_BYTES_MIN: u64 = 4 << 20;
-/// In so many looks in a row: large data takes a while to be dropped.
+/// How many consecutive polls purge after the data has shrunk. Dropping large data takes a while.
 const LOOKS_IN_A_ROW: u32 = 8;
-/// While data is being dropped, a thread serves clients for so many times as long as it last gave memory back.
+/// While data is being dropped, a thread serves clients for this many times the duration of its last purge before it
+/// purges again.
 const SERVES_TIMES: u32 = 20;
 
-/// Decides when a thread gives back what its heap has free: to be asked every now and then.
+/// Decides when a thread returns its heap's free memory to the system. Must be polled periodically.
 #[derive(Debug, Default)]
 pub struct Returns {
     peak_bytes: u64,
@@ -145,8 +152,8 @@ pub struct Returns {
 }
 
 impl Returns {
-    /// Given how much the data occupies now. Takes time in proportion to what the heap holds, a millisecond for some gigabytes, but only if
-    /// the data has shrunk.
+    /// Purges if the data, which now occupies `used_bytes`, has shrunk. A purge takes time proportional to the heap's
+    /// size: a millisecond for a few gigabytes.
     pub fn look(&mut self, used_bytes: u64) {
         self.note(used_bytes);
         if self.looks > 0 {
@@ -155,8 +162,9 @@ impl Returns {
         }
     }
 
-    /// The same between two looks, each time that a part of large data was dropped. mimalloc puts its own purge off for as long as more is freed. The
-    /// next look would give back a gigabyte at once, and clients would wait 10 ms for the kernel.
+    /// Purges between two polls, each time that part of a large data set has been dropped. mimalloc postpones its own
+    /// purge while more is being freed, so the next poll would return a gigabyte at once, and clients would wait 10 ms
+    /// for the kernel.
     pub fn keep_up(&mut self, used_bytes: u64) {
         self.note(used_bytes);
         if self.looks > 0 && self.serves_until.is_none_or(|until| until <= Instant::now()) {
@@ -164,7 +172,7 @@ impl Returns {
         }
     }
 
-    /// Makes looks due if the data has shrunk.
+    /// Schedules purges if the data has shrunk.
     fn note(&mut self, used_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(used_bytes);
         let shrunk = self.peak_bytes - used_bytes;
@@ -222,7 +230,7 @@ mod tests {
             have_all_look_soon();
             thread::yield_now();
         }
-        // A busy machine may give that thread no time for a while.
+        // A busy machine may not schedule the collector thread for a while.
         while {
             have_all_look();
             LOOKS.done.lock().threads == 0

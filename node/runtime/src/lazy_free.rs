@@ -1,10 +1,12 @@
-//! The thread that drops large data: what clients flushed, large collections, slots that went to another shard.
+//! The background thread that frees large data: flushed databases, large collections, and slots that migrated to
+//! another shard.
 //!
-//! The memory is from the heaps of other threads, and each of these has to look for what comes back to it (`heap`). After a gigabyte at once, a
-//! thread that serves clients would do nothing else for a tenth of a second. So a little is dropped at a time, and then the threads look.
+//! The memory belongs to other threads' heaps, and each of those threads has to collect what was freed (see `heap`).
+//! Collecting a gigabyte at once would block a serving thread for a tenth of a second. So data is dropped in small
+//! steps, and the threads collect after each.
 //!
-//! The limit of memory does not count what is buried, and new data may come at once. So nobody is waited for while both together are more than the
-//! limit.
+//! The memory limit does not count queued data, and new data may arrive immediately. So while live and queued data
+//! together exceed the limit, this thread does not wait for the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,27 +20,30 @@ use ringmaster_replica::Gate;
 
 use crate::heap;
 
-/// So many entries and elements are dropped at least before the threads look: it takes each of them some tenths of a millisecond.
+/// The minimum number of entries and elements to drop between collections. Collecting them takes each thread a few
+/// tenths of a millisecond.
 const DROPPED_AT_ONCE: usize = 2_048;
-/// The same where nobody is waited for: some milliseconds.
+/// The step size when dropping at full speed. Collecting it takes a few milliseconds.
 const HURRIED_AT_ONCE: usize = 32_768;
-/// No thread looks for less than this: a look goes through every page that has room, and small collections go all the time.
+/// The minimum freed bytes that trigger a heap collection. It visits every page with free space, and small values are
+/// freed all the time.
 const LOOKED_FOR_BYTES_MIN: u64 = 4 << 20;
-/// Data and what is buried may together exceed the limit by this part of it: a member that evicts is always at its limit.
+/// Live and queued data together may exceed the limit by the limit divided by this, because a member that evicts is
+/// always at its limit.
 const EXCESS_DIVISOR: u64 = 32;
-/// Between two looks, a thread serves clients for so many times as long as the last one took.
+/// Between two collections, a thread serves clients for this many times the duration of the last one.
 const SERVES_TIMES: u32 = 3;
-/// How often memory that no heap holds any more goes back to the system.
+/// How often memory that no heap holds any more is returned to the system.
 const PURGE_EVERY: Duration = Duration::from_millis(50);
 
-/// Takes data to its thread, which ends with this.
+/// A handle that sends data to the lazy-free thread. The thread exits when the handle is dropped.
 pub struct LazyFree {
     queue: Sender<Dropped>,
     bytes: Arc<AtomicU64>,
 }
 
 impl LazyFree {
-    /// For what this engine drops.
+    /// Starts the thread that frees this engine's dropped data.
     pub fn open(engine: Arc<Engine>) -> io::Result<Self> {
         let (graveyard, buried) = Self::new();
         let drop_all = move || buried.drop_all(&mut Threads, || room(&engine));
@@ -51,14 +56,14 @@ impl LazyFree {
         (Self { queue, bytes: Arc::clone(&bytes) }, Buried { queue: buried, bytes })
     }
 
-    /// It is dropped after what was buried before.
+    /// Queues data to be dropped, in order of arrival.
     pub fn bury(&self, dropped: Dropped) {
         self.bytes.fetch_add(dropped.bytes(), Ordering::Relaxed);
         drop(self.queue.send(dropped));
     }
 }
 
-/// How many bytes may be buried now. Without a limit nobody knows how much memory there is: then none.
+/// How many bytes may wait in the queue now. Without `maxmemory` the available memory is unknown, so the result is 0.
 fn room(engine: &Engine) -> u64 {
     let limit = engine.maxmemory_bytes();
     (limit + limit / EXCESS_DIVISOR).saturating_sub(engine.used_bytes())
@@ -69,16 +74,18 @@ pub fn drop_at_once(dropped: Dropped) {
     hurry(dropped, &mut Threads);
 }
 
-/// Takes all data of a member that discards it. Who is to get other data needs the memory at once.
+/// Returns the function that disposes of a member's data when it discards all of it. A member that is about to receive
+/// new data needs the memory immediately.
 ///
-/// A retired member gets none, and soon ends. Until then it forwards its clients' requests, which freeing would hold up (ADR 0020). Its memory is freed
-/// when the returned function is dropped, since the process may go on in another generation.
+/// A retired member receives no new data, and exits soon. Until then it forwards its clients' requests, which freeing
+/// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may continue
+/// in another generation.
 pub fn for_discarded(gate: Arc<Gate>) -> impl Fn(Dropped) + Send + Sync {
     let kept = Mutex::new(Vec::new());
     move |dropped| if gate.is_retired() { kept.lock().push(dropped) } else { drop_at_once(dropped) }
 }
 
-/// What is still to be dropped.
+/// The receiving end of the queue: data that is still to be dropped.
 struct Buried {
     queue: Receiver<Dropped>,
     bytes: Arc<AtomicU64>,
@@ -102,13 +109,13 @@ impl Buried {
     }
 }
 
-/// The threads that the memory is from.
+/// The threads whose heaps own the memory.
 trait Owners {
-    /// Has them look for what came back, and then serve clients for a while. Returns how long the look took.
+    /// Has the threads collect, then pauses so that they can serve clients. Returns how long the collection took.
     fn look_and_serve(&mut self) -> Duration;
-    /// Has them look soon, and waits for none of them.
+    /// Asks the threads to collect. Does not wait.
     fn look_soon(&mut self);
-    /// Gives back to the system what none of them holds any more.
+    /// Returns memory that no heap holds any more to the system.
     fn purge(&mut self);
 }
 
@@ -130,14 +137,15 @@ impl Owners for Threads {
     }
 }
 
-/// Hurries from when there is too much.
+/// Drops data in small steps, and switches to full speed once memory is over the limit.
 fn drop_slowly(mut dropped: Dropped, owners: &mut impl Owners, is_too_much: impl Fn() -> bool) {
     let (mut look, mut purged_at) = (Duration::ZERO, Instant::now());
-    // A look also costs what does not depend on how much comes back. It is not to become most of the work where heaps are large.
+    // A collection has a fixed cost, however little was freed. Steps grow with it, so that it does not dominate on
+    // large heaps.
     while !is_too_much() && drop_for(&mut dropped, look / 2) {
         look = owners.look_and_serve();
         if purged_at.elapsed() > PURGE_EVERY {
-            // Here nobody waits for it.
+            // Purge on this thread, where it delays no client.
             owners.purge();
             purged_at = Instant::now();
         }
@@ -145,7 +153,7 @@ fn drop_slowly(mut dropped: Dropped, owners: &mut impl Owners, is_too_much: impl
     hurry(dropped, owners);
 }
 
-/// Returns whether something may be left.
+/// Drops data for about `duration`. Returns whether some may be left.
 fn drop_for(dropped: &mut Dropped, span: Duration) -> bool {
     let began = Instant::now();
     while dropped.drop_some(DROPPED_AT_ONCE) > 0 {
@@ -173,7 +181,7 @@ mod tests {
 
     const KEYS: usize = 60_000;
 
-    /// Counts what the threads are asked for.
+    /// Counts the requests made to the heap owners.
     #[derive(Debug, Default)]
     struct Counted {
         waited: usize,
@@ -209,7 +217,7 @@ mod tests {
         engine.take_dropped()
     }
 
-    /// Buries all of it before the first is dropped.
+    /// Queues all items before the first is dropped.
     fn drop_all(buried: impl IntoIterator<Item = Dropped>, room: u64) -> Counted {
         let (graveyard, queue) = LazyFree::new();
         buried.into_iter().for_each(|dropped| graveyard.bury(dropped));
@@ -231,7 +239,7 @@ mod tests {
             let Counted { waited, asked, .. } = drop_all([flushed()], room);
             assert!(waited == 1 && asked <= KEYS / HURRIED_AT_ONCE + 1, "{waited} waits, {asked} looks");
         }
-        // The first of two makes room for the second.
+        // Dropping the first item brings the second under the limit.
         let both = drop_all([flushed(), flushed()], bytes * 3 / 2);
         assert!((looks * 9 / 10..looks * 3 / 2).contains(&both.waited), "{both:?}");
     }

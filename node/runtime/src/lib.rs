@@ -1,4 +1,5 @@
-//! What the cluster and the server both stand on: clocks, files, sockets, memory, and the types by which they talk.
+//! The base layer of the cluster and server crates: clocks, files, sockets, memory, and the types that the two
+//! exchange.
 
 pub mod admission;
 pub mod batch;

@@ -1,4 +1,4 @@
-//! How a process writes its log: for people, or for what collects logs.
+//! The log output format (text for people, JSON for log collectors) and log filters.
 
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
@@ -14,7 +14,7 @@ pub enum LogFormat {
 }
 
 impl LogFormat {
-    /// Begins to log, until the process ends.
+    /// Installs the logger for the rest of the process's life.
     pub fn begin<W>(self, log: SubscriberBuilder<DefaultFields, Format<Full>, EnvFilter, W>)
     where
         W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
@@ -26,7 +26,8 @@ impl LogFormat {
     }
 }
 
-/// Modules of `ringmaster_node` that released log filters may name, and where they are. The others kept their names.
+/// Modules of `ringmaster_node` that existing log filters may name, with their current paths. All other modules have
+/// the same names.
 const MOVED_MODULES: [(&str, &str); 4] = [
     ("anew", "ringmaster_cluster::restart"),
     ("graveyard", "ringmaster_runtime::lazy_free"),

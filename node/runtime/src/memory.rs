@@ -4,8 +4,8 @@
 //! cgroup ─ limit, held ─▶ monitor ─ rounds ─▶ defrag (on each thread that owns data)
 //!                            └─▶ pressure ─ demand ─▶ the primary: slows writers, lowers the engine's limit
 //! ```
-//! This file works out the engine's limit from what the member was started with, what the ring asks for, and the limit of its container, which
-//! Kubernetes may raise while it runs.
+//! This file computes the engine's memory limit from the member's startup setting, the ring's setting, and the
+//! container's limit, which Kubernetes may raise at run time.
 
 pub mod cgroup;
 pub mod defrag;
@@ -13,7 +13,7 @@ pub mod pressure;
 
 pub use pressure::Demand;
 
-/// A lowered limit is at most this part below the data.
+/// Each step lowers the limit below the data's size by at most that size divided by this.
 const STEP_DIVISOR: u64 = 32;
 
 /// The resident memory of this process.
@@ -21,7 +21,8 @@ pub fn resident_bytes() -> Option<u64> {
     Some(cgroup::resident()?.bytes)
 }
 
-/// For how many bytes of data the container has room now, if so many are needed beside them. None without a limit.
+/// How many bytes of data fit in the container now, given the `overhead` needed besides the data. `None` without a
+/// limit.
 pub fn room(beside_data: Option<u64>) -> Option<u64> {
     Some(room_within(beside_data?, cgroup::own()?.limit()?))
 }
@@ -32,20 +33,21 @@ fn room_within(beside_data: u64, limit: u64) -> u64 {
     left - left / 5
 }
 
-/// The engine's next limit on the way from the present one down to what the container has room for. The engine tolerates only a sixteenth over
+/// The engine's next limit in a gradual decrease from `current` to `target`. The engine tolerates only a sixteenth over
 /// its limit: beyond that, one write has to evict all the excess, and gets `OOM` if it cannot.
 pub fn step_down(present: u64, wanted: u64, data_bytes: u64) -> u64 {
     let next = data_bytes - data_bytes / STEP_DIVISOR;
     wanted.max(if present == 0 { next } else { next.min(present) })
 }
 
-/// The bytes of data that this member was made for or has grown to; 0 for no limit.
+/// The data capacity in bytes that this member was created with or has grown to. 0 means no limit.
 #[derive(Debug)]
 pub struct Size(pub u64);
 
 impl Size {
-    /// What the data may occupy if the ring asks for `asked`. More needs room in the container. Less counts where any key may be evicted,
-    /// since a spare could not hold more. Elsewhere writes would be refused, so it is left to people.
+    /// Returns the data limit, given the one that the ring has `requested`. A higher limit applies only if the
+    /// container has room. A lower one applies only if any key may be evicted, since a spare could not hold more. Under
+    /// other policies it would cause refused writes, so that is left to the user.
     pub fn limit(&mut self, asked: Option<u64>, evicts: bool, room: impl FnOnce() -> Option<u64>) -> u64 {
         let asked = asked.unwrap_or(0);
         if self.0 > 0 && asked > self.0 && room().is_some_and(|room| room >= asked) {
@@ -55,7 +57,7 @@ impl Size {
     }
 }
 
-/// What the monitor decided last.
+/// The pressure level from the memory monitor's last decision.
 pub static LEVEL: parking_lot::Mutex<pressure::Level> = parking_lot::Mutex::new(pressure::Level::None);
 
 /// The memory pressure, from 0 to 3.

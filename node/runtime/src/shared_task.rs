@@ -1,8 +1,8 @@
 //! A task that the serving thread runs in place of the task's home thread, to save waking that thread.
 //!
 //! When the serving thread wakes a shared task, it polls the task itself, and borrows the task's socket: the socket's
-//! events then wake the serving thread, too. Timers and wakeups from other threads run the task at home. The home thread
-//! takes the socket back when the serving thread stops polling, so a long command cannot stall the task.
+//! events then wake the serving thread, too. Timers and wakeups from other threads run the task at home. The home
+//! thread takes the socket back when the serving thread stops polling, so a long command cannot stall the task.
 //!
 //! Without a thread that calls [`host`], as in the simulation, a shared task is an ordinary one.
 

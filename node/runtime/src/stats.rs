@@ -1,8 +1,8 @@
-//! The figures that the server and the cluster report for status and metrics.
+//! The statistics that the server and the cluster report for status and metrics.
 
 use ringmaster_ring::{LongestWrite, RequestRates, Work};
 
-/// One number of one member.
+/// One metric value of one member.
 #[derive(Clone, Debug)]
 pub struct Sample {
     /// Without the prefix `ringmaster_`, and without `_total`.
@@ -13,7 +13,7 @@ pub struct Sample {
 
 #[derive(Clone, Copy, Debug)]
 pub enum SampleValue {
-    /// Only grows while the process lives.
+    /// Never decreases during the life of the process.
     Counter(u64),
     Gauge(f64),
 }
@@ -22,15 +22,15 @@ pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Sample {
     Sample { name, help, value: SampleValue::Gauge(value) }
 }
 
-/// What the serving side knows of its clients.
+/// The server's statistics about its clients.
 pub trait ClientStats: Send + Sync {
-    /// How many are connected.
+    /// How many clients are connected.
     fn clients(&self) -> u64;
-    /// How many of them use TLS; none where they cannot.
+    /// How many clients use TLS. `None` if TLS is not offered.
     fn clients_over_tls(&self) -> Option<u64> {
         None
     }
-    /// The same, but at least 1 if such a client has left in the last `_within_ms`.
+    /// How many clients use TLS, but at least 1 if one has disconnected in the last `_within_ms`.
     fn clients_lately_over_tls(&self, _within_ms: u64) -> u64 {
         0
     }
@@ -40,11 +40,11 @@ pub trait ClientStats: Send + Sync {
     fn longest_write(&self) -> Option<LongestWrite> {
         None
     }
-    /// What was executed for them.
+    /// The work that was executed for clients.
     fn work(&self) -> Work {
         Work::new()
     }
-    /// Their present request rates.
+    /// The current request rates.
     fn rates(&self) -> Option<RequestRates> {
         None
     }
@@ -52,42 +52,42 @@ pub trait ClientStats: Send + Sync {
     fn has_passwords(&self) -> bool {
         false
     }
-    /// Its counters and gauges.
+    /// The server's counters and gauges.
     fn samples(&self) -> Vec<Sample>;
-    /// Every command that was sent; none where no client is served.
+    /// The totals for each command that clients have sent. Empty if this member serves no clients.
     fn commands(&self) -> Vec<CommandTotals> {
         Vec::new()
     }
 }
 
-/// What is known of one command's executions.
+/// The statistics of one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandTotals {
     pub name: &'static str,
     pub calls: u64,
-    /// How long all of them took, as an estimate: not every execution is timed.
+    /// The estimated total execution time. Not every execution is timed.
     pub execution_us: u64,
-    /// The same up to the last one that was timed: this never shrinks.
+    /// The total execution time up to the last timed execution. Unlike the estimate, it never decreases.
     pub timed_ns: u64,
     /// Refused before execution.
     pub rejected: u64,
     /// Answered with an error.
     pub failed: u64,
-    /// How the times of those executions are spread.
+    /// The distribution of execution times.
     pub times: Times,
 }
 
-/// How many executions took how long: the first number counts those of up to 1 µs, and each further one those of up to twice as long.
+/// A histogram of execution times. The first bucket counts times up to 1 µs, and each further bucket doubles the bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times(pub [u64; TIMES]);
 
-/// The last of these numbers counts whatever took longer than a minute.
+/// The number of histogram buckets. The last one counts times over a minute.
 pub const TIMES: usize = 27;
 
 impl Times {
     pub fn place(nanos: u64) -> usize {
         let us = nanos.div_ceil(1_000).max(1);
-        // 2^place is the smallest power of two that is not below it.
+        // 2^bucket is the smallest power of two that is at least `us`.
         let place = u64::BITS - (us - 1).leading_zeros();
         usize::try_from(place).unwrap_or(TIMES).min(TIMES - 1)
     }
@@ -96,24 +96,25 @@ impl Times {
         self.0.iter().sum()
     }
 
-    /// Adds so many executions of the same duration.
+    /// Records `count` executions of the same duration.
     pub fn note(&mut self, nanos: u64, count: u64) {
         if let Some(sum) = self.0.get_mut(Self::place(nanos)) {
             *sum += count;
         }
     }
 
-    /// Adds those of another command.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Self) {
         self.0.iter_mut().zip(other.0).for_each(|(sum, count)| *sum = sum.saturating_add(count));
     }
 
-    /// How many executions took longer than half of so many µs and at most so many; none stands for any longer time.
+    /// Each bucket's upper bound in µs, and its count. The last bucket has no bound.
     pub fn counts(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         self.0.into_iter().enumerate().map(|(place, count)| ((place + 1 < TIMES).then_some(1 << place), count))
     }
 
-    /// How many of `calls` took at most so many µs, for each time that any took.
+    /// The cumulative distribution, scaled to `calls`: for each non-empty bucket, its bound in µs and the number of
+    /// calls within that bound.
     pub fn steps(&self, calls: u64) -> impl Iterator<Item = (u64, u64)> {
         let (sum, mut seen) = (u128::from(self.sum().max(1)), 0);
         self.0.into_iter().enumerate().filter(|(_, count)| *count > 0).map(move |(place, count)| {
@@ -123,7 +124,7 @@ impl Times {
         })
     }
 
-    /// The time in µs that this part of the executions did not exceed, in percent.
+    /// The time in µs that `percent` percent of the executions did not exceed.
     #[must_use]
     pub fn percentile(&self, percent: f64) -> u64 {
         let wanted = (self.sum() as f64 * percent / 100.0).ceil().max(1.0) as u64;

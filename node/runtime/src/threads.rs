@@ -1,4 +1,4 @@
-//! The threads of a member that have a runtime of their own, and end together.
+//! A group of threads that each have their own tokio runtime and are stopped together.
 
 pub mod idle;
 
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 #[derive(Debug)]
 pub struct Threads {
-    /// They end when it is dropped.
+    /// The threads exit when this is dropped.
     running: watch::Sender<()>,
     handles: Vec<JoinHandle<()>>,
 }
@@ -23,10 +23,10 @@ impl Default for Threads {
 }
 
 impl Threads {
-    /// Runs what `begin` returns on a new thread, with every task that comes of it.
+    /// Runs the future that `begin` returns on a new thread, along with every task that it spawns.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The thread cannot be spawned.
     pub fn run<F: Future<Output = ()>>(
         &mut self,
         name: &str,
@@ -47,7 +47,7 @@ impl Threads {
         Ok(())
     }
 
-    /// Ends them. Work that was given to a thread for blocking work is done first.
+    /// Stops and joins the threads. Work already passed to `spawn_blocking` finishes first.
     pub fn end(self) {
         let Self { running, handles } = self;
         drop(running);

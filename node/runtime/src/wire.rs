@@ -1,10 +1,11 @@
-//! How members write what they tell each other about the ring, and what they keep of it: MessagePack with the names of
-//! fields (<https://msgpack.org>), so that neighbouring versions of this program understand each other.
+//! The encoding of the ring's messages and stored state: MessagePack with field names (<https://msgpack.org>), so that
+//! adjacent versions of this program understand each other.
 //!
-//! A reader skips fields that it does not know, and takes the default for a field that is missing. So a new field has a
-//! default (`#[serde(default)]`), and nothing is renamed. A new variant is sent only once the ring's feature level has
-//! it: `levels.rs` in the ring's crate says how to add one, and `docs/internals/formats.md` what each version reads.
-//! `tests/golden.rs` keeps what feature level 1 wrote. Data travels as records in frames of a stream, which are not MessagePack.
+//! A reader skips unknown fields, and uses the default for a missing field. So a new field needs `#[serde(default)]`,
+//! and nothing may be renamed. A new variant is sent only once the ring's feature level includes it: `levels.rs` in the
+//! ring's crate explains how to add one, and `docs/internals/formats.md` lists what each version reads.
+//! `tests/golden.rs` pins the output of feature level 1. Cache data is not MessagePack: it travels as records in stream
+//! frames.
 
 use std::io;
 
@@ -28,12 +29,12 @@ impl From<WireError> for io::Error {
 }
 
 /// # Errors
-/// The value has a shape that MessagePack has no word for: a fault of this program.
+/// MessagePack cannot represent the value, which is a bug in this program.
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, WireError> {
     encode_into(Vec::new(), value)
 }
 
-/// Appends to `bytes`, whose capacity spares a long message from being copied as it grows.
+/// Appends to `bytes`. Reserving its capacity avoids copying a long message as it grows.
 ///
 /// # Errors
 /// As [`encode`].
@@ -43,7 +44,7 @@ pub fn encode_into(mut bytes: Vec<u8>, value: &impl Serialize) -> Result<Vec<u8>
 }
 
 /// # Errors
-/// Something else was written, or something that a much newer version means.
+/// The bytes encode another type, or come from a much newer version.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     Ok(rmp_serde::from_slice(bytes)?)
 }
@@ -64,7 +65,7 @@ mod tests {
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Newer {
-        /// A field in front, where a format by position would go wrong.
+        /// A new first field, which would break a positional format.
         #[serde(default)]
         weights: BTreeMap<u32, String>,
         member: u32,

@@ -1,4 +1,4 @@
-//! What the serving threads share: clients, users, settings, channels, tracked keys and counters.
+//! The state that serving threads share: clients, users, settings, channels, tracked keys and counters.
 
 pub(crate) mod acl;
 pub(crate) mod buckets;
@@ -67,10 +67,10 @@ use tokio::sync::{Notify, watch};
 use tracking::Tracking;
 use wake::WakeHub;
 
-/// The version of Redis whose commands and replies are meant: clients choose their features by it.
+/// The Redis version whose commands and replies this server implements. Clients choose their features by it.
 pub(crate) const REDIS_VERSION: &str = "7.2.4";
 
-/// What the serving threads and the control side have in common.
+/// The state shared by the serving threads and the control plane.
 pub struct Shared {
     pub(crate) holder: Holder,
     pub(crate) engine: Arc<Engine>,
@@ -94,24 +94,24 @@ pub struct Shared {
     pub(crate) kept: Kept,
     pub(crate) limits: Limits,
     pub(crate) bus: OnceLock<Bus>,
-    /// By these, members know each other. None where nothing is forwarded.
+    /// The secrets with which members authenticate each other. Unset if nothing is forwarded.
     pub(crate) secrets: OnceLock<Secrets>,
-    /// None where the member has no certificate.
+    /// Unset if the member has no certificate.
     pub(crate) tls: OnceLock<Arc<Tls>>,
     pub(crate) ring_config: RingConfig,
     pub(crate) stats: Stats,
     pub(crate) rates: Rates,
-    /// The most that the data has ever taken, in bytes.
+    /// The peak size of the data, in bytes.
     pub(crate) used_bytes_peak: AtomicU64,
-    /// What the process occupied before it held any data.
+    /// The process's resident memory before it held any data.
     pub(crate) startup_bytes: u64,
-    /// The gate's role when it was last published, and the ring by which the slots were last shared out.
+    /// The gate's last published role, and the epoch of the ring by which slots were last assigned.
     pub(crate) role: AtomicU64,
     pub(crate) slots_by: AtomicU64,
-    /// Slots may have left: the connections have to be told that may have their keys in caches.
+    /// Signals that slots may have left, so that clients which may have cached their keys can be notified.
     pub(crate) slots_shared_out: Notify,
     pub(crate) started: Mono,
-    /// When a client last sent a command on data, in ms after `started`, plus one; 0 for never.
+    /// When a client last sent a data command, in ms since `started`, plus one. 0 means never.
     pub(crate) last_use: AtomicU64,
     control: OnceLock<Box<dyn ControlPlane>>,
     pub(crate) last_call: last_call::LastCall,
@@ -173,7 +173,7 @@ impl Shared {
         shared
     }
 
-    /// Changes what clients may take, for those that are connected too.
+    /// Changes the client limits, including for existing connections.
     pub(crate) fn limit_clients<T>(&self, change: impl FnOnce(&mut ClientLimits) -> T) -> T {
         self.limits.change(|limits| {
             let result = change(limits);
@@ -183,15 +183,15 @@ impl Shared {
         })
     }
 
-    /// Names where rings come from. To be called before [`start`]; later calls change nothing.
+    /// Sets the source of ring updates. Call this before [`start`]. Later calls have no effect.
     ///
-    /// A ring must be sent before the gate that follows from it is published: a request that the gate sends elsewhere is redirected by
-    /// the ring that is found then.
+    /// A ring must be sent before the gate derived from it is published, because a request that the gate rejects is
+    /// redirected using the ring that is current at that moment.
     pub fn follow_ring(&self, rings: watch::Receiver<Option<Arc<Ring>>>) {
         let _first_wins = self.rings.set(rings);
     }
 
-    /// Whether another member serves the shard by the newest ring, and expects no more records of this one.
+    /// Whether, in the newest ring, another member serves the shard and expects no more records from this one.
     pub(crate) fn has_successor(&self) -> bool {
         let Some(ring) = self.ring() else { return false };
         let shard = ring.shard_of_member(self.holder.member);
@@ -210,7 +210,7 @@ impl Shared {
         self.control.get().map_or(&Detached, Box::as_ref)
     }
 
-    /// Names what answers questions about the disk. Later calls change nothing.
+    /// Sets the handle for querying storage. Later calls have no effect.
     pub fn report_storage(&self, report: Arc<dyn Persistence>) {
         let _first_wins = self.storage.set(report);
     }
@@ -219,26 +219,28 @@ impl Shared {
         self.storage.get().map(Arc::as_ref)
     }
 
-    /// Names the ring's secrets: members that know them may speak for their clients. Later calls change nothing.
+    /// Sets the ring's secrets. Members that know them may act on behalf of their clients. Later calls have no effect.
     pub fn trust(&self, secrets: Secrets) {
         let _first_wins = self.secrets.set(secrets);
     }
 
-    /// Offers TLS to clients that come from now on. Later calls change nothing.
+    /// Offers TLS to new clients. Later calls have no effect.
     pub fn offer_tls(&self, tls: Arc<Tls>) {
         let _first_wins = self.tls.set(tls);
     }
 
-    /// Names what carries messages to other members. Later calls change nothing.
+    /// Sets the bus that carries messages to other members. Later calls have no effect.
     pub fn send_messages_by(&self, bus: Bus) {
         let _first_wins = self.bus.set(bus);
     }
 
-    /// To be called after the gate was published, if [`Gate::publish`] said so, and after the slots were shared out.
+    /// Wakes waiting connections. Call this after publishing the gate, if [`Gate::publish`] asks for it, and after
+    /// slots are reassigned.
     pub fn wake(&self) {
         self.hub.wake();
         let (role, ring) = (self.gate.role(), self.engine.slots().ring().0);
-        // Most calls come because writes were committed: these are not to write to another shared line.
+        // Most calls are for committed writes. Load before swapping, so that those do not write to another shared cache
+        // line.
         let has_other_slots =
             self.slots_by.load(Ordering::SeqCst) != ring && self.slots_by.swap(ring, Ordering::SeqCst) != ring;
         if self.role.swap(role, Ordering::SeqCst) != role || has_other_slots {
@@ -253,7 +255,7 @@ impl Shared {
         }
     }
 
-    /// Has writes wait for so long from now on, as CLIENT PAUSE does.
+    /// Pauses writes for `duration`, as CLIENT PAUSE does.
     pub fn hold_writes(&self, span: Duration) {
         let now = boot_now();
         self.pause.begin(self.ms_of(now.plus(span)), true, self.ms_of(now));
@@ -264,7 +266,7 @@ impl Shared {
         config::defragments(self)
     }
 
-    /// How much more memory clients may take than they hold now.
+    /// How much more memory clients may use before they reach their limit.
     pub fn client_bytes_left(&self) -> u64 {
         let most = Some(self.limits.memory_bytes_max()).filter(|most| *most > 0).unwrap_or(usize::MAX);
         most.saturating_sub(self.registry.memory_bytes()) as u64
@@ -281,8 +283,8 @@ impl Shared {
         &self.acl
     }
 
-    /// To be called after users have changed: closes the connections of those that are no more, and has subscribers look at what they may hear.
-    /// Connections that are spared get a reply first.
+    /// Call this after users have changed. Closes the connections of deleted users, and has subscribers recheck their
+    /// channel permissions. The connections in `spared` are skipped, so that they can send a reply first.
     pub(crate) fn users_changed(&self, spared: &[u64]) {
         for client in self.registry.all() {
             if spared.contains(&client.id) {
@@ -296,7 +298,7 @@ impl Shared {
         }
     }
 
-    /// The sums of what all serving threads have counted.
+    /// The counters of all serving threads, summed.
     #[must_use]
     pub fn stats(&self) -> Totals {
         self.stats.totals()
@@ -308,8 +310,8 @@ impl Shared {
         self.stats.lookups_of_bucket(bucket.unwrap_or(0))
     }
 
-    /// How long ago a client last sent a command on data, in ms; none if none ever did. Questions about the connection, the ring or
-    /// the process do not count: monitoring would keep a retired member for ever.
+    /// How long ago a client last sent a data command, in ms, or `None` if never. Commands about the connection, the
+    /// ring or the process do not count, because monitoring would keep a retired member alive forever.
     #[must_use]
     pub fn last_use_ms(&self) -> Option<u64> {
         let at = self.last_use.load(Ordering::Relaxed).checked_sub(1)?;
@@ -318,14 +320,14 @@ impl Shared {
 
     pub(crate) fn note_use(&self, now: Mono) {
         let at = self.ms_of(now).saturating_add(1);
-        // The line is shared by all threads: it is written once a millisecond at most.
+        // All threads share this cache line, so write it at most once per millisecond.
         if self.last_use.load(Ordering::Relaxed) < at {
             self.last_use.store(at, Ordering::Relaxed);
             ringmaster_runtime::threads::idle::note_activity();
         }
     }
 
-    /// Looks how much the data takes now. Returns the most that it has ever taken, as far as anybody looked.
+    /// Samples the data's current size, and returns the highest sample so far.
     pub(crate) fn note_used_bytes(&self) -> u64 {
         let used = self.engine.used_bytes();
         self.used_bytes_peak.fetch_max(used, Ordering::Relaxed).max(used)
@@ -335,7 +337,7 @@ impl Shared {
         self.now_ms()
     }
 
-    /// Milliseconds since the start, as connections note times.
+    /// Milliseconds since startup, the time base that connections use.
     pub(crate) fn now_ms(&self) -> u64 {
         self.ms_of(boot_now())
     }
@@ -354,7 +356,7 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Whether the gate lets the engine do something that no client asked for, or that a client may do at the primary alone.
+/// Whether the gate allows an access that no client requested, or that a client may make only on the primary.
 #[must_use]
 pub fn permits(gate: &Gate, access: ringmaster_engine::Access, now: Mono) -> bool {
     gate.may_execute(gate_access(access), now) == Admission::Yes

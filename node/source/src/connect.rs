@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Source, SourceError};
 
-/// The name of our connections in the source's `CLIENT LIST`, which tells them from applications.
+/// The name of our connections in the source's `CLIENT LIST`, which distinguishes them from applications.
 pub const CLIENT_NAME: &str = "ringmaster-follow";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,7 +96,7 @@ impl Source {
         let login = match peer {
             Peer::Server => self.secret.login()?,
             Peer::Sentinel => match self.secret.sentinel_login()? {
-                // Sentinels often share the password of their servers, and as often have none.
+                // Sentinels often use their servers' password, and just as often have none.
                 None if ask(stream, &cmd("PING")).await.map_err(broken)? != "+PONG" => self.secret.login()?,
                 own => own,
             },

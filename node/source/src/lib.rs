@@ -11,9 +11,10 @@ pub use connect::{CLIENT_NAME, Connection, Socket, Stream};
 use ringmaster_ring::SourceUrl;
 pub use topology::{FOLLOWS_FIELD, SourceShard, SourceTopology, address_of};
 
-/// The channel on which a Ringmaster sends the token of `INFO follow TOKEN`, behind its earlier keyspace notifications.
+/// The channel on which a Ringmaster source sends the token of `INFO follow TOKEN`, after its earlier keyspace
+/// notifications.
 pub const BARRIER_CHANNEL: &str = "ringmaster:follow";
-/// A message on that channel: notifications may have been lost.
+/// The message on [`BARRIER_CHANNEL`] that signals that notifications may have been lost.
 pub const EVENTS_LOST: &str = "lost";
 
 /// A standalone server, a Sentinel group or a cluster.

@@ -10,7 +10,7 @@ use rustls::sign::SingleCertAndKey;
 
 use crate::SourceError;
 
-/// Bitnami's charts use the last two, so their Secrets work as they are.
+/// Bitnami's charts use the last two keys, so their Secrets work unchanged.
 const PASSWORD_KEYS: [&str; 3] = ["password", "redis-password", "valkey-password"];
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
@@ -55,7 +55,7 @@ impl Secret {
         Ok(config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.key))))
     }
 
-    /// None if it is missing or holds only line ends.
+    /// Reads one file of the Secret. `None` if it is missing or contains only line endings.
     fn file(&self, key: &str) -> Result<Option<Vec<u8>>, SourceError> {
         let Some(folder) = &self.0 else { return Ok(None) };
         match std::fs::read(folder.join(key)) {
@@ -65,7 +65,7 @@ impl Secret {
         }
     }
 
-    /// Drops what editors add to a file: a byte order mark, and the last line's end.
+    /// Reads a text value, without the byte order mark and trailing line ending that editors add.
     fn read(&self, key: &str) -> Result<Option<Vec<u8>>, SourceError> {
         let Some(bytes) = self.file(key)? else { return Ok(None) };
         if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {

@@ -1,4 +1,4 @@
-//! Asks the source which of its servers are primaries, and of which slots.
+//! Discovers the source's topology: its primaries, and their slots.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{MutexGuard, PoisonError};
@@ -10,7 +10,8 @@ use ringmaster_ring::{Slot, SlotRange, SourceKind};
 use crate::connect::{Peer, host_of};
 use crate::{Connection, Source, SourceError};
 
-/// A cluster that follows has this field in `INFO`. So it never forwards to itself, or fences itself.
+/// A cluster that follows a source has this field in `INFO`, which keeps it from forwarding to itself or fencing
+/// itself.
 pub const FOLLOWS_FIELD: &str = "ringmaster_follows";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const ALL_SLOTS: SlotRange = SlotRange { first: Slot::FIRST, last: Slot::LAST };
@@ -18,7 +19,7 @@ const ALL_SLOTS: SlotRange = SlotRange { first: Slot::FIRST, last: Slot::LAST };
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceTopology {
     pub is_cluster: bool,
-    /// In the order of their first slots. A source that is no cluster has one shard with all slots.
+    /// Sorted by first slot. A source that is not a cluster has one shard with all slots.
     pub shards: Vec<SourceShard>,
 }
 
@@ -26,7 +27,7 @@ pub struct SourceTopology {
 pub struct SourceShard {
     /// As `host:port`.
     pub primary: String,
-    /// Those that could be promoted, and that applications may read from.
+    /// The replicas that could be promoted, and that applications may read from.
     pub replicas: Vec<String>,
     /// In ascending order.
     pub slots: Vec<SlotRange>,
@@ -43,10 +44,10 @@ impl SourceShard {
     }
 }
 
-/// Whom to ask for the topology.
+/// The servers to query for the topology.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
-    /// In order. A cluster's servers stand in for hosts of the URL that are down.
+    /// In the order in which they are tried. A cluster's own servers are fallbacks for the URL's hosts.
     pub(crate) hosts: Vec<String>,
     pub(crate) node_ids: Vec<String>,
 }
@@ -69,7 +70,7 @@ impl SourceTopology {
 }
 
 impl Source {
-    /// Asks one host after the other. If none can tell, it returns the first error.
+    /// Queries the known hosts in turn. If all of them fail, returns the first error.
     pub async fn discover(&self) -> Result<SourceTopology, SourceError> {
         let Known { hosts, node_ids } = self.known().clone();
         let mut first_error = None;
@@ -104,13 +105,13 @@ impl Source {
         self.known().hosts = hosts;
     }
 
-    /// The same source, without the servers that it has named.
+    /// The same source, without the servers that were discovered.
     #[must_use]
     pub fn by_url_only(&self) -> Self {
         Self::new(self.url.clone(), self.secret.0.clone())
     }
 
-    /// A pod's address may have passed to an unrelated server.
+    /// Checks the node id first, because a pod's address may have been reassigned to an unrelated server.
     async fn ask_known_node(&self, address: &str, node_ids: &[String]) -> Result<SourceTopology, SourceError> {
         let id = query(&mut self.connect(address).await?, address, cmd("CLUSTER").arg("MYID")).await?;
         match node_ids.contains(&id) {
@@ -151,7 +152,7 @@ impl Source {
                 Some("slave") => {
                     Err(SourceError::unsuitable(address, "is a replica: name its primary, or its Sentinels"))
                 }
-                // Any member of a Ringmaster speaks for all.
+                // Any member of a Ringmaster cluster can serve all requests.
                 _ if info.contains_key(&"ringmaster_version") => {
                     Ok(SourceTopology::single(address.to_owned(), Vec::new()))
                 }
@@ -199,7 +200,8 @@ fn shards_of(rows: &[Vec<Value>], asked: &str) -> Option<Vec<SourceShard>> {
     missing.is_empty().then_some(shards)
 }
 
-/// `host:port` of a server that the one at `asked` has named. An empty host stands for its own.
+/// The `host:port` of a server that was reported by the server at `queried`. An empty host means that server's own
+/// host.
 #[must_use]
 pub fn address_of(host: &str, port: u16, asked: &str) -> String {
     let host = if host.is_empty() { host_of(asked) } else { host };

@@ -1,7 +1,8 @@
-//! Reads that the kernel carries out while no thread waits for them: Linux's `io_submit`. Containers allow it, and most of them forbid io_uring.
+//! Asynchronous file reads with Linux AIO (`io_submit`). Containers allow it, whereas most of them forbid io_uring.
 //!
-//! This is one of the modules with `unsafe` code. Its invariant: the kernel writes to a read's pages from `io_submit` until `io_getevents` has
-//! told of that read, or `io_destroy` has returned. For that long the pages lie in `Places::taken`, where nobody reads, grows or frees them.
+//! This is one of the modules with `unsafe` code. Its invariant: the kernel may write to a read's pages from
+//! `io_submit` until `io_getevents` has reported that read or `io_destroy` has returned. During that time the pages
+//! stay in `ReadTable::taken`, where no code reads, grows or frees them.
 
 #![allow(unsafe_code, reason = "neither the C library nor rustix has these calls")]
 
@@ -20,9 +21,9 @@ use tokio::io::unix::AsyncFd;
 
 use super::pages::Pages;
 
-/// How many reads can be under way. All processes of a machine share 65,536 as a rule.
+/// The maximum number of reads in flight. All processes on a machine usually share a limit of 65,536.
 const PLACES: usize = 64;
-/// `IOCB_FLAG_RESFD`: the end of a read raises an eventfd.
+/// `IOCB_FLAG_RESFD`: a completed read signals an eventfd.
 const RINGS_BELL: u32 = 1;
 
 /// `struct iocb` of `linux/aio_abi.h`, on a little-endian processor.
@@ -51,14 +52,14 @@ struct Request {
 struct Event {
     place: u64,
     request: u64,
-    /// How many bytes were read, or the negated number of an error.
+    /// The number of bytes read, or a negated `errno`.
     outcome: i64,
     unused: i64,
 }
 
 const _: () = assert!(size_of::<Request>() == 64 && size_of::<Event>() == 32);
 
-/// Some bytes of a file that is open for direct reads, and what they are wanted for.
+/// A byte range to read from a file that is open for direct I/O. `purpose` is handed back with the result.
 pub struct Wanted<T> {
     pub file: Arc<File>,
     pub offset: u64,
@@ -66,7 +67,7 @@ pub struct Wanted<T> {
     pub purpose: T,
 }
 
-/// Any thread may begin reads, and any may finish them.
+/// An AIO context. Any thread may start reads, and any thread may complete them.
 pub struct Aio<T> {
     context: c_ulong,
     bell: OwnedFd,
@@ -75,7 +76,7 @@ pub struct Aio<T> {
 
 struct Places<T> {
     taken: Vec<Option<UnderWay<T>>>,
-    /// The last one is used first: it is still in the processor's cache.
+    /// Unused indexes with their buffers. The last one is reused first, because it is still in the CPU cache.
     free: Vec<(usize, Vec<u8>)>,
 }
 
@@ -88,7 +89,7 @@ struct UnderWay<T> {
 
 impl<T> Aio<T> {
     /// # Errors
-    /// The system has no such reads, or none to spare.
+    /// The system does not support AIO, or has reached its limit.
     pub fn new() -> io::Result<Self> {
         let (bell, mut context): (_, c_ulong) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
         // SAFETY: the call writes one `aio_context_t`, which is an unsigned long.
@@ -96,32 +97,32 @@ impl<T> Aio<T> {
         let taken = std::iter::repeat_with(|| None).take(PLACES).collect();
         let free = (0..PLACES).map(|place| (place, Vec::new())).collect();
         let aio = Self { context, bell, places: Mutex::new(Places { taken, free }) };
-        // A filter of system calls may allow one and forbid the next.
+        // A seccomp filter may allow one of these system calls and forbid another.
         aio.submit(&mut [])?;
         aio.take_events(&mut [Event::default()])?;
         Ok(aio)
     }
 
-    /// Calls `tell` whenever reads have ended, for as long as the calling task lives.
+    /// Calls `on_ready` whenever reads have completed, for as long as the calling task lives.
     ///
     /// # Errors
-    /// The task's runtime cannot listen for that.
+    /// The task's runtime cannot poll the eventfd.
     pub async fn watch(&self, tell: impl Fn()) -> io::Result<Infallible> {
         // SAFETY: the descriptor is borrowed, so it stays open and the same for as long as it is registered.
         let bell = unsafe { AsyncFd::register_with_interest(self.bell.as_fd(), Interest::READABLE) }?;
         loop {
-            // Each rise of an eventfd is an event of its own, so nobody has to read it.
+            // Each increment of an eventfd is a separate event, so there is no need to read it.
             bell.readable().await?.clear_ready();
             tell();
         }
     }
 
-    /// When the oldest read began that is not finished.
+    /// When the oldest pending read started.
     pub fn oldest(&self) -> Option<Instant> {
         self.places.lock().taken.iter().flatten().map(|read| read.began).min()
     }
 
-    /// Begins reads. `refused` gets those that cannot begin without waiting, with the reason.
+    /// Starts reads. Calls `refused` with the error for each read that cannot start without blocking.
     pub fn begin(&self, reads: Vec<Wanted<T>>, mut refused: impl FnMut(T, io::Error)) {
         // The files stay open until their requests are submitted.
         let (mut requests, mut files) = (Vec::with_capacity(reads.len()), Vec::with_capacity(reads.len()));
@@ -134,7 +135,7 @@ impl<T> Aio<T> {
         }
         let mut left = requests.as_mut_slice();
         while let Some(first_place) = left.first().map(|request| request.place) {
-            // An error is that of the first request, and then none has begun.
+            // An error refers to the first request, and means that none has started.
             let passed = self.submit(left).unwrap_or_else(|error| {
                 self.free_place(first_place, |read| refused(read.purpose, error));
                 1
@@ -143,7 +144,7 @@ impl<T> Aio<T> {
         }
     }
 
-    /// Gives `ended` the outcome of each read that has ended. Waits for none.
+    /// Calls `on_done` with the result of each completed read. Does not block.
     pub fn finish(&self, mut ended: impl FnMut(T, io::Result<&[u8]>)) {
         let mut events = [Event::default(); PLACES];
         // After an error the events are still there for the next call.
@@ -159,14 +160,14 @@ impl<T> Aio<T> {
         }
     }
 
-    /// Says how many of the requests have begun, which are the first ones.
+    /// Returns how many requests were submitted, counting from the first.
     fn submit(&self, requests: &mut [Request]) -> io::Result<usize> {
         let list: Vec<*mut Request> = requests.iter_mut().map(ptr::from_mut).collect();
         // SAFETY: the requests outlive the call, and each names pages that the module's invariant covers.
         checked(unsafe { libc::syscall(libc::SYS_io_submit, self.context, list.len(), list.as_ptr()) })
     }
 
-    /// Says how many there were.
+    /// Collects completion events without blocking, and returns their number.
     fn take_events(&self, events: &mut [Event]) -> io::Result<usize> {
         let (least, most, to): (c_long, _, _) = (0, events.len(), events.as_mut_ptr());
         let at_once = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -174,7 +175,7 @@ impl<T> Aio<T> {
         checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, least, most, to, &raw const at_once) })
     }
 
-    /// The request for a read, which has a place from now on. Gives the purpose back if there is none.
+    /// Reserves a table entry for a read and builds its request. Returns the purpose if the table is full.
     fn take_place(&self, Wanted { file, offset, len, purpose }: Wanted<T>) -> Result<Request, T> {
         let mut places = self.places.lock();
         let Places { taken, free } = &mut *places;
@@ -184,7 +185,7 @@ impl<T> Aio<T> {
         let to = pages.within(&mut buffer);
         let request = Request {
             place: place as u64,
-            // Else one file that is being written would hold up the reads of all others.
+            // Otherwise one file that is being written would block the reads of all others.
             read_flags: libc::RWF_NOWAIT,
             file: file.as_raw_fd().cast_unsigned(),
             address: to.as_mut_ptr().expose_provenance() as u64,
@@ -198,7 +199,7 @@ impl<T> Aio<T> {
         Ok(request)
     }
 
-    /// Frees the place of a read that the kernel is done with, once `look` has seen it.
+    /// Passes a read that the kernel is done with to `inspect`, then frees its table entry.
     fn free_place(&self, place: u64, look: impl FnOnce(Ended<'_, T>)) {
         let place = place as usize;
         let read = self.places.lock().taken.get_mut(place).and_then(Option::take);
@@ -215,7 +216,7 @@ struct Ended<'a, T> {
     pages: Pages,
 }
 
-/// It leaves the pages alone.
+/// Does not touch the pages, which the kernel may be writing to.
 impl<T> fmt::Debug for Aio<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Aio").finish_non_exhaustive()
@@ -224,9 +225,9 @@ impl<T> fmt::Debug for Aio<T> {
 
 impl<T> Drop for Aio<T> {
     fn drop(&mut self) {
-        // SAFETY: the call takes only a number. It returns once every read has ended.
+        // SAFETY: the call takes only a number. It returns once every read has completed.
         if checked(unsafe { libc::syscall(libc::SYS_io_destroy, self.context) }).is_err() {
-            // The kernel may still write to their pages.
+            // The kernel may still write to the pending reads' pages, so leak them.
             std::mem::forget(std::mem::take(&mut self.places.get_mut().taken));
         }
     }
@@ -283,7 +284,7 @@ mod tests {
         let is_ext4 = rustix::fs::statfs(&folder).unwrap().f_type == libc::EXT4_SUPER_MAGIC;
         std::fs::remove_dir_all(folder).unwrap();
         assert_eq!((aio.oldest(), aio.places.lock().free.len()), (None, PLACES));
-        // Other file systems may have no such reads, and have to say so.
+        // Other file systems may not support these reads, and must then return `Unsupported`.
         if !is_ext4 && outcomes[&0].as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported) {
             return;
         }

@@ -1,7 +1,7 @@
-//! Writes a real file from its start to its end. Long runs of whole pages pass the page cache by.
+//! Writes a file sequentially. Long runs of whole pages bypass the page cache.
 //!
-//! To fill the page cache and write it out takes the processor several times as long, and those pages count against the container's memory.
-//! No page is written both ways: the part of a page before a run and the one behind it go through the cache.
+//! Filling the page cache and writing it back takes several times the CPU time, and cached pages count against the
+//! container's memory. No page is written both ways: the partial pages before and after a run go through the cache.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,15 +11,16 @@ use rustix::fs::{Advice, OFlags, fcntl_setfl};
 
 use super::pages::{PAGE_BYTES, bytes_before_page};
 
-/// So many bytes are gathered for one write.
+/// The most bytes that are buffered for one write.
 const GATHERED_BYTES_MAX: usize = 1 << 20;
-/// The writer waits for the disk with each run, which is not worth it for a shorter one.
+/// The shortest run that is written directly. Each direct write waits for the disk, which does not pay off for less.
 pub const DIRECT_BYTES_MIN: usize = 256 << 10;
 
-/// What is neither flushed nor synced when it is dropped is lost. After an error it is of no further use.
+/// Bytes that are neither flushed nor synced are lost on drop. After an error the appender is unusable.
 pub(super) struct Appender {
     file: File,
-    /// It never grows, and from `start` on it has the bytes that wait. They lie at the same place in a page of memory as in a page of the file.
+    /// Holds the pending bytes from `start` on, and never reallocates. They have the same offset within a page in
+    /// memory as in the file.
     buffer: Vec<u8>,
     start: usize,
     /// A direct write has failed, so no other is tried on this file.
@@ -27,7 +28,7 @@ pub(super) struct Appender {
 }
 
 impl Appender {
-    /// The file is empty.
+    /// The file must be empty.
     pub(super) fn new(file: File) -> Self {
         let mut appender =
             Self { file, buffer: Vec::with_capacity(GATHERED_BYTES_MAX + PAGE_BYTES), start: 0, is_refused: false };
@@ -87,8 +88,8 @@ impl FileWriter for Appender {
     }
 }
 
-/// Says how many of the bytes were written, and none if that has failed. The page cache then takes them, so a full disk is told by that write and a bad
-/// one by the next fsync, as for short writes.
+/// Returns how many bytes were written, or `None` if the direct write failed. The caller then writes through the page
+/// cache, so as with small writes, that write reports a full disk and the next fsync reports a bad one.
 fn write_directly(mut file: &File, run: &[u8]) -> io::Result<Option<usize>> {
     if fcntl_setfl(file, OFlags::DIRECT).is_err() {
         return Ok(None);
@@ -106,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// Lengths at and around every bound, and whether a flush follows.
+    /// Write lengths at and around every boundary, each with whether a flush follows.
     fn writes() -> impl Iterator<Item = (usize, bool)> {
         let bounds = [
             1,
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn all_is_written_where_direct_writes_are_refused() {
-        // A socket refuses them as such a file system does.
+        // A socket rejects direct writes, like a file system without `O_DIRECT`.
         let (to, mut from) = UnixStream::pair().unwrap();
         let reader = std::thread::spawn(move || {
             let mut read = Vec::new();

@@ -1,4 +1,4 @@
-//! Real directories for a shard's log and snapshots. Every call blocks, so only the threads of `storage` make them.
+//! File system directories for a shard's log and snapshots. Every call blocks, so only the `storage` threads use them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -18,32 +18,33 @@ use super::appender::Appender;
 use super::pages::Pages;
 use super::quota::Quota;
 
-/// How long a process waits for another one that has its directory, and how often it looks.
+/// How long to wait for another process to unlock a directory, and how often to retry.
 const LOCK_LIMIT: Duration = Duration::from_secs(120);
 const LOCK_LOOK: Duration = Duration::from_millis(50);
 
-/// A larger file is closed by a thread of its own once it is removed.
+/// A removed file above this size is closed on a separate thread.
 const LARGE_BYTES: u64 = 8 << 20;
 
-/// Files stay open for direct reads: opening one adds a sixth to the processor's time for a read. They take this part of the files that the process
-/// may have, within these bounds.
+/// Files stay open for direct reads, because opening one adds a sixth to the CPU time of a read. They may use the
+/// process's open-file limit divided by this, clamped to the bounds below.
 pub const OPEN_DIVISOR: usize = 128;
 const OPEN_MIN: usize = 64;
 const OPEN_MAX: usize = 8_192;
 
-/// Without that thread, a file that cannot be sent is closed at once.
+/// Sends removed files to a thread that closes them. If that thread could not start, the send fails and closes the
+/// file.
 static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
     let (files, removed) = channel();
     drop(std::thread::Builder::new().name("closer".into()).spawn(move || removed.into_iter().for_each(drop::<File>)));
     files
 });
 
-/// How many files, and so sockets, this process may have.
+/// The process's limit on open files, including sockets.
 pub fn files_allowed() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
-/// A directory. It is made with its first file, so that one on a read-only volume is told as that.
+/// A directory. It is created with its first file, so that a read-only volume is reported as such.
 #[derive(Debug)]
 pub struct RealFiles {
     directory: PathBuf,
@@ -58,17 +59,17 @@ impl RealFiles {
         Self { directory: directory.to_owned(), direct: Mutex::default(), open_max, quota: None }
     }
 
-    /// The same, reporting no more room than the quota leaves.
+    /// Limits the reported disk space to the quota.
     pub fn within(self, quota: Option<Arc<Quota>>) -> Self {
         Self { quota, ..self }
     }
 
-    /// A file that is still open from a read that passed the page cache by.
+    /// Returns the file if it is still open from an earlier direct read.
     pub fn opened_direct(&self, name: &str) -> Option<Arc<File>> {
         self.direct.lock().get(name).cloned()
     }
 
-    /// A file for such reads.
+    /// Opens a file for direct reads, and keeps it open.
     pub(super) fn open_direct(&self, name: &str) -> io::Result<Arc<File>> {
         if let Some(file) = self.opened_direct(name) {
             return Ok(file);
@@ -76,19 +77,19 @@ impl RealFiles {
         let direct = OFlags::DIRECT.bits().cast_signed();
         let file = Arc::new(OpenOptions::new().read(true).custom_flags(direct).open(self.directory.join(name))?);
         let mut open = self.direct.lock();
-        // Names follow each other as files were made, and the values of the oldest are read least.
+        // Names sort in order of creation, and the oldest file's values are read least.
         let _closed = (open.len() >= self.open_max).then(|| open.pop_first());
         open.insert(name.to_owned(), Arc::clone(&file));
         drop(open);
         Ok(file)
     }
 
-    /// The directory, or else the nearest one above it that is there.
+    /// The directory, or its nearest existing ancestor.
     fn nearest(&self) -> &Path {
         self.directory.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("."))
     }
 
-    /// Whether the two lie on one file system.
+    /// Whether both directories are on the same file system.
     pub fn shares_volume_with(&self, other: &Self) -> bool {
         let device = |files: &Self| rustix::fs::stat(files.nearest()).map(|stat| stat.st_dev).ok();
         device(self) == device(other)
@@ -107,7 +108,7 @@ impl Files for RealFiles {
         Ok(Box::new(File::open(self.directory.join(name))?))
     }
 
-    /// Reads past the page cache, which would count against the container's memory, where the file system can do that.
+    /// Bypasses the page cache if the file system allows it. Cached pages would count against the container's memory.
     fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
         let pages = Pages::around(offset, len, buffer);
         let to = pages.within(buffer);
@@ -122,7 +123,7 @@ impl Files for RealFiles {
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
         make_directory(&self.directory)?;
-        // Not truncated: after a power cut, another name may turn out to lead to that file.
+        // Remove instead of truncating: after a power cut, another name may turn out to refer to the same file.
         match self.remove(name) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
@@ -140,7 +141,8 @@ impl Files for RealFiles {
         let path = self.directory.join(name);
         let large = File::open(&path).ok().filter(|file| file.metadata().is_ok_and(|of| of.len() > LARGE_BYTES));
         fs::remove_file(path)?;
-        // Blocks are freed by whoever closes a file last. For gigabytes that takes seconds, in which the log would not be synced.
+        // The last close of a file frees its blocks. For gigabytes that takes seconds, during which the log would not
+        // be synced.
         if let Some(file) = large {
             drop(CLOSER.send(file));
         }
@@ -161,7 +163,7 @@ impl Files for RealFiles {
     }
 }
 
-/// Makes a directory and those above it, each durably.
+/// Durably creates a directory and its missing parents.
 fn make_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
@@ -172,17 +174,18 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// Keeps other processes out of some directories, for as long as it lives.
+/// Locks other processes out of some directories until it is dropped.
 #[derive(Debug)]
 pub struct DirectoryLocks(#[expect(dead_code, reason = "a lock ends when its file is closed")] Vec<File>);
 
 impl DirectoryLocks {
-    /// Waits for whoever has one of them: the process of a pod that was deleted by force may outlive the start of the next.
+    /// Locks the directories, waiting if another process holds one. The process of a force-deleted pod may still be
+    /// running when the next one starts.
     ///
     /// # Errors
-    /// The other process does not end.
+    /// The other process does not exit in time.
     pub fn take<'a>(directories: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
-        // Nobody writes to a directory that cannot be made. Whoever needs it says why.
+        // A directory that cannot be created needs no lock. The code that uses it reports the error.
         let made = directories.filter_map(|path| make_directory(path).and_then(|()| path.canonicalize()).ok());
         let distinct: std::collections::BTreeSet<PathBuf> = made.collect();
         distinct.iter().map(|directory| lock(directory)).collect::<io::Result<_>>().map(Self)

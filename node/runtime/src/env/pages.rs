@@ -1,21 +1,21 @@
-//! A read that passes the page cache by takes whole pages, into memory that begins at a page.
+//! Page alignment for direct reads, which bypass the page cache and must read whole pages into page-aligned memory.
 
 use std::io;
 
 pub(super) const PAGE_BYTES: usize = 4 << 10;
 
-/// How many bytes after the beginning of this memory a page begins.
+/// The distance from the start of `memory` to the next page boundary.
 pub(super) fn bytes_before_page(memory: &[u8]) -> usize {
     memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES
 }
 
-/// The pages of a file around some bytes, and their place in one buffer.
+/// The pages of a file that cover a byte range, and their position in a buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pages {
-    /// Where they begin in the file, and where in the buffer.
+    /// Where the pages start in the file, and in the buffer.
     pub(super) offset: u64,
     start: usize,
-    /// The bytes that are wanted: how many lie before them in the first page, and how many they are.
+    /// The requested range: its offset in the first page, and its length.
     before: usize,
     len: usize,
 }
@@ -34,7 +34,7 @@ impl Pages {
         buffer.get_mut(self.start..end).unwrap_or_default()
     }
 
-    /// The bytes that are wanted, after so many were read.
+    /// The requested bytes, after a read that returned `read_bytes`.
     pub(super) fn wanted(self, buffer: &[u8], read_bytes: usize) -> io::Result<&[u8]> {
         let read = buffer.get(self.start..self.start + read_bytes);
         read.and_then(|read| read.get(self.before..self.before + self.len)).ok_or(io::ErrorKind::UnexpectedEof.into())

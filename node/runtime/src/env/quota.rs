@@ -1,7 +1,7 @@
 //! A member's share of its node's disk, as set by its pod's `ephemeral-storage` limit.
 //!
-//! Nothing fails a write beyond that share. Instead the kubelet evicts the pod, and all copies of a shard get there at about
-//! the same time. So the member treats its share as the size of its volume.
+//! Writes beyond that share do not fail. Instead the kubelet evicts the pod, and all copies of a shard reach the limit
+//! at about the same time. So the member treats its share as the size of its volume.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,8 +12,9 @@ use ringmaster_store::DiskSpace;
 
 /// A pod's limit also covers the container's logs (50Mi by the kubelet's defaults) and the ring's log.
 const BESIDE_DATA_BYTES: u64 = 96 << 20;
-/// The directory is measured again after this time, or once the file system's free space has changed by this part of the
-/// quota. Every append to the log asks for the room, and a tier may have thousands of files.
+/// The directory is measured again after this time, or once the file system's free space has changed by
+/// 1/`CHANGE_DIVISOR` of the quota. The result is cached because every log append checks the free space, and a tier may
+/// have thousands of files.
 const MEASURED_FOR: Duration = Duration::from_millis(250);
 const CHANGE_DIVISOR: u64 = 256;
 
@@ -32,14 +33,14 @@ struct Measurement {
 }
 
 impl Quota {
-    /// What the pod's limit leaves for data. None for a limit of 0.
+    /// The part of the pod's limit that is available for data. `None` for a limit of 0.
     pub fn new(directory: &Path, pod_limit: u64) -> Option<Self> {
         let bytes = pod_limit - BESIDE_DATA_BYTES.min(pod_limit / 2);
         (bytes > 0).then(|| Self { directory: directory.to_owned(), bytes, last: Mutex::default() })
     }
 
-    /// What the quota leaves of a file system's space. Nothing is held back for the kubelet's threshold of free disk
-    /// space, because it differs between clusters and a member cannot read it.
+    /// Limits a file system's space to the quota. Nothing is reserved for the kubelet's eviction threshold, because it
+    /// differs between clusters and a member cannot read it.
     pub(super) fn room(&self, disk: DiskSpace) -> DiskSpace {
         let left_bytes = self.bytes.saturating_sub(self.used_bytes(disk.free_bytes));
         if disk.capacity_bytes == 0 {

@@ -1,4 +1,4 @@
-//! The real outside: tokio's sockets, the kernel's clocks, and a directory.
+//! The production [`Env`]: tokio's sockets, the kernel's clocks, and a directory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -19,12 +19,12 @@ use tokio::net::{TcpListener, TcpStream};
 use super::{Disk, Env, Listener, RealStream, Side};
 use crate::peer::MemberKeys;
 
-/// After how long a connection ends whose other side takes nothing.
+/// A connection is closed when its peer has acknowledged nothing for this long.
 const PEER_GONE_AFTER: Duration = Duration::from_secs(12);
 /// How often a full disk is tried again.
 const SPACE_LOOK: Duration = Duration::from_millis(250);
 
-/// Production: one per process, used from the threads of the control plane.
+/// The production environment. There is one per process, used by the control plane's threads.
 #[derive(Clone, Debug)]
 pub struct RealEnv {
     bind: Arc<str>,
@@ -33,7 +33,7 @@ pub struct RealEnv {
     namespace: Option<Arc<str>>,
 }
 
-/// TLS with other members, and how many connections were opened with it and without.
+/// The TLS settings for connections between members, and counts of those opened with and without TLS.
 #[derive(Debug)]
 struct PeerTls {
     keys: MemberKeys,
@@ -49,28 +49,30 @@ impl RealEnv {
         Self { bind: bind.into(), disk: Arc::new(disk), tls: None, namespace: None }
     }
 
-    /// The same in a Kubernetes namespace. Members in other namespaces are refused.
+    /// Sets the Kubernetes namespace. Members in other namespaces are refused.
     #[must_use]
     pub fn in_namespace(self, namespace: Option<&str>) -> Self {
         Self { namespace: namespace.map(Arc::from), ..self }
     }
 
-    /// The same with TLS for connections between members: for all if it `is_wanted`, otherwise where the other member wants it.
+    /// Enables TLS between members: for all connections if `is_wanted`, otherwise only when the other member wants it.
     #[must_use]
     pub fn with_tls(self, keys: MemberKeys, is_wanted: bool) -> Self {
         let tls = PeerTls { keys, is_wanted, encrypted: AtomicU64::new(0), plain: AtomicU64::new(0) };
         Self { tls: Some(Arc::new(tls)), ..self }
     }
 
-    /// How many connections with other members were opened with TLS, and without; none where this process does not want TLS.
+    /// How many member connections were opened with TLS, and how many without. `None` if this process does not want
+    /// TLS.
     pub fn opened(&self) -> Option<(u64, u64)> {
         let tls = self.tls.as_ref().filter(|tls| tls.is_wanted)?;
         Some((tls.encrypted.load(Ordering::Relaxed), tls.plain.load(Ordering::Relaxed)))
     }
 }
 
-/// CLOCK_BOOTTIME. It counts the time for which the machine was suspended by its own kernel, so that no lease outlives a suspension. It may not
-/// count the time for which a hypervisor had a virtual machine stopped: `docs/internals/protocol.md` says under "Clocks" what follows from that.
+/// Reads CLOCK_BOOTTIME. It includes time that the kernel spent suspended, so no lease outlives a suspension. It may
+/// not include time during which a hypervisor paused the virtual machine: see "Clocks" in `docs/internals/protocol.md`
+/// for the consequences.
 #[must_use]
 pub fn boot_now() -> Mono {
     let now = clock_gettime(ClockId::Boottime);
@@ -189,7 +191,7 @@ impl Listener for TcpListener {
     }
 }
 
-/// Small frames leave at once, and a peer whose machine is gone is given up after seconds, not a quarter of an hour.
+/// Sends small frames without delay, and detects a dead peer machine in seconds instead of a quarter of an hour.
 pub fn set_up(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -206,10 +208,10 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// Opens the directory, and makes it where it is missing.
+    /// Opens the directory, creating it if necessary.
     ///
     /// # Errors
-    /// The directory cannot be made.
+    /// The directory cannot be created.
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         Ok(Self { directory: directory.into(), open: Arc::default() })
@@ -233,7 +235,7 @@ impl RealDisk {
         let length = file.metadata()?.len();
         let written = (&*file).write_all(bytes).and_then(|()| file.sync_data());
         if written.is_err() {
-            // What a full disk took of it would stand before whatever is written next.
+            // A partial write to a full disk would otherwise stay in front of the next append.
             file.set_len(length)?;
         }
         written
@@ -246,7 +248,7 @@ impl RealDisk {
             file.sync_data()
         });
         if let Err(error) = written {
-            // On a full disk it would take the space that others need. It may not even be there.
+            // On a full disk the temporary file would waste scarce space. It may not exist, so errors are ignored.
             drop(fs::remove_file(&temporary));
             return Err(error);
         }
@@ -281,7 +283,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// A rename is durable once its directory is.
+/// A rename is durable only once its directory is synced.
 fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }

@@ -1,6 +1,7 @@
-//! A connection to the members' port or to that of HTTP as bytes, with TLS or without. Without, each call is that of the socket.
+//! A byte stream to the member port or the HTTP port, with or without TLS. Without TLS, each call goes straight to the
+//! socket.
 //!
-//! With TLS, what is written may stay here until it is flushed.
+//! With TLS, written bytes may stay buffered until they are flushed.
 
 use std::io::{self, IoSlice};
 use std::os::fd::AsFd;
@@ -21,16 +22,16 @@ pub enum RealStream {
 }
 
 impl RealStream {
-    /// Goes on with TLS. After an error the connection is of no further use.
+    /// Upgrades the connection to TLS. After an error the connection is unusable.
     pub(super) async fn encrypt(&mut self, keys: &MemberKeys, side: Side) -> io::Result<()> {
         let Self::Plain(socket) = self else { return Ok(()) };
-        // Boxed, since it is large, and the task of every connection would have room for it.
+        // Boxed, because the large future would otherwise enlarge every connection's task.
         let stream = Box::pin(keys.shake_hands(duplicate(socket)?, side)).await?;
         *self = Self::Tls(Box::new(stream));
         Ok(())
     }
 
-    /// Takes the connection over to the thread of the caller.
+    /// Moves the connection to the calling thread.
     pub(super) fn adopt(self) -> io::Result<Self> {
         match self {
             Self::Plain(socket) => TcpStream::from_std(socket.into_std()?).map(Self::Plain),
@@ -43,7 +44,7 @@ impl RealStream {
     }
 }
 
-/// Another handle on a socket that cannot be moved out of its place. The runtime of the caller watches it.
+/// Duplicates a socket that cannot be moved, and registers the duplicate with the caller's runtime.
 fn duplicate(socket: &TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())
 }

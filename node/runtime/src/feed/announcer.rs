@@ -1,4 +1,4 @@
-//! This member's listeners, and how much of them each other member has acknowledged.
+//! Announces this member's listeners to the other members, and tracks what each has acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -17,7 +17,7 @@ const NAME_BYTES_MAX: usize = 64 << 10;
 
 type Group = (Namespace, Kind);
 type Wake = Box<dyn FnOnce() + Send>;
-/// In the order of the versions that they wait for.
+/// Sorted by the version that each barrier waits for.
 type Barriers = VecDeque<(u64, Barrier, Wake)>;
 
 #[derive(Default)]
@@ -29,14 +29,14 @@ pub struct Announcer {
 #[derive(Default)]
 struct State {
     version: u64,
-    /// The version in which a name last got its first subscriber.
+    /// The latest version in which a name gained its first subscriber.
     added: u64,
     sessions: u64,
     topics: BTreeMap<(Namespace, Topic), usize>,
     counts: BTreeMap<Group, BTreeMap<Arc<[u8]>, usize>>,
     links: BTreeMap<Holder, Link>,
     barriers: Barriers,
-    /// Those that wait only for members with a filter lease.
+    /// Barriers that wait only for members with a filter lease.
     delivery_barriers: Barriers,
 }
 
@@ -50,11 +50,11 @@ struct Link {
     acknowledged: u64,
     /// The last call failed, so no client waits for this member, unless it has a filter lease.
     is_down: bool,
-    /// Until then the member may leave out messages for which it knows no subscriber here.
+    /// The end of the member's filter lease. Until then it may skip messages for which it knows of no subscriber here.
     filters_until: Option<Mono>,
 }
 
-/// Opens once every reachable member knows the listeners that existed when it was made.
+/// Opens once every reachable member knows the listeners that existed when the barrier was created.
 #[derive(Clone, Debug, Default)]
 pub struct Barrier(Arc<AtomicBool>);
 
@@ -129,7 +129,7 @@ impl Announcer {
         (state.acknowledged(Link::is_awaited) < version).then(|| enqueue(&mut state.barriers, version, Box::new(wake)))
     }
 
-    /// As [`Self::barrier`], but it opens as soon as no member leaves out messages for the present subscriptions.
+    /// Like [`Self::barrier`], but opens as soon as no member filters out messages for the current subscriptions.
     pub fn delivery_barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
         let mut state = self.state.lock();
         let added = state.added;
@@ -137,8 +137,8 @@ impl Announcer {
             .then(|| enqueue(&mut state.delivery_barriers, added, Box::new(wake)))
     }
 
-    /// Grants a filter lease to a member that has acknowledged all subscriptions. While it runs, barriers wait for that
-    /// member even if it is down.
+    /// Grants a filter lease to a member that has acknowledged all subscriptions. Until it expires, barriers wait for
+    /// that member even if it is down.
     pub fn let_filter(&self, peer: Holder, until: Mono) -> Option<Announced> {
         let state = &mut *self.state.lock();
         let link = state.links.get_mut(&peer).filter(|link| !link.is_down && link.acknowledged >= state.added)?;
@@ -185,7 +185,7 @@ impl Announcer {
         let state = &mut *self.state.lock();
         let is_idle = state.is_idle();
         let link = state.links.get_mut(&peer)?;
-        // A member that is down is tried until it answers, so that the next listener knows whether to wait for it.
+        // A member that is down is retried until it answers, so that the next listener knows whether to wait for it.
         if is_idle && !link.is_down {
             *link = Link { acknowledged: state.version, ..link.without_session() };
             state.open_barriers();
@@ -203,7 +203,7 @@ impl Announcer {
         self.state.lock().announcement(peer, false)
     }
 
-    /// Notes that the last announcement was acknowledged. Returns whether the session is still needed.
+    /// Records that the last announcement was acknowledged. Returns whether the session is still needed.
     pub fn acknowledge(&self, peer: Holder) -> bool {
         let mut state = self.state.lock();
         let Some(link) = state.links.get_mut(&peer) else { return false };

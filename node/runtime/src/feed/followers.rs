@@ -1,4 +1,4 @@
-//! Other members' listeners as they were announced here, and the events that wait for them.
+//! The listeners that other members have announced to this one, and the events queued for those members.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,12 +12,14 @@ use tokio::sync::Notify;
 
 use super::{Announced, Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, Subscribers, Topic};
 
-/// The limit of one follower's queue. Queues share their events, so it is also about the limit of all together.
+/// The limit for one follower's queue. Queues share their events, so it is also roughly the limit for all queues
+/// together.
 pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// The limit of all subscriber counts. Each table has a small allowance beyond it, which no neighbour can use up.
+/// The memory limit for all subscriber counts. Each table has a small allowance beyond it, which other tables cannot
+/// use up.
 pub(super) const COUNTS_BYTES_MAX: usize = 16 << 20;
 const ALLOWANCE_BYTES: usize = 8 << 10;
-/// To send a message costs less than to compare its channel with more patterns than these.
+/// With more patterns than this, sending a message is cheaper than matching its channel against them.
 const PATTERNS_COMPARED_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -41,7 +43,7 @@ struct Table {
     bytes: usize,
     /// How many names the follower has, including those that did not fit here.
     names: usize,
-    /// Some name was missing at some time, so the table cannot show that a channel has no subscriber.
+    /// A name has been missing at some point, so the table cannot prove that a channel has no subscriber.
     had_gaps: bool,
 }
 
@@ -84,7 +86,7 @@ impl Followers {
         true
     }
 
-    /// Forgets followers that have been silent for `limit`. Returns whether there were any.
+    /// Removes followers that have been silent for `timeout`. Returns whether there were any.
     pub fn expire(&self, now: Mono, limit: Duration) -> bool {
         let mut followers = self.followers.write();
         let before = followers.len();
@@ -103,7 +105,7 @@ impl Followers {
         self.followers.read().values().any(|follower| follower.topics.contains(&(namespace, topic)))
     }
 
-    /// Queues an event for the followers that want its topic. It is only built if there is one.
+    /// Queues an event for the followers that want its topic. The event is built only if some follower does.
     pub fn send(&self, namespace: Namespace, topic: Topic, event: impl Fn() -> Event) {
         let mut built = None;
         for follower in self.followers.read().values().filter(|other| other.topics.contains(&(namespace, topic))) {
@@ -164,7 +166,7 @@ impl Followers {
         tables.all(|table| table.counts.len() >= table.names)
     }
 
-    /// False only if a member that has `announced` its subscriptions has none for a channel, in any namespace.
+    /// Returns false only if `member`'s announcements prove that it has no subscriber for the channel in any namespace.
     #[must_use]
     pub fn may_hear(&self, member: Holder, announced: Announced, channel: &[u8]) -> bool {
         let followers = self.followers.read();
@@ -177,7 +179,7 @@ impl Followers {
         }
     }
 
-    /// How many notifications did not fit a queue.
+    /// How many notifications were dropped because a queue was full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
@@ -185,7 +187,7 @@ impl Followers {
 }
 
 impl Table {
-    /// Only the literal beginning of a pattern is compared, which bounds the cost.
+    /// Compares only the literal prefix of each pattern, which bounds the cost.
     fn may_match(&self, kind: Kind, channel: &[u8]) -> bool {
         let begins_alike = |pattern: &Vec<u8>| {
             channel.starts_with(pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())

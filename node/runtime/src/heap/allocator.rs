@@ -1,8 +1,10 @@
-//! The global allocator, mimalloc 2, and the functions of it that its crate does not offer.
+//! The global allocator, mimalloc 2, and bindings to the functions that its crate does not expose.
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. Functions, [`Area`] and the option's number are as in `mimalloc.h`. The tests below check them against the version that is linked.
-//! 2. Only a heap's own thread visits it, and allocates nothing meanwhile: an allocation could reorder or free the pages.
+//! 1. The functions, [`Area`] and the option number match `mimalloc.h`. The tests below check them against the linked
+//!    version.
+//! 2. Only the owning thread visits a heap, and it does not allocate during the visit: an allocation could reorder or
+//!    free the pages.
 
 #![allow(unsafe_code, reason = "calls into the allocator; the invariants stand above")]
 
@@ -14,7 +16,7 @@ use ringmaster_engine::Page;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// `mi_option_purge_delay`: after how many milliseconds a free page goes back to the system.
+/// `mi_option_purge_delay`: the milliseconds after which a free page is returned to the system.
 const PURGE_DELAY: c_int = 15;
 
 /// `mi_heap_area_t`: one page.
@@ -40,26 +42,27 @@ unsafe extern "C" {
     fn mi_heap_visit_blocks(heap: *const c_void, visits_blocks: bool, visit: Visitor, argument: *mut c_void) -> bool;
 }
 
-/// Takes back into this thread's heap what other threads have freed of it.
+/// Reclaims the blocks of this thread's heap that other threads have freed.
 pub fn collect() {
     mi_collect(false);
 }
 
-/// The same, and gives all free pages back to the system, which takes as long as these are many. The main thread also takes over the pages of
-/// threads that have ended.
+/// Like [`collect`], and returns all free pages to the system, in time proportional to their number. The main thread
+/// also adopts the pages of threads that have exited.
 pub fn purge() {
     mi_collect(true);
 }
 
-/// Leaves this thread's pages to other threads, as if it had ended. Its next allocation begins a new heap.
+/// Abandons this thread's pages to other threads, as if it had exited. Its next allocation starts a new heap.
 pub fn give_up_pages() {
     mi_thread_done();
 }
 
-/// Runs `work`. Meanwhile each page goes back to the system as soon as it is free: otherwise all pages of a pass would go at once, and stall
-/// their thread for that long. Meanwhile [`purge`] leaves out whole segments that were freed earlier.
+/// Runs `work` with each page returned to the system as soon as it is free. Otherwise all pages freed by a
+/// defragmentation pass would be returned together, which stalls the thread. While `work` runs, [`purge`] skips whole
+/// segments that were freed earlier.
 pub fn purging_at_once<T>(work: impl FnOnce() -> T) -> T {
-    /// How many threads are in here, and the delay from before the first came.
+    /// How many threads are inside this function, and the purge delay from before the first one entered.
     static INSIDE: Mutex<(usize, c_long)> = Mutex::new((0, 0));
     {
         let (threads, delay) = &mut *INSIDE.lock();
@@ -78,7 +81,8 @@ pub fn purging_at_once<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The pages of this thread's heap that have free cells. Those of one size are in the order in which the allocator fills them.
+/// The pages of this thread's heap that have free cells. Pages of one size class are in the order in which the
+/// allocator fills them.
 pub fn pages_with_room() -> Vec<Page> {
     /// Ends the visit when the list is full.
     unsafe extern "C" fn note(
@@ -88,7 +92,8 @@ pub fn pages_with_room() -> Vec<Page> {
         _: usize,
         list: *mut c_void,
     ) -> bool {
-        // SAFETY: mimalloc passes an area (1), and the list that it was given below, which nobody else borrows meanwhile.
+        // SAFETY: mimalloc passes an area (invariant 1) and the list that it was given below, which is not borrowed
+        // elsewhere during the visit.
         let (area, pages) = unsafe { (&*area, &mut *list.cast::<Vec<Page>>()) };
         let cells = area.committed_bytes.checked_div(area.block_bytes).unwrap_or(0);
         let has_space = pages.len() < pages.capacity();
@@ -101,9 +106,9 @@ pub fn pages_with_room() -> Vec<Page> {
     let mut capacity = 4_096;
     loop {
         let mut pages = Vec::<Page>::with_capacity(capacity);
-        // SAFETY: the heap is this thread's, and `note` allocates nothing (2).
+        // SAFETY: the heap belongs to this thread, and `note` does not allocate (invariant 2).
         let is_complete = unsafe { mi_heap_visit_blocks(mi_heap_get_default(), false, note, (&raw mut pages).cast()) };
-        // The visit of a heap without pages counts as incomplete.
+        // mimalloc reports the visit of a heap without pages as incomplete.
         if is_complete || pages.len() < pages.capacity() {
             return pages;
         }

@@ -1,18 +1,18 @@
-//! What the kernel says of this process's memory, and of its container: a control group of version 1 or 2.
+//! Reads the memory usage of this process and of its container from the kernel (cgroup v1 or v2).
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// Names the control group's directory, where it is not mounted in the usual place.
+/// The environment variable that gives the cgroup's directory, if it is not mounted in the usual place.
 const DIRECTORY_VARIABLE: &str = "RINGMASTER_CGROUP_DIR";
 const MOUNT: &str = "/sys/fs/cgroup";
-/// The limit in version 2 and in version 1.
+/// The file with the limit, in cgroup v2 and v1.
 const LIMIT_FILES: [&str; 2] = ["memory.max", "memory.limit_in_bytes"];
-/// Version 1 writes a number above this for no limit.
+/// cgroup v1 reports "no limit" as a number above this.
 const LIMIT_BYTES_MAX: u64 = 1 << 60;
-/// The lines of `memory.stat` that the kernel cannot reclaim without swap, in version 2 and in version 1. Page cache is not among them, but files
-/// in memory (`shmem`) are.
+/// The `memory.stat` entries that the kernel cannot reclaim without swap, in cgroup v2 and v1. They exclude the page
+/// cache, but include in-memory files (`shmem`).
 const HELD_V2: &[&str] = &["anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable"];
 const HELD_V1: &[&str] = &["total_rss", "total_shmem"];
 
@@ -31,7 +31,8 @@ pub fn own() -> Option<&'static Cgroup> {
 }
 
 impl Cgroup {
-    /// `groups` is the text of `/proc/self/cgroup`. A container may be told its path on the host, and have its own group at the mount.
+    /// `groups` is the content of `/proc/self/cgroup`. In a container it may give the host's path, while the
+    /// container's own group is at the mount point.
     fn find(mount: &Path, groups: &str) -> Option<Self> {
         let path_of = |controller: &str| {
             let lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
@@ -53,7 +54,7 @@ impl Cgroup {
         read_to_string(&self.limit_file).ok()?.trim().parse().ok().filter(|limit| *limit < LIMIT_BYTES_MAX)
     }
 
-    /// What all its processes hold that the kernel cannot reclaim.
+    /// The memory of all processes in the group that the kernel cannot reclaim.
     pub fn held_bytes(&self) -> Option<u64> {
         let stat = read_to_string(self.limit_file.with_file_name("memory.stat")).ok()?;
         let names = if self.limit_file.ends_with("memory.max") { HELD_V2 } else { HELD_V1 };
@@ -66,7 +67,7 @@ impl Cgroup {
 #[derive(Clone, Copy, Debug)]
 pub struct Resident {
     pub bytes: u64,
-    /// Without mapped files, which is nearly only the program itself.
+    /// Excludes mapped files, which are almost entirely the executable.
     pub anonymous_bytes: u64,
 }
 

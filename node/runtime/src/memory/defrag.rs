@@ -1,9 +1,9 @@
 //! Defragmentation: when it runs, on which threads, and for how much of their time. ADR 0022 has the reasons.
 //!
-//! Only the thread that owns a page of the allocator can fill it. So each thread that allocates data defragments its own heap, between its other
-//! work. The monitor begins a **round** when resident memory has grown beside the data. Each thread then counts its sparse pages, and if that is
-//! worth it, empties them in one **pass** over the keyspace. The main thread also takes care of the slabs, and of the pages of threads that have
-//! ended.
+//! Only the thread that owns an allocator page can fill it. So each thread that allocates data defragments its own
+//! heap, between its other work. The memory monitor starts a **round** when resident memory has grown relative to the
+//! data. Each thread then counts its sparse pages and, if worthwhile, empties them in one **pass** over the keyspace.
+//! The main thread also handles the slabs, and the pages of threads that have exited.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,16 +20,18 @@ use crate::heap;
 /// How long a thread defragments at a time, and about how many allocations it checks while it holds one lane.
 const STEP: Duration = Duration::from_millis(1);
 const CHECKS_PER_HOLD: usize = 256;
-/// A lane that is held at so many steps in a row is left to the next pass.
+/// A lane that is locked in this many consecutive steps is skipped until the next pass.
 const BUSY_STEPS_MAX: u32 = 10;
-/// A pass is worth it if all threads together can free this part of the data's size, and so many bytes at least.
+/// `(divisor, bytes)`: a pass is worthwhile if all threads together can free the data's size divided by `divisor`, and
+/// at least `bytes`.
 const WORTH: (u64, u64) = (20, 4 << 20);
 const WORTH_UNDER_PRESSURE: (u64, u64) = (128, 1 << 20);
-/// A thread defragments for this many times the fragmented share of its time, within these bounds.
+/// The share of its time that a thread spends defragmenting is this factor times the fragmented share of the data,
+/// within the bounds below.
 const EFFORT: f64 = 3.0;
 const SHARE_MIN: f64 = 0.15;
 const SHARE_MAX: f64 = 0.5;
-/// Nobody waits for a thread that has not worked on a round for so long: it may be stuck in a command.
+/// A round does not wait for a thread that has not worked on it for this long: the thread may be stuck in a command.
 const ABSENT_AFTER: Duration = Duration::from_secs(2);
 
 static ROUND: LazyLock<watch::Sender<Round>> = LazyLock::new(watch::Sender::default);
@@ -58,23 +60,23 @@ pub enum Urgency {
     Pressure,
 }
 
-/// What one thread tells the others.
+/// The state that one thread publishes to the others.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     fragmented_bytes: u64,
     is_running: bool,
-    /// The last round in which it found nothing that was worth a pass.
+    /// The last round in which the thread found nothing worth a pass.
     exhausted_round: u64,
     worked_at: Instant,
 }
 
-/// What INFO and the metrics show.
+/// The statistics for INFO and metrics.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
-    /// What passes could free, by the last count of each thread.
+    /// The bytes that passes could free, according to each thread's last count.
     pub fragmented_bytes: u64,
     pub is_running: bool,
-    /// How many allocations were ever moved.
+    /// The total number of allocations moved.
     pub moved: u64,
 }
 
@@ -100,24 +102,25 @@ pub fn is_exhausted(round: u64, began: Instant) -> bool {
     REPORTS.lock().values().all(|report| report.exhausted_round >= round || is_absent(report))
 }
 
-/// Has the calling thread take care of the slabs as well.
+/// Makes the calling thread responsible for the slabs as well.
 pub fn take_slabs() {
     WORKER.with_borrow_mut(|worker| worker.has_slabs = true);
 }
 
-/// Takes one step on the calling thread, if there is anything to do. Returns how long it should then do other work, or None if there was nothing.
+/// Runs one defragmentation step on the calling thread. Returns how long to pause before the next, or `None` if there
+/// was nothing to do.
 pub fn step() -> Option<Duration> {
     WORKER.with_borrow_mut(Worker::step)
 }
 
-/// Counts if a round asks for it, and completes the pass. For threads that serve nobody.
+/// Counts sparse pages if a round is pending, and runs the pass to completion. For threads that serve no clients.
 pub fn finish() {
     while step().is_some() && WORKER.with_borrow(|worker| worker.pass.is_some() || worker.last_chosen.is_some()) {
         std::thread::yield_now();
     }
 }
 
-/// Has the thread that runs this defragment between its other tasks.
+/// Defragments the calling thread's heap between its other tasks, whenever a round starts.
 pub async fn work_when_asked() {
     let mut rounds = ROUND.subscribe();
     while rounds.changed().await.is_ok() {
@@ -127,7 +130,7 @@ pub async fn work_when_asked() {
     }
 }
 
-/// A thread's key in [`REPORTS`]. Its report ends with it.
+/// A thread's key in [`REPORTS`]. Dropping it removes the thread's report.
 struct ReportId(u64);
 
 impl Default for ReportId {
@@ -143,22 +146,22 @@ impl Drop for ReportId {
     }
 }
 
-/// One thread's part.
+/// The defragmentation state of one thread.
 #[derive(Default)]
 struct Worker {
     id: ReportId,
     has_slabs: bool,
-    /// The last round in which it has counted.
+    /// The last round in which the thread counted its sparse pages.
     round: u64,
     pass: Option<DefragPass>,
-    /// The share of its time that the pass asks for, before the bounds apply.
+    /// The share of the thread's time that the pass should get, before clamping.
     share: f64,
     busy_steps: u32,
-    /// The pages that the last pass was to empty, until the thread has counted again.
+    /// The pages that the last pass tried to empty. Kept until the thread counts again.
     last_chosen: Option<SparsePages>,
     /// How many passes in a row have freed less than half of their pages.
     failed_passes: u32,
-    /// What these could not free, since those pages also hold other things than data.
+    /// The bytes that the failed passes could not free, because those pages also hold allocations other than data.
     pinned_bytes: u64,
 }
 
@@ -193,7 +196,7 @@ impl Worker {
         MOVED.fetch_add(pass.take_moved(), Ordering::Relaxed);
         self.busy_steps = if outcome == Err(LaneBusy) { self.busy_steps + 1 } else { 0 };
         if self.busy_steps > 0 {
-            // Most holders need microseconds.
+            // Most lane locks are released within microseconds.
             std::thread::yield_now();
         }
         if self.busy_steps >= BUSY_STEPS_MAX {
@@ -203,7 +206,7 @@ impl Worker {
         (outcome != Ok(true)).then_some(pass)
     }
 
-    /// Counts the sparse pages, and begins a pass if that is worth it.
+    /// Counts the sparse pages, and starts a pass if it is worthwhile.
     fn count(&mut self, round: &Round, used_bytes: u64) {
         self.round = round.number;
         heap::purge();
@@ -215,7 +218,7 @@ impl Worker {
         let own = sparse.bytes();
         if let Some(before) = self.last_chosen.take() {
             let left = sparse.bytes_also_in(&before);
-            // One pass may fail by chance, where clients wrote into its pages meanwhile.
+            // One pass may fail by chance, if clients wrote into its pages meanwhile.
             self.failed_passes = if left > before.bytes() / 2 { self.failed_passes.saturating_add(1) } else { 0 };
             self.pinned_bytes = if self.failed_passes > 1 { left } else { 0 };
         }

@@ -1,40 +1,42 @@
-//! What a member does as its container fills up. It decides, and touches nothing.
+//! Decides how a member reacts as its container's memory fills up. Pure logic without side effects.
 //!
-//! **Free** memory is the container's limit, less what the container holds and what clients may still take. It is measured in **margins**, each a
-//! 64th of the limit:
+//! **Free** memory is the container's limit, minus its current usage and the memory that clients may still allocate. It
+//! is measured in **margins**, each a 64th of the limit:
 //!
 //! | free | what happens |
 //! |---|---|
 //! | under 4 | defragmentation works harder |
 //! | under 2 | writers are slowed. Once defragmentation can free no more, the limit for data is lowered until 3 are free |
 //!
-//! A lower limit makes the primary evict or answer `OOM`, as its policy says. If eviction frees no memory, the limit is not lowered further.
-//! If less than one margin is free even with half of the clients' share, writes that need memory are refused, whatever the policy.
+//! If less than one margin is free even with only half of the clients' share reserved, writes that need memory are
+//! refused under every policy.
 
 use serde::{Deserialize, Serialize};
 
 const MARGIN_DIVISOR: u64 = 64;
 const MARGIN_BYTES_MIN: u64 = 8 << 20;
-/// No more than this part of the limit is kept free for clients.
+/// At most the limit divided by this is reserved for clients.
 const CLIENTS_DIVISOR: u64 = 8;
-/// Writers keep a little time, so that deletions get through.
+/// Writers are never paused completely, so that deletions get through.
 const WAIT_PERCENT_MAX: u64 = 95;
-/// This part of the data is evicted at most before eviction has to show that it frees memory. When writes are refused, it is twice as much.
+/// At most the data's size divided by this is evicted before eviction must prove that it frees memory. The amount
+/// doubles while writes are refused.
 const TRIAL_DIVISOR: u64 = 8;
-/// Eviction has reached the lowered limit if the data has not fallen for so long.
+/// Eviction is assumed to have reached the lowered limit once the data has not shrunk for this long.
 const FALLS_WITHIN_MS: u64 = 1_000;
 
-/// What a copy needs of its primary to stay within its container. Replicas send it, so its fields are part of the members' protocol.
+/// The restrictions that a copy asks its primary to apply, so that the copy stays within its container. Replicas send
+/// it, so its fields are part of the members' protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     pub data_bytes_max: Option<u64>,
-    /// For how much of the time writers wait.
+    /// The percentage of time for which writers are paused.
     pub writers_wait_percent: u8,
     pub refuses_writes: bool,
 }
 
 impl Demand {
-    /// What satisfies both.
+    /// Combines two demands into one that satisfies both.
     pub fn and(self, other: Self) -> Self {
         Self {
             data_bytes_max: self.data_bytes_max.into_iter().chain(other.data_bytes_max).min(),
@@ -69,7 +71,8 @@ pub struct Reading {
     pub data_bytes: u64,
     /// The policy may evict any key, so a lower limit will be reached.
     pub evicts: bool,
-    /// Defragmentation has found nothing more to free, by counts that began after [`Decision::awaits_defrag`] was first set.
+    /// Defragmentation has found nothing more to free, in rounds that began after [`Decision::awaits_defrag`] was first
+    /// set.
     pub is_compact: bool,
 }
 
@@ -79,7 +82,7 @@ pub struct Decision {
     pub demand: Demand,
     /// The next step depends on whether defragmentation can free more.
     pub awaits_defrag: bool,
-    /// The container is about to be killed: a replica must not take more data.
+    /// The container is about to be OOM-killed: a replica must not accept more data.
     pub is_exhausted: bool,
 }
 
@@ -91,11 +94,12 @@ impl Decision {
 
 #[derive(Debug, Default)]
 pub struct Pressure {
-    /// Once set, it follows what the container has room for. So a replica that discards its data for a full sync still tells its primary.
+    /// Once set, this tracks the container's capacity and is never cleared. So a replica that discards its data for a
+    /// full sync still reports the limit to its primary.
     data_bytes_max: Option<u64>,
-    /// The data and the occupied memory when the limit was first lowered, until enough is free again.
+    /// The data size and the occupied memory when the limit was first lowered. Cleared once enough is free again.
     before: Option<(u64, u64)>,
-    /// When the data last fell towards a lowered limit, and to what.
+    /// When the data last shrank towards a lowered limit, and to what size.
     fell: (u64, u64),
 }
 
@@ -103,11 +107,11 @@ pub fn margin_of(limit_bytes: u64) -> u64 {
     (limit_bytes / MARGIN_DIVISOR).max(MARGIN_BYTES_MIN)
 }
 
-/// A reading in terms of margins.
+/// A reading expressed as occupied memory and margins.
 #[derive(Clone, Copy)]
 struct Room {
     limit: u64,
-    /// It includes `for_clients`.
+    /// Includes `for_clients`.
     occupied: u64,
     for_clients: u64,
     margin: u64,
@@ -120,7 +124,7 @@ impl Room {
         Self { limit, occupied: reading.held_bytes.saturating_add(for_clients), for_clients, margin }
     }
 
-    /// By how many bytes it misses so many free margins.
+    /// How many more bytes would have to be freed to have `margins` margins free.
     fn lacks(self, margins: u64) -> u64 {
         self.occupied.saturating_add(margins * self.margin).saturating_sub(self.limit)
     }
@@ -158,8 +162,8 @@ impl Pressure {
         Decision { level, demand, awaits_defrag, is_exhausted }
     }
 
-    /// Lowers the limit if it is time to. Returns whether that waits for defragmentation, and whether to slow writers, which helps only while
-    /// memory is about to become free.
+    /// Lowers the limit if that is due. Returns whether lowering waits for defragmentation, and whether to slow
+    /// writers, which helps only while memory is about to be freed.
     fn make_room(&mut self, reading: &Reading, room: Room) -> (bool, bool) {
         let Reading { now_ms, data_bytes, evicts, is_compact, .. } = *reading;
         let noticeable = room.margin / 8;
@@ -168,7 +172,8 @@ impl Pressure {
             if data_bytes + noticeable < self.fell.1 {
                 self.fell = (now_ms, data_bytes);
             }
-            // A replica's data may take more than its primary's, and then stays above a limit that the primary has reached.
+            // A replica's data may take more memory than its primary's, and then stays above a limit that the primary
+            // has reached.
             if !evicts || now_ms < self.fell.0 + FALLS_WITHIN_MS {
                 return (false, evicts);
             }
@@ -201,7 +206,8 @@ mod tests {
         Reading { now_ms: 0, limit_bytes, held_bytes, client_bytes_left, data_bytes, evicts: true, is_compact: true }
     }
 
-    /// Evicts as asked until nothing changes. `held` says how much the container holds with so much data. Returns the data in MiB.
+    /// Evicts as demanded until nothing changes. `held` maps the data size to the container's usage. Returns the data
+    /// size in MiB.
     fn settle(pressure: &mut Pressure, mut data_mib: u64, held: impl Fn(u64) -> u64) -> (u64, Decision) {
         let mut decision = Decision::default();
         for _ in 0..100 {

@@ -6,9 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// No frame is longer. The longest are parts of a shard's stream.
+/// The maximum frame length. The longest frames are parts of a shard's replication stream.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
-/// So much of a body is copied behind its header, so that a short frame takes one write.
+/// Up to this much of a body is copied after its header, so that a short frame takes one write.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum FrameError {
 /// Writes one frame. The caller flushes.
 ///
 /// # Errors
-/// The connection broke, or the message is too long: nothing of it was sent.
+/// The connection broke, or the message is too long and none of it was sent.
 pub async fn write_frame(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<(), FrameError> {
     to.write_all(&encode_frame(message)?).await?;
     Ok(())
@@ -48,7 +48,7 @@ pub fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, FrameError> {
     encode_head(message, 0)
 }
 
-/// The beginning of a frame that has so many bytes after `message`.
+/// Encodes the start of a frame in which `following_bytes` more bytes come after `message`.
 fn encode_head(message: &impl Serialize, following_bytes: usize) -> Result<Vec<u8>, FrameError> {
     let mut bytes = postcard::to_extend(message, vec![0; 4])?;
     let length = bytes.len() - 4 + following_bytes;
@@ -63,12 +63,12 @@ fn encode_head(message: &impl Serialize, following_bytes: usize) -> Result<Vec<u
 /// Reads one frame.
 ///
 /// # Errors
-/// The connection broke or ended, or what came is no frame of this kind: the connection is of no further use.
+/// The connection broke or was closed, or the bytes are not a frame of this type. The connection is then unusable.
 pub async fn read_frame<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) -> Result<T, FrameError> {
     read_short_frame(from, FRAME_BYTES_MAX).await
 }
 
-/// The same of at most so many bytes.
+/// Like [`read_frame`], but rejects a frame longer than `bytes_max`.
 ///
 /// # Errors
 /// As [`read_frame`].

@@ -1,10 +1,11 @@
-//! The opening of a connection between members: both say who they are, and prove that they know the ring's secret.
+//! The handshake between members: both sides identify themselves and prove that they know the ring's secret.
 //!
 //! Each side answers the other's random challenge with HMAC-SHA256 over both challenges and both introductions, under
 //! the secret. Two secrets are valid at once, so that one can be rotated.
 //!
-//! If both sides have TLS and one wants it, TLS begins after the callee's proof, and the caller's proof is the first thing that it carries. The proofs
-//! cover what each side said of TLS, so nobody between them can turn it off. Otherwise what follows is neither encrypted nor signed.
+//! If both sides support TLS and one wants it, TLS starts after the callee's proof, and the caller's proof is the first
+//! encrypted message. The proofs cover each side's TLS preference, so a man in the middle cannot turn TLS off. Without
+//! TLS, later traffic is neither encrypted nor signed.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ const VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
 /// How long a handshake may take.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Who this process is, and what it knows.
+/// This process's identity and secrets.
 #[derive(Clone, Debug)]
 pub struct Identity {
     pub cluster: ClusterUuid,
@@ -32,7 +33,7 @@ pub struct Identity {
     pub secrets: Secrets,
 }
 
-/// Who the other side proved to be: a member of this ring, under this boot.
+/// The authenticated other side: a member of this ring, and its boot (one run of its process).
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
     pub member: MemberId,
@@ -46,13 +47,13 @@ pub struct Peer {
 pub enum Purpose {
     /// Requests and answers.
     Requests,
-    /// Raft's requests and answers, so that nothing stands before a heartbeat.
+    /// Raft's requests and answers, kept separate so that other traffic cannot delay a heartbeat.
     Raft,
     /// A shard's records, from its primary to a replica.
     Stream,
-    /// What clients publish.
+    /// Pub/sub messages.
     Messages,
-    /// Slots on their way to another shard, from its source's primary to its target's.
+    /// A slot migration, from the source shard's primary to the target shard's primary.
     Slots,
     /// Listeners and key events, from `Feature::OneServer` on.
     Events,
@@ -78,7 +79,7 @@ pub enum HandshakeError {
     Tls(std::io::Error),
 }
 
-/// The first and the last of a row of versions.
+/// An inclusive range of protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
     oldest: u16,
@@ -98,10 +99,10 @@ impl std::fmt::Display for Versions {
     }
 }
 
-/// How much a stranger may send: no introduction and no proof is longer.
+/// The size limit for frames from an unauthenticated peer. Every introduction and proof fits.
 const BYTES_MAX: usize = 4 << 10;
 
-/// Both sides prove that they know the secret over the bytes of both introductions, whatever else these may say.
+/// The first message of each side. The proofs cover the raw bytes of both introductions, including any unknown fields.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Introduction {
     versions: Versions,
@@ -111,10 +112,10 @@ struct Introduction {
     boot: BootId,
     purpose: Purpose,
     challenge: [u64; 2],
-    /// None from a member that is too old for TLS on this port.
+    /// `None` if the member's version predates TLS on this port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     wants_tls: Option<bool>,
-    /// None outside of Kubernetes, and from a member that is too old to know it.
+    /// `None` outside Kubernetes, or if the member's version predates this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     namespace: Option<String>,
 }
@@ -134,7 +135,7 @@ impl Introduction {
         }
     }
 
-    /// Who introduces itself, where it is of the same ring and speaks one of our versions.
+    /// Returns the peer if it belongs to the same ring and supports one of our versions.
     fn check<E: Env>(&self, env: &E, identity: &Identity, ours: Versions) -> Result<Peer, HandshakeError> {
         let theirs = self.versions;
         let version = ours.newest_shared(theirs).ok_or(HandshakeError::Versions { theirs, ours })?;
@@ -151,15 +152,15 @@ impl Introduction {
     }
 }
 
-/// The bytes that both sides prove. The length keeps one introduction from passing for a part of the other.
+/// The bytes that both proofs cover. The length prefix makes the boundary between the two introductions unambiguous.
 fn transcript(caller: &[u8], callee: &[u8]) -> Vec<u8> {
     [&(caller.len() as u64).to_le_bytes(), caller, callee].concat()
 }
 
-/// Opens a connection that was just made.
+/// Performs the caller's side of the handshake on a new connection.
 ///
 /// # Errors
-/// The other side is not a member of this ring, or the connection broke. It is of no further use.
+/// The other side is not a member of this ring, or the connection broke. The connection is then unusable.
 pub async fn connect<E: Env>(
     env: &E,
     stream: &mut E::Stream,
@@ -194,10 +195,10 @@ async fn connect_speaking<E: Env>(
     within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
 }
 
-/// Answers the opening of a connection.
+/// Performs the callee's side of the handshake.
 ///
 /// # Errors
-/// The other side is not a member of this ring, or the connection broke. It is of no further use.
+/// The other side is not a member of this ring, or the connection broke. The connection is then unusable.
 pub async fn accept<E: Env>(
     env: &E,
     stream: &mut E::Stream,
@@ -268,7 +269,8 @@ mod tests {
         [near.unwrap(), far.unwrap().0].map(RealStream::Plain)
     }
 
-    /// Whether each side uses TLS, where they have these secrets and say this of TLS. None where the opening fails.
+    /// Runs a handshake with each side's secrets and TLS preference. Returns whether each side uses TLS, or `None` if
+    /// its handshake fails.
     async fn encrypts(sides: [(&str, Option<bool>); 2]) -> [Option<bool>; 2] {
         let open = async |(secrets, wants): (&str, Option<bool>), mut stream, side| {
             let identity = Identity { secrets: Secrets::parse(secrets).unwrap(), ..identity() };
@@ -308,7 +310,7 @@ mod tests {
         assert_eq!(callee, None, "TLS does not stand for the caller's proof");
     }
 
-    /// What each side makes of the other, where they speak these versions: on which one they agree, or why they do not.
+    /// Runs a handshake with these version ranges. Returns each side's agreed version or error.
     async fn meet(caller: Versions, callee: Versions) -> [Result<u16, String>; 2] {
         let (env, identity) = (env(), identity());
         let [mut near, mut far] = connection().await;

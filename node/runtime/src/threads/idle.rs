@@ -1,7 +1,7 @@
-//! Whether this process is idle. Waking up is most of what an idle member costs, so its threads then poll less often.
+//! Tracks whether this process is idle. Wakeups are most of an idle member's cost, so its threads then poll less often.
 //!
-//! In: clients' commands, and changes of the data or of the member's part of the ring. Out: longer sleeps, which the next
-//! activity ends.
+//! Activity means a client's command, or a change to the data or to the member's part of the ring. Idle threads sleep
+//! longer, and the next activity wakes them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 static PROCESS: Activity = Activity::new();
 
-/// Wakes the threads that sleep because the process was idle. It reads the clock, so it is not for every request.
+/// Wakes the threads that sleep because the process was idle. Reads the clock, so do not call it for every request.
 #[cold]
 pub fn note_activity() {
     PROCESS.note(boot_now());
@@ -47,7 +47,7 @@ impl Activity {
     }
 
     fn note(&self, now: Mono) {
-        // Half of the time, because a sleeper may have read the clock later than the caller did.
+        // Use half of `IDLE_AFTER`, because a sleeper may have read the clock later than the caller did.
         if now.since(Mono(self.last_at.fetch_max(now.0, Ordering::Relaxed))) > IDLE_AFTER / 2 {
             let _sleepers = self.sleepers.lock();
             self.resumed.notify_all();

@@ -1,10 +1,10 @@
-//! Users, and what each may do: access control lists with the rules of Valkey 9.1.
+//! Users and their permissions: access control lists with the rules of Valkey 9.1.
 //!
-//! Owns all users of this member and the log of what was refused. In: rules, from ACL SETUSER or a file. Out: for a name and a password the
-//! user, and for a user and a request whether it is permitted. Users are values: whoever holds one learns by [`Acl::version`] that it may be
-//! another by now.
+//! Owns this member's users and the ACL log. Rules come from ACL SETUSER or a file. The module authenticates users and
+//! authorizes their requests. Users are immutable values, so a holder checks [`Acl::version`] to learn that its copy
+//! may be stale.
 //!
-//! All members of a ring have the same users, which the ring keeps. [`Sources`] says what else there is, and what comes first.
+//! The ring stores the users that all members share. [`Sources`] describes the other sources and their precedence.
 
 mod buckets;
 mod catalog;
@@ -33,18 +33,18 @@ pub use sources::user_problem;
 use sources::{Sources, UsersByName};
 pub(crate) use user::User;
 
-/// The user of connections that have not said who they are.
+/// The user of connections that have not authenticated.
 pub(crate) const DEFAULT: &[u8] = b"default";
 
 #[derive(Debug)]
 pub struct Acl {
     /// Locked before `users`.
     sources: Mutex<Sources>,
-    /// Those in force.
+    /// The effective users.
     users: RwLock<UsersByName>,
-    /// The users of buckets. They come before all others, and nothing lists, saves or changes them.
+    /// The users of buckets. They take precedence over all others, and ACL commands do not list, save or change them.
     of_buckets: RwLock<UsersByName>,
-    /// Raised after each change. Never 0.
+    /// Incremented after each change. Never 0.
     version: AtomicU64,
     log: Mutex<Log>,
     errands: OnceLock<Sender<Arc<AclFileRequest>>>,
@@ -65,7 +65,8 @@ impl Default for Acl {
 }
 
 impl Acl {
-    /// From now on these are the passwords of the default user; without any it needs none. Connections that have authenticated stay so.
+    /// Sets the default user's passwords. With none, it needs no password. Authenticated connections stay
+    /// authenticated.
     pub fn set_passwords<'a>(&self, passwords: impl IntoIterator<Item = &'a str>) {
         let digests = passwords.into_iter().map(|password| user::digest(password.as_bytes())).collect();
         self.change(|sources| sources.set_passwords(digests));
@@ -77,19 +78,19 @@ impl Acl {
         !self.default_user().is_some_and(|user| user.on && user.no_password)
     }
 
-    /// Whether some of the data may be closed to clients without a password.
+    /// Whether any data may be inaccessible to clients without a password.
     pub(crate) fn has_passwords(&self) -> bool {
         self.is_authentication_required()
             || !self.of_buckets.read().is_empty()
             || self.users.read().values().any(|user| !user.no_password)
     }
 
-    /// Whether the default user has a password, whatever else.
+    /// Whether the default user has a password, even if the user is disabled.
     pub(crate) fn default_has_password(&self) -> bool {
         !self.default_user().is_some_and(|user| user.no_password)
     }
 
-    /// Costs a load.
+    /// Costs one atomic load.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -113,12 +114,12 @@ impl Acl {
         self.user(name).filter(|user| user.on)
     }
 
-    /// The user whom a password opens.
+    /// Returns the user if it is enabled and accepts the password.
     pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         self.user(name).filter(|user| user.admits(password))
     }
 
-    /// All users by name.
+    /// All users, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<User>> {
         self.users.read().values().cloned().collect()
     }
@@ -128,7 +129,7 @@ impl Acl {
         self.all().iter().map(|user| user.describe()).collect()
     }
 
-    /// A user as a change would make it; one that does not exist begins as a new one.
+    /// Returns a copy of the user with `change` applied. A missing user starts out as a new one.
     pub(crate) fn user_after<E>(
         &self,
         name: &[u8],
@@ -140,7 +141,7 @@ impl Acl {
         Ok(user)
     }
 
-    /// Changes a user at this member alone. On an error nothing has changed.
+    /// Changes a user on this member only. On an error nothing is changed.
     pub(crate) fn change_user<E>(&self, name: &[u8], change: impl FnOnce(&mut User) -> Result<(), E>) -> Result<(), E> {
         self.change(|sources| {
             sources.put_own(self.user_after(name, change)?);
@@ -148,49 +149,50 @@ impl Acl {
         })
     }
 
-    /// Whether this member alone had such a user.
+    /// Removes a local user. Returns whether it existed.
     pub(crate) fn remove_user(&self, name: &[u8]) -> bool {
         self.change(|sources| sources.remove_own(name))
     }
 
-    /// Takes the users that all members have.
+    /// Applies the users from the ring.
     pub(crate) fn take_shared(&self, users: &ringmaster_ring::Users) {
         self.change(|sources| sources.take_shared(users));
     }
 
-    /// Takes the buckets of the ring.
+    /// Applies the buckets from the ring.
     pub(crate) fn take_buckets(&self, ring: &ringmaster_ring::Ring) {
         *self.of_buckets.write() = buckets::users_of(&ring.buckets, ring.feature_level);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// What has the ring give all members a user like this one. None if the ring cannot keep it: names and rules have to be UTF-8 there.
+    /// Converts a user to the form in which the ring stores it. `None` if that is impossible: the ring needs UTF-8
+    /// names and rules.
     pub(crate) fn as_shared(&self, user: &User) -> Option<(String, UserRules)> {
         let mut user = user.clone();
         if user.name() == DEFAULT && self.has_password_file() {
-            // Each member adds those of the file.
+            // Each member adds the passwords from its file.
             user.set_passwords(Vec::new());
         }
         sources::as_shared(&user)
     }
 
-    /// Whom clients made or changed here while the ring had no place for users, as far as it can have them.
+    /// The users that clients created or changed locally before the ring supported users, if the ring can store them.
     pub(crate) fn left_behind(&self) -> BTreeMap<String, UserRules> {
         let left = self.sources.lock().left_behind();
         left.iter().filter_map(|user| self.as_shared(user)).collect()
     }
 
-    /// Whether all members have this user as this one does.
+    /// Whether this user is the same on all members.
     pub(crate) fn is_everywhere(&self, name: &[u8]) -> bool {
         self.sources.lock().is_everywhere(name)
     }
 
-    /// Whether the users are those of a file, which the ring does not change.
+    /// Whether the users come from an ACL file, in which case the ring does not change them.
     pub(crate) fn has_file(&self) -> bool {
         self.sources.lock().has_acl_file()
     }
 
-    /// Whether the passwords of the default user are those of a file.
+    /// Whether the default user's passwords come from a file.
     pub(crate) fn has_password_file(&self) -> bool {
         self.sources.lock().has_password_file()
     }
@@ -203,12 +205,12 @@ impl Acl {
         changed
     }
 
-    /// Adds what was refused to the log. `entry` has neither count nor id yet.
+    /// Adds a refusal to the ACL log, which sets the entry's count and id.
     pub(crate) fn note_refusal(&self, entry: LogEntry) {
         self.log.lock().add(entry);
     }
 
-    /// The newest first.
+    /// Newest first.
     pub(crate) fn newest_refusals(&self, count: usize) -> Vec<LogEntry> {
         self.log.lock().newest(count)
     }
@@ -229,7 +231,7 @@ impl Acl {
         let _first_wins = self.errands.set(orders);
     }
 
-    /// Has the ACL file read or written. None if there is no such file.
+    /// Asks the file thread to load or save the ACL file. `None` if there is no ACL file.
     pub(crate) fn run_errand(&self, kind: AclFileAction) -> Option<Arc<AclFileRequest>> {
         let errand = Arc::new(AclFileRequest::new(kind));
         self.errands.get()?.send(Arc::clone(&errand)).ok()?;
@@ -237,7 +239,7 @@ impl Acl {
     }
 }
 
-/// Rules, with what is between parentheses as one; otherwise the rule that opens one and is not closed.
+/// Joins the rules between parentheses into one rule each. The error is the rule whose parenthesis is not closed.
 pub(crate) fn merge_parentheses(rules: &[&[u8]]) -> Result<Vec<Vec<u8>>, Vec<u8>> {
     let mut merged: Vec<Vec<u8>> = Vec::new();
     let mut open: Option<Vec<u8>> = None;

@@ -1,7 +1,7 @@
-//! Buckets at this member: from the ring into the engine and the users, and the rate of their requests.
+//! Applies the ring's buckets to this member's engine and users, and limits their request rates.
 //!
-//! In: rings, and requests of buckets' clients. Out: this shard's share of each bucket's limits, and how long a request has to wait. What a bucket
-//! may ask for stands in `acl::buckets`.
+//! Computes this shard's share of each bucket's limits, and how long a bucket's request has to wait. The commands that
+//! a bucket may use are in `acl::buckets`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,14 +15,15 @@ use super::acl::OwnBucket;
 
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 const NS_PER_S: u64 = 1_000 * NS_PER_MS;
-/// A bucket that was idle may send the requests of this time at once.
+/// An idle bucket may send a burst of this much time's worth of requests.
 const BURST_NS: u64 = NS_PER_S;
 
-/// The rate of each bucket here, by its database.
+/// Each bucket's rate limiter on this member, indexed by its database.
 #[derive(Debug)]
 pub(crate) struct BucketRates(pub(crate) [Rate; 256]);
 
-/// The generic cell rate algorithm (ITU-T I.371): each request takes the next turn, and turns lie one interval apart.
+/// A rate limiter using the generic cell rate algorithm (ITU-T I.371): each request takes the next turn, and turns are
+/// one interval apart.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct Rate {
@@ -31,11 +32,11 @@ pub(crate) struct Rate {
     next_turn_ns: AtomicU64,
 }
 
-/// Where a request stands with its bucket's rate.
+/// A request's state in its bucket's rate limiter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RateTurn {
     None,
-    /// It was counted, and may be executed from then on.
+    /// The request was counted, and may run from this time on.
     At(Mono),
 }
 
@@ -46,7 +47,7 @@ impl Default for BucketRates {
 }
 
 impl Rate {
-    /// Returns when a request may be executed. Its turn is taken, unless that is later than `now` and the request does not wait.
+    /// Returns when a request may run. Takes its turn, unless that is later than `now` and the request does not wait.
     pub(crate) fn take_turn(&self, Mono(now_ns): Mono, waits: bool) -> Mono {
         let interval_ns = self.interval_ns.load(Ordering::Relaxed);
         if interval_ns == 0 {
@@ -66,18 +67,18 @@ impl Rate {
     }
 }
 
-/// Puts the buckets of a ring in force. `former` are those of the ring before.
+/// Applies a ring's buckets. `former` holds those of the previous ring.
 pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_level: bool) {
     if former.is_empty() && ring.buckets.is_empty() {
         return;
     }
-    // A member without slots executes little but questions about the ring: it gets the whole.
+    // A member without slots runs little besides topology commands, so it gets the full limits.
     let shard = ring.shard_of_member(shared.holder.member).map(|(shard, _)| shard);
     // A bucket on one shard has its whole quota everywhere, so that no limit changes while its slot moves.
     let share = |bucket: &Bucket, whole| {
         let shard = shard.filter(|_| bucket.placement.is_spread());
         let by_slots = shard.map(|shard| ring.share_of(shard, whole)).filter(|share| *share > 0);
-        // During scaling a shard may have few slots, and a large key among them. It keeps an equal share meanwhile.
+        // During scaling a shard may have few slots but a large key in them, so it gets at least an equal share.
         by_slots.map_or(whole, |share| share.max(whole.div_ceil(ring.shards.len() as u64)))
     };
     let limits = ring.buckets.buckets.values().map(|bucket| {
@@ -95,7 +96,7 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_l
     });
     shared.engine.set_buckets(&limits.collect());
     for bucket in ring.buckets.buckets.values() {
-        // In requests of a thousand seconds, since a share may be less than one a second.
+        // In requests per 1,000 seconds, since a share may be less than one per second.
         let requests =
             bucket.requests_per_s.map_or(0, |requests| share(bucket, u64::from(requests).saturating_mul(1_000)));
         if let Some(rate) = shared.bucket_rates.0.get(usize::from(bucket.db)) {
@@ -121,7 +122,8 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_l
     }
 }
 
-/// Evicts up to `budget` keys of each bucket that is beyond its memory, and deletes the keys and scripts of deleted buckets. To be called often.
+/// Evicts up to `budget` keys from each bucket that is over its memory limit, and deletes the keys and scripts of
+/// deleted buckets. Call this frequently.
 pub fn keep_buckets(
     engine: &Engine,
     newest_ring: &dyn Fn() -> Option<Arc<Ring>>,
@@ -130,7 +132,8 @@ pub fn keep_buckets(
 ) {
     engine.evict_in_buckets(now, budget, permit);
     for db in engine.bucket_uses().into_keys() {
-        // The ring is read after the gate. A replica may have keys of a bucket before it hears of that, but not once it is the primary.
+        // Read the ring after checking the gate. A replica may get a bucket's keys before it learns of the bucket, but
+        // a primary always knows it.
         let is_deleted = || newest_ring().is_some_and(|ring| !ring.buckets.has_database(db));
         engine.empty_bucket(db, now, &|access| permit(access) && is_deleted());
     }

@@ -1,7 +1,7 @@
-//! The log of commands that took long, and of those whose request or reply was long: SLOWLOG and COMMANDLOG.
+//! SLOWLOG and COMMANDLOG: the logs of slow commands and of large requests and replies.
 //!
-//! Owns the entries and what a command has to reach to get one. A [`Stopwatch`] for each serving thread finds the commands that took long, without
-//! a look at the precise clock before and after each.
+//! Owns the entries and their thresholds. Each serving thread has a [`Stopwatch`], which detects slow commands without
+//! reading the precise clock around every command.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,13 +14,13 @@ use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 use rustix::time::{ClockId, clock_getres, clock_gettime};
 
-/// What one entry keeps of a request.
+/// How much of a request one entry stores.
 const ARGS_MAX: usize = 32;
 const ARG_BYTES_MAX: usize = 128;
-/// What an argument is replaced by that nobody else may read.
+/// Replaces secret arguments.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// What an entry is about.
+/// The quantity that a log measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Measure {
     /// How long the command took, in µs.
@@ -37,15 +37,15 @@ pub(crate) struct CommandLogs {
     time: CommandLog,
     request: CommandLog,
     reply: CommandLog,
-    /// Events of LATENCY are noted from so many ms on; 0 for never.
+    /// The threshold for LATENCY events, in ms. 0 disables them.
     latency_threshold_ms: AtomicU64,
     /// The shortest request or reply that is logged.
     long_bytes: AtomicUsize,
-    /// Whether commands are logged that take less time than the coarse clock can tell.
+    /// Whether some threshold is below the coarse clock's resolution.
     times_all: AtomicBool,
 }
 
-/// The commands that reached a threshold lately.
+/// The recent commands that reached a threshold.
 #[derive(Debug)]
 pub(crate) struct CommandLog {
     /// 0 logs every command, a negative number none.
@@ -66,7 +66,7 @@ pub(crate) struct Entry {
     pub(crate) name: String,
 }
 
-/// Whose command it was, and when.
+/// Which client sent a command, and when.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin {
     pub(crate) unix_s: u64,
@@ -112,12 +112,12 @@ impl CommandLogs {
         self.note_thresholds();
     }
 
-    /// Whether so long a command is noted anywhere.
+    /// Whether a command of this duration is recorded in any log.
     pub(crate) fn wants(&self, took: Duration) -> bool {
         self.time.wants(u64::try_from(took.as_micros()).unwrap_or(u64::MAX)) || self.is_latency_event(took)
     }
 
-    /// Whether LATENCY is to know of a command that took so long.
+    /// Whether a command of this duration is a LATENCY event.
     pub(crate) fn is_latency_event(&self, took: Duration) -> bool {
         let threshold_ms = self.latency_threshold_ms();
         threshold_ms > 0 && took >= Duration::from_millis(threshold_ms)
@@ -168,7 +168,7 @@ impl CommandLog {
         self.entries.lock().truncate(len_max);
     }
 
-    /// Whether a command that reached so much belongs in the log.
+    /// Whether a command with this measurement belongs in the log.
     pub(crate) fn wants(&self, measured: u64) -> bool {
         u64::try_from(self.threshold()).is_ok_and(|threshold| measured >= threshold) && self.len_max() > 0
     }
@@ -182,7 +182,7 @@ impl CommandLog {
         entries.truncate(self.len_max());
     }
 
-    /// The newest first.
+    /// Newest first.
     pub(crate) fn newest(&self, count: usize) -> Vec<Entry> {
         self.entries.lock().iter().take(count).cloned().collect()
     }
@@ -196,7 +196,7 @@ impl CommandLog {
     }
 }
 
-/// What an entry keeps of the arguments.
+/// Truncates and redacts the arguments for a log entry.
 fn shorten(spec: &CommandSpec, args: &[&[u8]]) -> Vec<Vec<u8>> {
     let kept = if args.len() > ARGS_MAX { ARGS_MAX - 1 } else { args.len() };
     let shorten = |(arg, is_secret): (&[u8], bool)| match arg.len().checked_sub(ARG_BYTES_MAX) {
@@ -215,7 +215,7 @@ fn shorten(spec: &CommandSpec, args: &[&[u8]]) -> Vec<Vec<u8>> {
     shown
 }
 
-/// The arguments of a request as others may see them.
+/// The arguments of a request, with secrets redacted.
 pub(crate) fn redacted<'a>(spec: &CommandSpec, args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     with_secrets(spec, args).map(|(arg, is_secret)| if is_secret { REDACTED } else { arg })
 }
@@ -232,7 +232,7 @@ fn with_secrets<'a>(spec: &CommandSpec, args: &'a [&'a [u8]]) -> impl Iterator<I
         // HELLO version … AUTH name password.
         "hello" => at > 1 && (is(at.saturating_sub(1), b"auth") || is(at.saturating_sub(2), b"auth")),
         "acl" => sets_user && at > 2,
-        // Whoever repeats them speaks for that client.
+        // Anybody who replays these arguments can act as that client.
         "client" => introduces && at > 2,
         "config" if sets && at > 2 => {
             let named = args.get(at.saturating_sub(1)).map(|name| name.to_ascii_lowercase()).unwrap_or_default();
@@ -243,20 +243,22 @@ fn with_secrets<'a>(spec: &CommandSpec, args: &'a [&'a [u8]]) -> impl Iterator<I
     args.iter().enumerate().map(move |(at, arg)| (*arg, is_secret(at)))
 }
 
-/// Finds the commands of one thread that took long.
+/// Detects the slow commands of one thread.
 ///
-/// A look at the precise clock costs as much as a short command does. The coarse clock is nearly free, and moves on every few milliseconds: only
-/// then is the precise one asked. The time of a command then includes that of the short ones since `began`, a few µs.
+/// Reading the precise clock costs as much as a short command. The coarse clock is nearly free and ticks every few
+/// milliseconds, and the precise one is read only after a tick. A command's time then includes the short commands since
+/// `began`, a few µs.
 #[derive(Debug, Default)]
 pub(crate) struct Stopwatch {
-    /// The coarse time at the last look, in s and ns.
+    /// The last reading of the coarse clock, in s and ns.
     coarse: Cell<(i64, i64)>,
-    /// When a command was last known to have ended.
+    /// The last known time at which a command finished.
     ended: Cell<Mono>,
 }
 
 impl Stopwatch {
-    /// To be called after each command that was not timed. `began`: a time before it. Returns how long it took, if it may have been long.
+    /// Call this after each command that was not timed. `began` is any time before the command. Returns its duration if
+    /// it may have been slow.
     #[inline]
     pub(crate) fn lap(&self, began: Mono) -> Option<Duration> {
         let now = clock_gettime(ClockId::MonotonicCoarse);
@@ -264,14 +266,14 @@ impl Stopwatch {
         if self.coarse.replace(coarse) == coarse { None } else { Some(self.look(began)) }
     }
 
-    /// As [`lap`](Self::lap), by the precise clock.
+    /// Like [`lap`](Self::lap), but always reads the precise clock.
     #[cold]
     pub(crate) fn look(&self, began: Mono) -> Duration {
         let now = boot_now();
         now.since(began.max(self.ended.replace(now)))
     }
 
-    /// To be called when a command has ended that was timed from `began` on.
+    /// Call this when a command that was timed from `began` has finished.
     pub(crate) fn end(&self, began: Mono) -> Duration {
         let now = boot_now();
         self.ended.set(now);
@@ -279,7 +281,7 @@ impl Stopwatch {
     }
 }
 
-/// By how much the coarse clock moves on.
+/// The resolution of the coarse clock.
 fn coarse_step() -> Duration {
     let step = clock_getres(ClockId::MonotonicCoarse);
     Duration::new(u64::try_from(step.tv_sec).unwrap_or(1), u32::try_from(step.tv_nsec).unwrap_or(0))

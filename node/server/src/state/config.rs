@@ -1,10 +1,10 @@
-//! Settings as CONFIG knows them: every name of Valkey 9.1, its value here, and what a change of it does.
+//! CONFIG GET and CONFIG SET: every setting of Valkey 9.1, its value here, and the effect of changing it.
 //!
-//! Owns which values are valid, and what is said of settings that do not change here. What is in force lies with whoever acts on it. Of settings
-//! on which nothing depends here, [`Kept`] has what clients gave.
+//! This module validates values, and explains why some settings cannot be changed. Each effective value is stored by
+//! the component that uses it. [`StoredSettings`] holds the values of the remaining settings.
 //!
-//! A change has two steps, so that a request with several settings changes all of them or none: [`Change::parse`] refuses what cannot be, and
-//! [`Change::make`] cannot fail.
+//! A change has two steps, so that a request with several settings changes all of them or none: [`Change::parse`]
+//! rejects invalid changes, and [`Change::apply`] cannot fail.
 
 mod names;
 
@@ -21,11 +21,11 @@ use super::limits::{ClientLimits, SETTINGS, parse_bytes};
 use super::notifications::Classes;
 use super::options::ServeConfig;
 
-/// What a value looks like.
+/// The type of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     YesNo,
-    /// From the first number to the second.
+    /// An inclusive range.
     Integer(i64, i64),
     /// A size such as `64mb`.
     Bytes,
@@ -37,12 +37,12 @@ enum Form {
     Percentiles,
 }
 
-/// A setting that does what it does in Valkey. Limits of clients are apart: see [`SETTINGS`].
+/// A setting that has the same effect as in Valkey. Client limits are separate: see [`SETTINGS`].
 struct Live {
     name: &'static str,
     form: Form,
     show: fn(&Shared) -> String,
-    /// Gets valid values only.
+    /// Called only with valid values.
     set: fn(&Shared, &str),
 }
 
@@ -53,7 +53,8 @@ const DEFRAG: &str = "activedefrag";
 // Valkey has neither of these two.
 const SCRIPT_TIME: &str = "bucket-script-time-limit";
 const SPLIT: &str = "proxy-split-transactions";
-/// It is fixed, except that a cluster which takes over from this one sets it to [`FENCED`], as it does at Valkey.
+/// This setting is fixed, except that a cluster which migrates from this one sets it to [`FENCED`] to stop writes, as
+/// it would on Valkey.
 const FENCE: &str = "min-replicas-to-write";
 const FENCED: &str = "99";
 
@@ -169,12 +170,12 @@ fn log(shared: &Shared, measure: Measure) -> &CommandLog {
     shared.command_logs.of(measure)
 }
 
-/// A number that was found to be valid. One that does not fit its type is as good as none.
+/// Parses a number that was already validated. One that does not fit the type becomes the default.
 fn number<T: std::str::FromStr + Default>(text: &str) -> T {
     text.parse().unwrap_or_default()
 }
 
-/// What clients gave as the values of settings without a place of their own.
+/// The values that clients have set for settings that no other component stores.
 #[derive(Debug, Default)]
 pub(crate) struct Kept(Mutex<BTreeMap<&'static str, String>>);
 
@@ -206,13 +207,13 @@ pub(crate) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static st
     all
 }
 
-/// Whether the member also defragments while its container has memory to spare.
+/// Whether `activedefrag` is on, so that the member defragments even without memory pressure.
 pub(crate) fn defragments(shared: &Shared) -> bool {
     shared.kept.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
 }
 
-/// What INFO and HELLO tell clients that prefer members in their own zone: the setting, or else the member's zone
-/// in the ring. Empty if there is neither.
+/// The zone that INFO and HELLO report, for clients that prefer members in their own zone: the setting, or else the
+/// member's zone in the ring. Empty if there is neither.
 pub(crate) fn availability_zone(shared: &Shared) -> String {
     let in_ring = || Some(shared.ring()?.members.get(&shared.holder.member)?.placement.zone.clone());
     shared.kept.get("availability-zone").filter(|zone| !zone.is_empty()).or_else(in_ring).unwrap_or_default()
@@ -223,7 +224,7 @@ pub(crate) fn splits_transactions(shared: &Shared) -> bool {
     shared.kept.get(SPLIT).is_some_and(|splits| splits == "yes")
 }
 
-/// Whether INFO shows each command's times. They are taken anyway, for the metrics.
+/// Whether INFO shows each command's latencies. They are always measured, for the metrics.
 pub(crate) fn tracks_latency(shared: &Shared) -> bool {
     shared.kept.get(TRACKING).is_none_or(|tracks| tracks == "yes")
 }
@@ -235,7 +236,7 @@ pub(crate) fn percentiles(shared: &Shared) -> Vec<f64> {
     text.split_ascii_whitespace().filter_map(|percentile| percentile.parse().ok()).collect()
 }
 
-/// The settings that hold as they are: name, value, and why no other value is taken.
+/// The fixed settings: name, value, and why other values are refused.
 fn fixed() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     FIXED.iter().flat_map(|(why, settings)| {
         let settings = settings.split_ascii_whitespace().filter_map(|setting| setting.split_once('='));
@@ -243,7 +244,7 @@ fn fixed() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     })
 }
 
-/// The value of a setting that holds as it is, where it depends on the member.
+/// The value of a fixed setting, if it depends on the member.
 fn of_member(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String> {
     Some(match name {
         "bind" => config.bind.clone(),
@@ -264,7 +265,7 @@ fn of_member(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     Unknown,
-    /// The value is none of this setting, or the setting does not change here.
+    /// The value is invalid, or the setting cannot be changed here.
     Because(String),
 }
 
@@ -277,14 +278,14 @@ impl From<String> for Refusal {
 /// A valid change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
-    /// The setting's first name, in lower case.
+    /// The setting's canonical name, in lower case.
     pub(crate) name: &'static str,
     /// As CONFIG GET shows it.
     pub(crate) value: String,
 }
 
 impl Change {
-    /// Reads a change as clients write it.
+    /// Parses and validates a change from a client.
     pub(crate) fn parse(shared: &Shared, config: &ServeConfig, name: &str, value: &str) -> Result<Self, Refusal> {
         let name = name.to_ascii_lowercase();
         let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name.as_str(), |(_, name)| name);
@@ -296,7 +297,7 @@ impl Change {
         }
         if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) {
             let mut limits = shared.limits.present();
-            // Valkey's own example of this setting is a part of the memory for data.
+            // Valkey's own example for this setting is a percentage of `maxmemory`.
             let percent = value.strip_suffix('%').filter(|_| name == "maxmemory-clients").and_then(|n| n.parse().ok());
             let bytes = percent.map(|percent: u64| shared.engine.maxmemory_bytes().saturating_mul(percent) / 100);
             let value = bytes.map_or_else(|| value.to_owned(), |bytes| bytes.to_string());
@@ -311,14 +312,14 @@ impl Change {
         let (name, holds, why) = fixed().find(|(other, ..)| *other == name).ok_or(Refusal::Unknown)?;
         let holds = of_member(name, shared, config).unwrap_or_else(|| holds.to_owned());
         let same_bytes = || parse_bytes(value).is_some_and(|bytes| Some(bytes) == parse_bytes(&holds));
-        // Many set at each start what holds anyway.
+        // Many clients set the current value again at every start.
         if holds.eq_ignore_ascii_case(value.trim()) || same_bytes() {
             return Ok(Self { name, value: holds });
         }
         Err(why.to_owned().into())
     }
 
-    /// Whether making it does anything. Some settings hold as they are, and may be set to that.
+    /// Whether applying the change does anything. A fixed setting may be set to its current value, which has no effect.
     pub(crate) fn is_made(&self, shared: &Shared) -> bool {
         let moves_fence = self.name == FENCE && (self.value == FENCED) != shared.pause.is_fenced.load(Relaxed);
         moves_fence || !fixed().any(|(name, ..)| name == self.name)
@@ -338,7 +339,7 @@ impl Change {
     }
 }
 
-/// Why a `CacheCluster` cannot name a setting so, if it cannot.
+/// Validates a setting of a `CacheCluster`, and returns the problem if there is one.
 #[must_use]
 pub fn setting_problem(name: &str, value: &str) -> Option<String> {
     let name = name.to_ascii_lowercase();
@@ -362,7 +363,7 @@ pub fn setting_problem(name: &str, value: &str) -> Option<String> {
 }
 
 impl Form {
-    /// The value as it is shown, or why it is none. The words are Valkey's.
+    /// Returns the normalized value, or Valkey's error message if it is invalid.
     fn read(self, text: &str) -> Result<String, String> {
         let number = || text.parse::<i64>().map_err(|_| "argument couldn't be parsed into an integer".to_owned());
         match self {
@@ -400,7 +401,7 @@ fn one_of(words: &[&str], text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// What `CONFIG GET *` names in Valkey 9.1.
+    /// The names that `CONFIG GET *` returns in Valkey 9.1.
     const NAMES_OF_VALKEY: &str = include_str!("config/valkey_names.txt");
 
     #[test]

@@ -14,9 +14,9 @@ use super::registry::Client;
 use super::tracking::{self, Audience, Batch};
 
 impl Shared {
-    /// Has the engine report changes if anybody needs them.
+    /// Turns the engine's change reports on if any listener needs them, and off otherwise.
     pub(crate) fn observe(&self) {
-        // Two threads must not each ask before the other acts.
+        // Serialize the check and the update, so that a thread cannot apply a stale result.
         let _in_turn = self.observing.lock();
         let is_tracked = self.tracking.clients() > 0 || self.pubsub.followers.want_any(Topic::Invalidations);
         self.tracking.is_active.store(is_tracked, Ordering::SeqCst);
@@ -44,7 +44,8 @@ impl Shared {
         });
     }
 
-    /// Whether all members know the fence and the barriers that another cluster needs to follow this one.
+    /// Whether all members support the write fence and the barriers that another cluster needs in order to migrate from
+    /// this one.
     pub(crate) fn can_be_followed(&self) -> bool {
         self.ring().is_some_and(|ring| ring.has(Feature::Followed))
     }
@@ -59,7 +60,7 @@ impl Shared {
 
     fn invalidate_everywhere(&self, namespace: Namespace, changed: &Changed<'_>) {
         let writer = match changed.cause {
-            // A blocked command runs within the request that wakes it, but is another client's.
+            // A blocked command runs within the request that wakes it, but belongs to another client.
             Cause::Command(
                 "blmove" | "blmpop" | "blpop" | "brpop" | "brpoplpush" | "bzmpop" | "bzpopmax" | "bzpopmin",
             ) => 0,
@@ -67,7 +68,7 @@ impl Shared {
             Cause::Expired | Cause::Evicted | Cause::Primary => 0,
         };
         self.invalidate(Audience { namespace, is_proxied: false }, changed.key, writer);
-        // Clients of the proxy port hear of a replicated change from its primary.
+        // Clients of the proxy port get the invalidation for a replicated change from the primary.
         if changed.cause != Cause::Primary {
             self.invalidate(Audience { namespace, is_proxied: true }, changed.key, writer);
             let event = || Event::Invalidation { key: changed.key.map(<[u8]>::to_vec), writer };

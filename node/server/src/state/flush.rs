@@ -1,9 +1,10 @@
-//! FLUSHALL and FLUSHDB where slots have left this shard lately.
+//! Extends FLUSHALL and FLUSHDB to slots that recently migrated away from this shard.
 //!
-//! A client flushes a cluster by asking each primary in turn. A slot that moves meanwhile would escape: its new shard was asked before the slot
-//! came, and its former shard after it left. So the former shard has it flushed where it is now, and the client's reply waits for that.
+//! A client flushes a cluster by sending the command to each primary in turn. A slot that migrates meanwhile could be
+//! missed: its new shard is flushed before it arrives, and its former shard after it has left. So the former shard asks
+//! the slot's new shard to flush it, and the client's reply waits for that.
 //!
-//! In: a flush that was executed here, by itself, in a transaction or by a script. Out: whether its reply may leave.
+//! This applies to every flush that runs here, whether alone, in a transaction or in a script.
 //!
 //! FLUSHTAG waits in the same way, for all shards.
 
@@ -17,12 +18,12 @@ use ringmaster_runtime::control_plane::Flushed;
 use super::Shared;
 use super::registry::Client;
 
-/// What other shards have answered: nothing yet, or whether they flushed the slots.
+/// The other shards' answer: `None` while pending, then whether the flush succeeded.
 #[derive(Debug, Default)]
 pub(crate) struct Flushing(Mutex<Option<bool>>);
 
 impl Flushing {
-    /// A flush without an outcome, and what notes that and pokes the client.
+    /// Creates a pending flush, and the callback that stores its outcome and pokes the client.
     fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, Flushed) {
         let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
         let answered = Arc::clone(&flushing);
@@ -39,13 +40,15 @@ impl Flushing {
 }
 
 impl Shared {
-    /// Has a tag flushed in all shards. The client is poked once there is an outcome. None if nothing reaches them.
+    /// Flushes a tag in all shards, and pokes the client with the outcome. `None` if this server cannot reach any
+    /// shard.
     pub(crate) fn flush_tag(&self, db: Database, tag: Tag, client: &Arc<Client>) -> Option<Arc<Flushing>> {
         let (flushing, flushed) = Flushing::awaited_by(client);
         self.control().flush_tag(db, tag, flushed).then_some(flushing)
     }
 
-    /// Has slots flushed that have left this shard. The client is poked once there is an outcome. None if there are no such slots.
+    /// Flushes the slots that have left this shard, and pokes the client with the outcome. `None` if there are no such
+    /// slots.
     pub(crate) fn flush_moved_slots(
         &self,
         databases: Vec<Option<Database>>,
@@ -56,14 +59,14 @@ impl Shared {
     }
 }
 
-/// What a request has flushed here.
+/// The databases that a request has flushed on this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flush {
     /// A database of the client's bucket, or of the cluster.
     pub(crate) within: Database,
     /// A bit for each database number. None after FLUSHALL.
     pub(crate) numbers: Option<u16>,
-    /// It did nothing else, so the client may send it again.
+    /// The request did nothing else, so the client may retry it.
     pub(crate) is_alone: bool,
 }
 
@@ -73,7 +76,7 @@ impl Flush {
         Self { within: db, numbers: (spec.name == "flushdb").then_some(1 << db.number()), is_alone: false }
     }
 
-    /// Adds what the same request has flushed before.
+    /// Merges in the same request's earlier flushes.
     pub(crate) fn and(self, before: Option<Self>) -> Self {
         Self { numbers: before.map_or(self.numbers, |before| Some(before.numbers? | self.numbers?)), ..self }
     }
@@ -87,7 +90,7 @@ impl Flush {
         self.within.siblings().filter(|db| is_flushed(db) && engine.has_database(*db)).map(Some).collect()
     }
 
-    /// What the client is told if slots that have left were not flushed.
+    /// The error for the client if the migrated slots could not be flushed.
     pub(crate) fn failure(self) -> &'static str {
         if self.is_alone {
             "TRYAGAIN Slots that have just left this shard could not be flushed where they are"
@@ -97,7 +100,7 @@ impl Flush {
     }
 }
 
-/// Whether a request removes all keys of a database, or of all. If its arguments are wrong, it does not.
+/// Whether a request is a FLUSHDB or FLUSHALL with valid arguments.
 pub(crate) fn is_flush(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     let is = |arg: &[u8], word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
     matches!(spec.name, "flushall" | "flushdb")

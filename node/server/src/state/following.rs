@@ -1,4 +1,4 @@
-//! What the serving threads share while the cluster follows a source: its servers, and the requests in flight to it.
+//! Shared state while the cluster follows a migration source: the source's servers, and the requests in flight to it.
 //!
 //! Three rules keep a cut-over from losing a write that the source has acknowledged:
 //!
@@ -21,11 +21,12 @@ use super::Shared;
 
 #[derive(Debug, Default)]
 pub(crate) struct Following {
-    /// A ring has said that the cluster serves its own data. That never changes back.
+    /// Set once a ring shows that the cluster serves its own data. Never cleared.
     is_over: AtomicBool,
     in_flight: AtomicUsize,
     pub(crate) secret_dir: OnceLock<PathBuf>,
-    /// The last servers that were found, or why none ever were. None before the first attempt has ended.
+    /// The last discovered servers, or the error if discovery has never succeeded. `None` until the first attempt
+    /// finishes.
     pub(crate) servers: watch::Sender<Option<Result<Arc<Servers>, String>>>,
     /// Asks for the servers to be discovered again.
     pub(crate) rediscover: Notify,
@@ -44,7 +45,7 @@ impl Servers {
 }
 
 impl Following {
-    /// Waits for the first discovery, if that has not ended yet.
+    /// Returns the source's servers, waiting for the first discovery if necessary.
     pub(crate) async fn servers(&self) -> Result<Arc<Servers>, String> {
         let found = self.servers.subscribe().wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
         found.unwrap_or_else(|| Err("this member is shutting down".into()))
@@ -57,7 +58,7 @@ pub(crate) fn follows(ring: &Ring) -> bool {
 }
 
 impl Shared {
-    /// Names the folder with the source's credentials. To be called before [`start`](crate::start).
+    /// Sets the directory with the source's credentials. Call this before [`start`](crate::start).
     pub fn use_source_secret(&self, folder: PathBuf) {
         let _first_wins = self.following.secret_dir.set(folder);
     }
@@ -66,7 +67,7 @@ impl Shared {
         self.rings.get()?.borrow().clone()
     }
 
-    /// [`follows`], by the newest ring.
+    /// Applies [`follows`] to the newest ring.
     pub(crate) fn is_following(&self) -> bool {
         if self.following.is_over.load(Ordering::Relaxed) {
             return false;
@@ -76,8 +77,8 @@ impl Shared {
         is_following
     }
 
-    /// Whether this member serves its shard in `epoch`, and has stopped forwarding for the hold that began with this
-    /// version of the settings.
+    /// Whether this member serves its shard in `epoch`, and has stopped forwarding to the source for the hold (the
+    /// pause before a cut-over) that began with this settings version.
     #[must_use]
     pub fn is_held(&self, version: Version, epoch: ShardEpoch) -> bool {
         let ring = self.ring().filter(|ring| ring.settings_version == version);
@@ -101,13 +102,13 @@ impl Shared {
 #[derive(Debug)]
 pub(crate) struct Permit {
     shared: Arc<Shared>,
-    /// None without a lease. That is enough for messages, and for reads that may be stale.
+    /// `None` without a lease, which pub/sub messages and stale reads do not need.
     pub(crate) epoch: Option<ShardEpoch>,
     leased_at: Cell<Mono>,
 }
 
 impl Permit {
-    /// The caller has to check the stage afterwards.
+    /// Counts a request as in flight. The caller must check the follow stage afterwards.
     pub(crate) fn new(shared: &Arc<Shared>, now: Mono) -> Self {
         shared.following.in_flight.fetch_add(1, Ordering::SeqCst);
         fence(Ordering::SeqCst);

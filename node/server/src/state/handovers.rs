@@ -1,5 +1,5 @@
-//! The slots that this member recently handed over. It forwards their requests for a while before it redirects
-//! clients: ADR 0010 says why, and for how long.
+//! The slots that this member recently handed over. It forwards their requests for a while before it redirects clients:
+//! ADR 0010 explains why, and for how long.
 
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -12,31 +12,31 @@ use ringmaster_runtime::env::boot_now;
 use super::thread::Thread;
 use super::topology::Topology;
 
-/// For how long after a handover nobody is redirected. By then Redisson has read the topology, which it does every 5 s. No other library suffers
-/// as much from a redirection.
+/// No client is redirected for this long after a handover. By then Redisson has refreshed its topology, which it does
+/// every 5 s. It is the library that a redirection hurts most.
 const UNNOTICED: Duration = Duration::from_secs(10);
 
-/// Within how long after that all connections are redirected, each from a moment of its own on. Some clients read the topology only then, and they are not to do
-/// so all at once.
+/// After that delay, connections start getting redirects at different times within this window. Some clients refresh
+/// the topology only on a redirect, and should not all do so at once.
 const SPREAD_MS: u64 = 5_000;
 
-/// What this member was the primary of until lately.
+/// The slots that this member was recently the primary of.
 #[derive(Debug, Default)]
 pub(crate) struct Handovers {
     served: Mutex<Served>,
-    /// How many connections make a detour at present. Each takes a second socket.
+    /// How many connections currently use handover forwarding. Each takes a second socket.
     pub(crate) under_way: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
 struct Served {
-    /// The newest ring that was looked at, and what this member is the primary of by it.
+    /// The epoch of the newest ring seen, and the shards that this member is the primary of in it.
     ring: RingEpoch,
     shards: Vec<(ShardId, Vec<SlotRange>)>,
     left: Vec<Left>,
 }
 
-/// What this member handed over.
+/// The slots of one shard that this member handed over.
 #[derive(Debug)]
 struct Left {
     slots: Vec<SlotRange>,
@@ -49,7 +49,7 @@ struct Left {
 enum Successor {
     Unknown,
     Reached,
-    /// The first one to try could not: nobody else is to wait for that.
+    /// The first connection attempt failed, so other clients do not wait for another.
     OutOfReach,
 }
 
@@ -60,7 +60,7 @@ impl Left {
 }
 
 impl Handovers {
-    /// Notes what a ring says. Every ring has to be noted before its successor: what this member was the primary of shows by the two.
+    /// Records a ring. Rings must be recorded in order, because handovers are detected by comparing consecutive ones.
     fn note(&self, ring: &Ring, me: Holder, now: Mono) {
         let mut served = self.served.lock();
         if ring.epoch <= served.ring {
@@ -83,14 +83,15 @@ impl Handovers {
             .collect();
     }
 
-    /// When this member handed a slot over, if that was lately and the next primary is not out of its reach.
+    /// When this member handed the slot over, if that was recent and the next primary is not unreachable.
     pub(crate) fn left(&self, slot: Slot) -> Option<Mono> {
         let served = self.served.lock();
         let left = served.left.iter().rev().find(|left| left.holds(slot))?;
         (left.successor != Successor::OutOfReach).then_some(left.at)
     }
 
-    /// Notes whether the next primary of a slot could be reached. Once it was, a failure is that of one connection.
+    /// Records whether the slot's next primary was reachable. After one success, a failure concerns only its own
+    /// connection.
     pub(crate) fn note_reachable(&self, slot: Slot, is_there: bool) {
         let mut served = self.served.lock();
         let Some(left) = served.left.iter_mut().rev().find(|left| left.holds(slot)) else { return };
@@ -106,7 +107,7 @@ impl Handovers {
         }
     }
 
-    /// A slot of what it handed over last: it leads to the next primary.
+    /// A slot from the latest handover, which identifies the next primary.
     pub(crate) fn last_left(&self) -> Option<Slot> {
         let served = self.served.lock();
         served.left.last().and_then(|left| left.slots.first()).map(|range| range.first)
@@ -117,14 +118,14 @@ fn longest() -> Duration {
     UNNOTICED.saturating_add(Duration::from_millis(SPREAD_MS))
 }
 
-/// For how long after a handover the requests of a connection make detours.
+/// How long after a handover this connection's requests are forwarded.
 pub(crate) fn lasts_for(client: u64) -> Duration {
-    // The fractional parts of the golden ratio's multiples lie evenly, however many there are.
+    // The fractional parts of multiples of the golden ratio are evenly spread, for any number of clients.
     let part = client.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
     UNNOTICED.saturating_add(Duration::from_millis(part.saturating_mul(SPREAD_MS) >> 32))
 }
 
-/// Notes what this member is the primary of. To be called before clients are served, and with each new ring.
+/// Records which shards this member is the primary of. Call this before serving clients, and for each new ring.
 pub(crate) fn note_ring(thread: &Thread, topology: &Topology) {
     thread.shared.handovers.note(&topology.ring, thread.shared.holder, boot_now());
 }

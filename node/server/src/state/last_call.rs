@@ -1,10 +1,11 @@
-//! The last seconds of a retired member, in which it sends its subscribers on.
+//! The last seconds of a retired member, in which it redirects its subscribers to other members.
 //!
-//! A cluster client that only subscribes is never redirected, so it never reads the topology again. When its member ends, it asks the members that it
-//! knew at first, and those may all have ended before. So the member closes the connections of its subscribers while it can still answer, and redirects
-//! each new subscription. That tells the client of a member that stays.
+//! A cluster client that only subscribes is never redirected, so it never refreshes the topology. When its member
+//! exits, it tries the members that it first knew, which may all be gone. So the member closes its subscribers'
+//! connections while it can still answer, and redirects each new subscription. From the redirect, the client learns of
+//! a member that remains.
 //!
-//! Owns whether that time has begun, and for which clients.
+//! This module tracks whether that phase has begun, and which clients it applies to.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,17 +14,20 @@ use super::Shared;
 use super::registry::Client;
 use super::thread::Thread;
 
-/// How long subscribers have to come back and ask for the way. A client that takes no redirection and tries no other member hears nothing meanwhile.
+/// How long subscribers have to reconnect and get redirected. A client that neither follows redirects nor tries another
+/// member receives no messages during this time.
 const LASTS: Duration = Duration::from_secs(2);
 
-/// These libraries forget the address that they were given, and learn of a member by a redirection. Others ask the Service again, or read the topology
-/// now and then. They are left alone: node-redis (6.3) loses its subscriptions if it is redirected.
+/// These libraries forget their configured address, and learn of other members only from redirects. Others query the
+/// Service again or refresh the topology periodically, and are left alone: node-redis (6.3) loses its subscriptions if
+/// it is redirected.
 const FORGETFUL: [&str; 3] = ["redis-py", "valkey-py", "redis-rb"];
 
 #[derive(Debug, Default)]
 pub(crate) struct LastCall(AtomicBool);
 
-/// Whether a client has to subscribe at another member from now on. Clients that see a single server know the Service alone.
+/// Whether a client must now subscribe at another member. Clients that see a single server know only the Service, so
+/// they are exempt.
 pub(crate) fn sends_on(thread: &Thread, client: &Client) -> bool {
     thread.shared.last_call.0.load(Ordering::Acquire)
         && thread.config.cluster_mode
@@ -34,13 +38,13 @@ pub(crate) fn sends_on(thread: &Thread, client: &Client) -> bool {
 
 fn is_forgetful(client: &Client) -> bool {
     let library = &client.names.lock().lib_name;
-    // Their older versions do not say who they are.
+    // Older versions of these libraries do not send their name.
     let is_old = library.is_empty() && client.shown.resp.load(Ordering::Relaxed) == 2;
     is_old || FORGETFUL.iter().any(|name| library.starts_with(name))
 }
 
 impl Shared {
-    /// Begins to send subscribers to other members. Returns for how long the process has to stay for that.
+    /// Starts redirecting subscribers to other members. Returns how long the process must keep running for that.
     pub fn send_subscribers_on(&self) -> Duration {
         self.last_call.0.store(true, Ordering::Release);
         let mut subscribers = self.registry.all();

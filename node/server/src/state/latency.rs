@@ -1,13 +1,13 @@
-//! What took long lately, by kind of event: LATENCY, once `latency-monitor-threshold` is set.
+//! The LATENCY monitor: recent latency spikes by event type, recorded once `latency-monitor-threshold` is set.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
 
-/// How many events of a kind are kept, as many as Valkey keeps.
+/// The samples kept per event type, as in Valkey.
 const SAMPLES_MAX: usize = 160;
 
-/// A moment in which something took long.
+/// One latency spike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sample {
     pub(crate) unix_s: u64,
@@ -17,9 +17,9 @@ pub(crate) struct Sample {
 /// The events of one kind.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Series {
-    /// The oldest first, the longest of each second.
+    /// The worst spike of each second, oldest first.
     pub(crate) samples: VecDeque<Sample>,
-    /// The longest ever.
+    /// The all-time maximum.
     pub(crate) max_ms: u64,
 }
 
@@ -44,7 +44,7 @@ impl LatencyMonitor {
         self.0.lock().clone()
     }
 
-    /// Forgets these kinds of events, or all if none is named. Returns how many there were.
+    /// Clears the named event types, or all if none is named. Returns how many were cleared.
     pub(crate) fn reset(&self, named: &[&[u8]]) -> usize {
         let mut events = self.0.lock();
         let before = events.len();

@@ -1,10 +1,11 @@
-//! What clients may take of this member: every limit, its name in Redis, and its default.
+//! The limits on clients, each with its Redis name and its default.
 //!
-//! Owns the limits that are in force ([`Limits`]), which `CONFIG SET` changes while clients are served, and how they are written
-//! ([`SETTINGS`]). `registry` counts how much each client holds. Each limit is checked where something grows.
+//! Owns the current limits ([`Limits`]), which `CONFIG SET` changes at run time, and their text format ([`SETTINGS`]).
+//! `registry` counts each client's memory. Each limit is enforced where the limited resource grows.
 //!
-//! The defaults follow from the memory that all clients have together ([`ClientLimits::with_memory`]). One client may hold half of it, so
-//! that one client is closed before all are in trouble. `docs/reference/limits.md` explains the limits to users.
+//! The defaults derive from the total memory for clients ([`ClientLimits::with_memory`]). One client may hold half of
+//! it, so that a single client is closed before it affects all others. `docs/reference/limits.md` explains the limits
+//! to users.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -14,38 +15,40 @@ use parking_lot::Mutex;
 /// One client may hold the clients' memory divided by this.
 const ONE_CLIENT_DIVISOR: usize = 2;
 
-/// About how many bytes it takes to remember one key for clients that cache it.
+/// The approximate memory for tracking one key for client-side caching.
 const TRACKED_KEY_BYTES: usize = 256;
 
-/// What a request that waits counts for, at least, where so many bytes of requests may wait.
+/// The minimum size that a queued request counts for against the query buffer limit.
 const WAITING_BYTES: usize = 512;
 
-/// The longest time that the kernel takes for this.
+/// The longest keepalive time that the kernel accepts.
 const KEEPALIVE_S_MAX: u64 = 32_767;
 
-/// What clients may take. Sizes are in bytes. 0 means no limit where it does so in Redis.
+/// The limits on clients. Sizes are in bytes. 0 means no limit where it does in Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientLimits {
     /// `maxclients`: further connections get an error and are closed.
     pub connections_max: usize,
-    /// `maxmemory-clients`: how much all clients may hold together. Beyond it the client that holds most is closed. 0 means no limit.
+    /// `maxmemory-clients`: the total memory for all clients. Beyond it, the client that holds the most is closed. 0
+    /// means no limit.
     pub memory_bytes_max: usize,
     /// `proto-max-bulk-len`: the longest argument of a request.
     pub argument_bytes_max: usize,
-    /// `client-query-buffer-limit`: a client whose unfinished request is longer is closed, and a transaction that is longer is refused.
+    /// `client-query-buffer-limit`: a client whose unfinished request is longer is closed, and a transaction that is
+    /// longer is refused.
     pub query_bytes_max: usize,
-    /// `client-output-buffer-limit normal`: a client is closed if more of its replies waits to be sent.
+    /// `client-output-buffer-limit normal`: a client with more unsent reply bytes than this is closed.
     pub replies: OutputLimit,
     /// `client-output-buffer-limit pubsub`: the same for subscribers.
     pub messages: OutputLimit,
     /// `timeout`: a client that sends no command for this many seconds is closed. 0 means no limit.
     pub idle_s_max: u64,
-    /// `tcp-keepalive`: how long a connection is silent before the system asks whether the peer is still there. It holds for those that begin
-    /// after a change. 0 means never.
+    /// `tcp-keepalive`: the idle seconds before the kernel probes the peer. A change applies only to new connections. 0
+    /// disables it.
     pub keepalive_s: u64,
 }
 
-/// How much may wait to be sent to one client.
+/// The limits on one client's unsent output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimit {
     /// No more than this may wait at any time. 0 means no limit.
@@ -56,7 +59,7 @@ pub struct OutputLimit {
 }
 
 impl ClientLimits {
-    /// The defaults if all clients together have `memory_bytes_max`; 0 if their memory does not matter.
+    /// The defaults for a total client memory of `memory_bytes_max`, where 0 means unlimited.
     #[must_use]
     pub fn with_memory(memory_bytes_max: usize) -> Self {
         let of_one = |bytes: usize| bytes.min(share_of_one(memory_bytes_max));
@@ -72,10 +75,11 @@ impl ClientLimits {
         }
     }
 
-    /// Whether a client that takes no replies may go on sending, while so many of its requests wait, of so many bytes. A client that sends a
-    /// pipeline as a whole reads nothing before it could send all of it. It may send a part of what one client may hold, as long as all clients,
-    /// which hold `together_bytes`, have memory to spare. A request counts for [`WAITING_BYTES`] at least, so that a client that never reads makes
-    /// this member hold next to nothing by sending short ones.
+    /// Whether to keep reading from a client that is not reading its replies, and has `requests` queued requests of
+    /// `bytes` in total. A client that writes a whole pipeline reads nothing until it has sent all of it. It may queue
+    /// part of one client's limit, as long as all clients (`together_bytes`) have memory to spare. Each request counts
+    /// for at least [`QUEUED_REQUEST_BYTES`], so a client that sends short requests and never reads costs little
+    /// memory.
     pub(crate) fn may_wait(&self, requests: u64, bytes: usize, together_bytes: usize) -> bool {
         let most_of = |bytes: usize| bytes / 4 * 3;
         let is_to_spare = self.memory_bytes_max == 0 || together_bytes <= most_of(self.memory_bytes_max);
@@ -90,21 +94,21 @@ impl ClientLimits {
         (256 << 20).min(share_of_one(self.memory_bytes_max))
     }
 
-    /// How many keys are remembered for clients that cache them: `tracking-table-max-keys`.
+    /// `tracking-table-max-keys`: how many keys are tracked for client-side caching.
     #[must_use]
     pub fn tracked_keys_max(&self) -> usize {
         1_000_000.min(share_of_one(self.memory_bytes_max) / TRACKED_KEY_BYTES)
     }
 
-    /// How much memory clients have in a member with `data_bytes_max` for data that was told nothing else. Its container has room for this much
-    /// at least, whichever operator made it.
+    /// The default client memory of a member with `data_bytes_max` for data. Its container has room for at least this
+    /// much, whichever operator version created it.
     #[must_use]
     pub fn memory_beside(data_bytes_max: u64) -> u64 {
         (data_bytes_max / 8).max(64 << 20)
     }
 }
 
-/// How much one client may hold if all together have `memory_bytes_max`; 0 if their memory does not matter.
+/// How much one client may hold, given a total of `memory_bytes_max`, where 0 means unlimited.
 fn share_of_one(memory_bytes_max: usize) -> usize {
     let together = if memory_bytes_max == 0 { usize::MAX } else { memory_bytes_max };
     together / ONE_CLIENT_DIVISOR
@@ -117,24 +121,24 @@ impl Default for ClientLimits {
 }
 
 impl OutputLimit {
-    /// The hard limit as a number that is never exceeded.
+    /// The hard limit, or `usize::MAX` if there is none.
     pub(crate) fn hard_bytes(&self) -> usize {
         if self.hard_bytes == 0 { usize::MAX } else { self.hard_bytes }
     }
 
-    /// Whether this many bytes may not wait for long.
+    /// Whether `bytes` exceeds the soft limit.
     pub(crate) fn is_soft_exceeded(&self, bytes: usize) -> bool {
         self.soft_bytes > 0 && bytes > self.soft_bytes
     }
 }
 
-/// The limits in force.
+/// The current limits.
 #[derive(Debug, Default)]
 pub(crate) struct Limits {
-    /// Raised by every change, so that a thread sees without the lock that there was none.
+    /// Incremented by every change, so that threads can detect changes without the lock.
     version: AtomicU64,
     present: Mutex<ClientLimits>,
-    /// The same as in `present`, for threads that have no copy of their own.
+    /// Mirrors the value in `current`, for threads without a cached copy.
     memory_bytes_max: AtomicUsize,
 }
 
@@ -156,7 +160,7 @@ impl Limits {
     }
 }
 
-/// One thread's copy of the limits in force.
+/// One thread's cached copy of the limits.
 #[derive(Debug, Default)]
 pub(crate) struct CachedLimits {
     version: Cell<u64>,
@@ -174,7 +178,7 @@ impl CachedLimits {
     }
 }
 
-/// A limit as `CONFIG` and flags write it.
+/// A limit's name and text format, for `CONFIG` and command-line flags.
 pub(crate) struct Setting {
     pub(crate) name: &'static str,
     pub(crate) show: fn(&ClientLimits) -> String,
@@ -207,7 +211,7 @@ pub(crate) const SETTINGS: [Setting; 7] = [
         name: "client-output-buffer-limit",
         show: |ClientLimits { replies, messages, .. }| {
             let show = |OutputLimit { hard_bytes, soft_bytes, soft_s }| format!("{hard_bytes} {soft_bytes} {soft_s}");
-            // Members speak to each other on another port, where nothing is buffered.
+            // Replication uses another port, where nothing is buffered.
             format!("normal {} slave 0 0 0 pubsub {}", show(*replies), show(*messages))
         },
         set: |limits, text| {
@@ -245,7 +249,7 @@ fn put<T>(place: &mut T, value: Option<T>) -> Option<()> {
     value.map(|value| *place = value)
 }
 
-/// Sets a limit by its name in Redis, from text as Redis writes it: `maxmemory-clients`, `64mb`.
+/// Sets a limit from its Redis name and value, such as `maxmemory-clients` and `64mb`.
 ///
 /// # Errors
 /// There is no such limit, or the text is not a valid value.
@@ -254,7 +258,7 @@ pub fn set_limit(limits: &mut ClientLimits, name: &str, text: &str) -> Result<()
     (setting.set)(limits, text).ok_or_else(|| format!("{text:?} is no value of it"))
 }
 
-/// A size as configuration files of Redis write it: `100mb` is in units of 1,024, `100m` in units of 1,000.
+/// Parses a size in the format of Redis's configuration files: `100mb` is in units of 1,024, `100m` in units of 1,000.
 pub(crate) fn parse_bytes(text: &str) -> Option<usize> {
     const UNITS: [(&str, usize); 7] = [
         ("kb", 1 << 10),

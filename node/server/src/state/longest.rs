@@ -1,7 +1,8 @@
-//! How long the longest write of the last minute took: from when the member turned to it until its reply could leave. So it tells how long clients
-//! wait for replicas, and for a handover.
+//! Tracks the longest write of the last minute, measured from when the member started it until its reply could be sent.
+//! This shows how long clients wait for replicas and for handovers.
 //!
-//! One thread notes its own, which costs a comparison. Once a second it puts the longest one by, and any thread reads.
+//! Each thread records its own writes, at the cost of one comparison. Once a second it stores the longest one in a
+//! history that any thread may read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,10 +15,10 @@ const NS_A_US: u64 = 1_000;
 
 #[derive(Debug)]
 pub(crate) struct LongestWrites {
-    /// How many ns the longest write took since one was put by; 0 if there was none.
+    /// The longest write since the last `rotate`, in ns. 0 if there was none.
     present_ns: AtomicU64,
-    /// One for each second of the minute, so that nothing has to be cleared: the second in the upper half, and in the lower one how many µs the
-    /// longest write took.
+    /// One entry for each second of the minute. The upper half holds the second, so that old entries need no clearing.
+    /// The lower half holds the longest write in µs.
     put_by: [AtomicU64; SECONDS as usize],
 }
 
@@ -28,7 +29,7 @@ impl Default for LongestWrites {
 }
 
 impl LongestWrites {
-    /// Notes a write that has ended now, or that waits still.
+    /// Records a write that has just completed, or is still waiting.
     pub(crate) fn note(&self, began: Mono, now: Mono) {
         let took_ns = now.0.saturating_sub(began.0);
         if took_ns > self.present_ns.load(Ordering::Relaxed) {
@@ -36,7 +37,8 @@ impl LongestWrites {
         }
     }
 
-    /// To be called once a second. `waiting_since` is when the oldest write began that still waits: it is told before it ends.
+    /// Call this once a second. `waiting_since` is the start of the oldest pending write, which is reported before it
+    /// completes.
     pub(crate) fn put_by(&self, waiting_since: Option<Mono>, now: Mono) {
         if let Some(since) = waiting_since {
             self.note(since, now);
@@ -45,7 +47,7 @@ impl LongestWrites {
         let second = now.0 / NS_A_SECOND;
         if let Some(place) = self.put_by.get((second % SECONDS) as usize).filter(|_| took_ns > 0) {
             let took_us = (took_ns / NS_A_US).clamp(1, u32::MAX.into());
-            // A later second is a greater number, whatever was put by a minute ago.
+            // A later second always gives a greater number, so it replaces the entry from a minute ago.
             place.fetch_max(second << 32 | took_us, Ordering::Relaxed);
             self.present_ns.store(0, Ordering::Relaxed);
         }
@@ -94,7 +96,7 @@ mod tests {
         assert_eq!(told(&longest, 5_000), Some((57_000, 5)));
         assert_eq!(told(&longest, 59_999), Some((57_000, 59)));
         assert_eq!(told(&longest, 60_000), Some((9_000, 56)));
-        // The second of the first write comes round again.
+        // This write reuses the first write's history entry.
         longest.note(at(60_400), at(60_401));
         longest.put_by(None, at(60_900));
         assert_eq!(told(&longest, 61_000), Some((9_000, 57)));

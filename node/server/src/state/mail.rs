@@ -1,7 +1,8 @@
-//! What others have for a connection besides replies: messages of channels it is subscribed to, keys it should forget.
+//! A connection's queue of pushes: pub/sub messages and key invalidations.
 //!
-//! Owns the queue between whoever sends and the connection's task, which moves it into its replies ([`Client::take_mail`]). A connection that does
-//! not read is closed before its queue grows beyond a limit: messages are lost with connections, never out of their middle.
+//! Any thread may send to the queue, and the connection's task moves its content into the replies
+//! ([`Client::take_mail`]). A connection that does not read is closed before its queue exceeds a limit. So messages are
+//! lost only with the whole connection, never from the middle of it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,13 +16,13 @@ use super::registry::Client;
 use super::retirement::moving::Moving;
 use super::tracking::Options;
 
-/// One message, as RESP3 encodes a push; in RESP2 an array of the same content takes its place.
+/// One message, encoded as a RESP3 push. RESP2 clients get an array with the same content.
 pub(crate) type Message = Arc<[u8]>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Mail {
     queue: Mutex<VecDeque<Message>>,
-    /// What is in the queue.
+    /// The total size of the queued messages.
     bytes: AtomicUsize,
     namespace: Mutex<Namespace>,
     /// The connection carries requests from another member's proxy port.
@@ -37,12 +38,12 @@ impl Mail {
         *self.namespace.lock()
     }
 
-    /// Returns whether it was another one.
+    /// Returns whether the namespace changed.
     pub(crate) fn set_namespace(&self, namespace: Namespace) -> bool {
         std::mem::replace(&mut *self.namespace.lock(), namespace) != namespace
     }
 
-    /// Takes out what has come; its bytes are counted no longer.
+    /// Removes all queued messages, and returns them with their total size.
     fn empty(&self) -> (VecDeque<Message>, usize) {
         let messages = std::mem::take(&mut *self.queue.lock());
         let bytes = messages.iter().map(|message| message.len()).sum();
@@ -73,12 +74,12 @@ fn write_push(message: &[u8], reply: &mut ReplyBuf) {
 }
 
 impl Client {
-    /// Moves what has come into the replies, as pushes.
+    /// Moves the queued messages into the replies, as pushes.
     pub(crate) fn take_mail(&self, reply: &mut ReplyBuf) {
         self.take_messages().iter().for_each(|message| write_push(message, reply));
     }
 
-    /// Takes what has come.
+    /// Takes the queued messages.
     pub(crate) fn take_messages(&self) -> VecDeque<Message> {
         if self.mail.bytes() == 0 {
             return VecDeque::new();
@@ -88,7 +89,8 @@ impl Client {
         messages
     }
 
-    /// Queues a message for this connection; closes it if more than `bytes_max` would wait. Says whether it took the message.
+    /// Queues a message for this connection, or closes it if its unsent output would exceed `bytes_max`. Returns
+    /// whether the message was queued.
     pub(crate) fn send(&self, message: &Message, bytes_max: usize) -> bool {
         let unsent = self.shown.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes());
         if unsent.saturating_add(message.len()) > bytes_max {

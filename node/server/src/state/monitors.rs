@@ -1,6 +1,6 @@
 //! MONITOR: clients that see every command that this member executes.
 //!
-//! Owns who they are and how a command is written for them. Where there is none, a command costs one load.
+//! Tracks those clients and formats commands for them. Without any monitor, a command costs one atomic load.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(crate) struct Monitors {
     clients: Mutex<Vec<Arc<Client>>>,
 }
 
-/// A client that sees commands for as long as this lives.
+/// Keeps a client registered as a monitor until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Monitoring {
     shared: Arc<Shared>,
@@ -54,7 +54,8 @@ impl Monitors {
         self.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Shows a command, unless it is an administrator's. `from` is the client's address, or `lua` for a command of a script.
+    /// Sends a command to all monitors, unless it is an admin command. `from` is the client's address, or `lua` for a
+    /// script.
     #[cold]
     pub(crate) fn show(&self, spec: &CommandSpec, args: &[&[u8]], (db, from): (Database, &str), bytes_max: usize) {
         if is_for_administrators(spec, args) {

@@ -9,10 +9,10 @@ use ringmaster_engine::{Cause, Changed, What};
 use ringmaster_runtime::feed::Namespace;
 
 pub(crate) const SETTING: &str = "notify-keyspace-events";
-/// The letters of the setting in Valkey's order, each a bit by its place. `A` stands for [`ALL`].
+/// The setting's letters in Valkey's order. Each letter's index is its bit. `A` stands for [`ALL`].
 const LETTERS: &[u8] = b"g$lshzxetdnKEm";
 const ALL: &[u8] = b"g$lshzxetd";
-/// Marks a bucket that follows the cluster's setting.
+/// Marks a bucket that inherits the cluster's setting.
 const INHERITED: u32 = u32::MAX;
 
 /// A value of the setting.
@@ -95,7 +95,7 @@ fn bit(letter: u8) -> u32 {
     LETTERS.iter().position(|other| *other == letter).map_or(0, |place| 1 << place)
 }
 
-/// What a change is called, and the class of each name.
+/// The event names for a change, each with its class.
 fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
     let command = match changed.cause {
         Cause::Expired if matches!(changed.what, What::Remove { .. }) => "hexpired",
@@ -163,7 +163,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
         What::PersistFields => vec![(b'h', "hpersist")],
         What::Replace => vec![(b'l', "lset")],
         What::Trim => vec![(b't', "xtrim")],
-        // Readers' places change with each read, which is no event.
+        // Every read changes a consumer group's position, which is not an event.
         What::Arrange if command == "xsetid" || command.starts_with("xgroup-") => vec![(b't', command)],
         What::Arrange => return Vec::new(),
         What::Add { .. } if command == "restore" => vec![(b'g', "restore")],

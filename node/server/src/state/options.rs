@@ -1,4 +1,4 @@
-//! How the server is set up at its start.
+//! The server's startup configuration.
 
 use super::limits::ClientLimits;
 
@@ -9,29 +9,31 @@ pub struct ServeConfig {
     pub bind: String,
     /// 0 lets the system choose: see [`ServeHandle::port`].
     pub client_port: u16,
-    /// Where the whole cluster looks like one server, whether clients see Redis Cluster at the other port or not.
+    /// The proxy port, at which the whole cluster looks like one server, whether or not the client port uses cluster
+    /// mode.
     pub outside_port: OutsidePort,
-    /// Another port, for clients that came by an address that no member has: see `redirect_loop`.
+    /// The port for clients that connected through a stable address that is assigned to no member: see `redirect_loop`.
     pub guest_port: Option<u16>,
-    /// Where clients of memcached and of HTTP are served.
+    /// The ports for memcached and HTTP clients.
     pub memcached_port: ProtocolPort,
     pub http_api_port: ProtocolPort,
-    /// After how long without a reply their requests get an error. Clients of memcached wait for a second as a rule, and then avoid the server for long.
+    /// How long their requests wait for a reply before they get an error. memcached clients usually time out after a
+    /// second, and then avoid the server for a long time.
     pub memcached_patience_ms: u64,
     pub http_patience_ms: u64,
     pub sentinel: Option<SentinelConfig>,
     pub threads: usize,
     /// Whether clients see Redis Cluster.
     pub cluster_mode: bool,
-    /// What clients may take, until CONFIG SET says otherwise.
+    /// The initial client limits. CONFIG SET can change them.
     pub limits: ClientLimits,
-    /// No further request of a client is executed while this much of its replies waits to be sent.
+    /// A client's requests are paused while this many bytes of its replies are unsent.
     pub reply_backlog_bytes_max: usize,
-    /// After how long requests that wait for a script are told that the member is busy, and SCRIPT KILL ends it; 0 for never.
+    /// How long a script may run before waiting requests get `BUSY` and SCRIPT KILL can stop it. 0 means never.
     pub busy_reply_threshold_ms: u64,
-    /// What one script may use.
+    /// The memory limit for one script.
     pub script_memory_bytes_max: usize,
-    /// A client that takes nothing of what is sent to it for so long is closed.
+    /// A client that reads none of its pending output for this long is closed.
     pub write_stall_ms_max: u64,
     /// Who may use DEBUG.
     pub debug_command: DebugCommand,
@@ -102,23 +104,23 @@ fn parse_address(text: &str) -> Result<(String, u16), &'static str> {
     Ok((host.to_owned(), port))
 }
 
-/// Whether there is a proxy port, and which.
+/// Whether the proxy port is open, and its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutsidePort {
     None,
-    /// None if somebody else has it: nobody asked for it.
+    /// The default, which was not explicitly requested: skipped if the port is already in use.
     IfFree(u16),
-    /// 0 lets the system choose: see [`ServeHandle::outside_port`].
+    /// 0 lets the system choose: see [`ServeHandle::proxy_port`].
     At(u16),
 }
 
-/// Whether there is a port for a protocol, and which.
+/// Whether the port for memcached or HTTP is open, and its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProtocolPort {
     None,
-    /// While the ring has a bucket.
+    /// Open only while the ring has a bucket.
     ForBuckets(u16),
-    /// Always. 0 lets the system choose.
+    /// Always open. 0 lets the system choose.
     At(u16),
 }
 

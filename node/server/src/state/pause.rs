@@ -1,4 +1,4 @@
-//! What holds back or refuses clients: CLIENT PAUSE, and the fence after a cut-over to another cluster.
+//! Pausing and refusing clients: CLIENT PAUSE, and the write fence after a cut-over to another cluster.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use ringmaster_engine::{CommandSpec, Flags, Handler, SessionCommand};
 /// CLIENT PAUSE.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
-    /// In ms after the start; 0 if nothing is paused.
+    /// The end of the pause, in ms since startup. 0 if nothing is paused.
     until_ms: AtomicU64,
     writes_only: AtomicBool,
     /// Clients' writes get `NOREPLICAS`.
@@ -15,7 +15,7 @@ pub(crate) struct Pause {
 }
 
 impl Pause {
-    /// A pause that is under way is never made shorter or weaker.
+    /// Starts a pause. An active pause is never shortened or weakened.
     pub(crate) fn begin(&self, until_ms: u64, writes_only: bool, now_ms: u64) {
         let under_way = self.until_ms.load(Ordering::Relaxed) > now_ms;
         let writes_only = writes_only && (!under_way || self.writes_only.load(Ordering::Relaxed));
@@ -43,7 +43,7 @@ impl Pause {
         self.until_ms.store(0, Ordering::Release);
     }
 
-    /// When the pause ends that holds a command back, in ms after the start. Costs a load where nothing is paused.
+    /// If a pause blocks this command, returns its end in ms since startup. Costs one atomic load if nothing is paused.
     pub(crate) fn holds(
         &self,
         (spec, args): (&CommandSpec, &[&[u8]]),
@@ -54,7 +54,7 @@ impl Pause {
         if until_ms == 0 || until_ms <= now_ms() {
             return None;
         }
-        // A pause can be ended early, also through a member that forwards.
+        // CLIENT UNPAUSE must get through, even when another member forwards it.
         let is_exempt = |word: &&[u8]| word.eq_ignore_ascii_case(b"unpause") || word.eq_ignore_ascii_case(b"forwarded");
         if matches!(spec.handler, Handler::Session(SessionCommand::Client)) && args.get(1).is_some_and(is_exempt) {
             return None;

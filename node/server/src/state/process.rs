@@ -1,8 +1,8 @@
-//! What the kernel says of this process and its machine, for INFO.
+//! Process and machine statistics from `/proc`, for INFO.
 
 use std::fs::read_to_string;
 
-/// How many of the kernel's ticks a second has where it tells them to programs.
+/// `USER_HZ`: the ticks per second in which the kernel reports CPU times.
 const TICKS_A_SECOND: f64 = 100.0;
 
 /// The processor time that the process has used.
@@ -21,7 +21,7 @@ pub(crate) fn system_bytes() -> Option<u64> {
     kilobytes_of("/proc/meminfo", "MemTotal:")
 }
 
-/// As `Linux 6.1.0 x86_64`.
+/// For example `Linux 6.1.0 x86_64`.
 pub(crate) fn system() -> String {
     let release = read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     format!("Linux {} {}", release.trim(), std::env::consts::ARCH)
@@ -35,7 +35,7 @@ fn kilobytes_of(path: &str, field: &str) -> Option<u64> {
 }
 
 fn parse_stat(stat: &str) -> Option<CpuTimes> {
-    // The program's name, which may hold anything, ends with the last bracket.
+    // The program's name may contain any character, and ends at the last parenthesis.
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11).map(|field| field.parse::<f64>().ok());
     let mut seconds = || Some(fields.next()?? / TICKS_A_SECOND);

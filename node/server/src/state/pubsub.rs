@@ -31,7 +31,7 @@ pub(crate) struct PubSub {
     names: RwLock<BTreeMap<(Namespace, Kind), Names>>,
     /// The buckets that have shared channels, by name.
     buckets: RwLock<BTreeMap<Vec<u8>, u8>>,
-    /// A subscriber is closed when more than this waits for it.
+    /// A subscriber is closed when its unsent output exceeds this.
     backlog_bytes_max: AtomicUsize,
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) followers: Followers,
@@ -42,7 +42,7 @@ pub(crate) struct PubSub {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct View {
     pub(crate) namespace: Namespace,
-    /// Those of all members, instead of this member's alone.
+    /// Count the subscribers on all members, not only on this one.
     pub(crate) is_global: bool,
 }
 
@@ -116,7 +116,7 @@ impl PubSub {
         })
     }
 
-    /// Sends a message of the member itself to a channel in every namespace, and to no pattern.
+    /// Sends a message from the member itself to a channel's subscribers in every namespace. Patterns do not match it.
     pub(crate) fn publish_to_channel(&self, channel: &[u8], payload: &[u8]) {
         let names = self.names.read();
         let channels = names.iter().filter(|((_, kind), _)| *kind == Kind::Channel);
@@ -189,7 +189,7 @@ impl PubSub {
         total
     }
 
-    /// The namespaces that hear a channel of `namespace`.
+    /// The namespaces that receive messages on a channel of `namespace`.
     fn audience(&self, namespace: Namespace, channel: &[u8]) -> impl Iterator<Item = Namespace> + use<> {
         let other = self.bucket_sharing(channel).and_then(|sharing| match namespace {
             None => Some(Some(sharing)),

@@ -1,8 +1,7 @@
 //! All connections of this process, for CLIENT LIST, CLIENT KILL, limits and lingering.
 //!
-//! Owns what other threads may know of a connection, and the way to reach it. The connection's task shares a [`Client`] with the threads
-//! that list or close connections; the task writes it. Also owns the sum of the memory that clients hold, and chooses the clients that are
-//! closed when the sum is too large.
+//! Each connection's task updates a [`Client`], which other threads use to list, wake or close the connection. The
+//! registry also sums the memory that clients hold, and chooses which clients to close when the sum is too large.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -22,19 +21,19 @@ use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
 use super::stats::Counter;
 use super::unblock::Block;
 
-/// How many bytes of a client's requests are read ahead while none of them is executed.
+/// How many bytes of a client's requests are read ahead while its execution is blocked.
 pub(crate) const READ_AHEAD_BYTES_MAX: usize = 64 << 10;
 
 /// All connections of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     last_id: AtomicU64,
-    /// How many connections take one of the places that there are for clients, and how many take none.
+    /// How many connections count against `maxclients`, and how many forwarded ones do not.
     count: AtomicUsize,
     introduced: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     memory: Arc<Memory>,
-    /// When a connection with TLS last ended.
+    /// When a TLS connection was last closed.
     tls_ended: Mutex<Option<Mono>>,
 }
 
@@ -42,18 +41,18 @@ pub(crate) struct Registry {
 #[derive(Debug, Default)]
 struct Memory {
     bytes: AtomicUsize,
-    /// The part of it that belongs to clients which were asked to close because the sum was too large.
+    /// The part held by clients that are already being closed because the total was too large.
     leaving_bytes: AtomicUsize,
     evicted: AtomicU64,
 }
 
 impl Registry {
-    /// Gives this member's clients ids that no other member's have, and that JavaScript's numbers hold exactly.
+    /// Makes this member's client ids distinct from other members', and small enough to be exact as JavaScript numbers.
     pub(crate) fn number_as(&self, member: ringmaster_ring::MemberId) {
         self.last_id.store(u64::from(member.0 % 9_000) * 1_000_000_000_000, Ordering::Relaxed);
     }
 
-    /// Takes a connection in, unless there are `connections_max` already.
+    /// Registers a connection, unless there are already `connections_max`.
     pub(crate) fn admit(
         self: &Arc<Self>,
         addr: SocketAddr,
@@ -75,8 +74,8 @@ impl Registry {
         self.count.load(Ordering::Relaxed).saturating_add(self.introduced.load(Ordering::Relaxed))
     }
 
-    /// Notes for whom the member at the other end of a connection speaks. That client has its place there, and takes none here, unless `introduced_max`
-    /// have none already.
+    /// Records the client whose requests another member forwards on this connection. That client counts against
+    /// `maxclients` on the other member, so it is exempt here, for up to `forwarded_max` connections.
     pub(crate) fn introduce(&self, client: &Client, origin: SocketAddr, introduced_max: usize) {
         client.addr.speaks_for(origin);
         let is_possible = self.introduced.load(Ordering::Relaxed) < introduced_max;
@@ -96,7 +95,7 @@ impl Registry {
         self.memory.evicted.load(Ordering::Relaxed)
     }
 
-    /// Closes the clients that hold most, until the others together hold at most `bytes_max`. 0 means no limit.
+    /// Closes the clients that hold the most memory until the rest hold at most `bytes_max`. 0 means no limit.
     #[inline]
     pub(crate) fn keep_within(&self, bytes_max: usize) {
         let stays = || self.memory_bytes().saturating_sub(self.memory.leaving_bytes.load(Ordering::Relaxed));
@@ -148,7 +147,7 @@ impl Registry {
         self.clients.lock().values().filter(|client| client.over_tls.load(Ordering::Relaxed)).count()
     }
 
-    /// The same, but at least 1 if such a connection has ended in the last `within_ms`.
+    /// Like [`Self::over_tls`], but at least 1 if a TLS connection was closed in the last `within_ms`.
     pub(crate) fn lately_over_tls(&self, within_ms: u64) -> usize {
         let open = self.over_tls();
         let has_ended = self.tls_ended.lock().is_some_and(|ended| boot_now().ms_since(ended) < within_ms);
@@ -161,7 +160,7 @@ impl Registry {
     }
 }
 
-/// A connection's place in the registry. The connection leaves the registry when this is dropped.
+/// A connection's entry in the registry. Dropping it unregisters the connection.
 #[derive(Debug)]
 pub(crate) struct Registration {
     registry: Arc<Registry>,
@@ -185,12 +184,12 @@ impl Drop for Registration {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // Messages that were sent to the client after its connection had ended.
+        // Stop counting the messages that were queued after the connection had closed.
         self.count_bytes(self.mail.bytes().wrapping_neg());
     }
 }
 
-/// What is known of one connection outside its own task.
+/// The state of one connection that is visible outside its own task.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) id: u64,
@@ -200,46 +199,46 @@ pub(crate) struct Client {
     last_command_ms: AtomicU64,
     /// How long the client's last pause between two commands was; 0 before its first one.
     last_pause_ms: AtomicU64,
-    /// The number of its last command, plus one; 0 before its first command.
+    /// The id of the client's last command, plus one. 0 before its first command.
     last_command: AtomicU16,
     /// How many of its requests were executed or forwarded.
     commands: Counter,
     close: AtomicBool,
-    /// Since when the peer neither takes the bytes that wait for it nor sends any, plus one; 0 if it does.
+    /// Since when the peer has neither read pending output nor sent anything, plus one. 0 if it is not stalled.
     stalled_ms: AtomicU64,
     memory: Arc<Memory>,
-    /// The bytes that the connection's task holds. Its mail is counted apart.
+    /// The bytes that the connection's task holds. `mail` is counted separately.
     own_bytes: AtomicUsize,
-    /// The bytes that its script uses.
+    /// The memory that the client's script uses.
     script_bytes: AtomicUsize,
-    /// The bytes that the client held when it was closed for holding too much; 0 if it was not.
+    /// The bytes that the client held when it was evicted. 0 if it was not.
     leaves_with: AtomicUsize,
     /// Set by CLIENT NO-EVICT.
     stays: AtomicBool,
     /// Wakes the connection's task.
     waker: AtomicWaker,
     pub(crate) over_tls: AtomicBool,
-    /// The user names in its verified certificate.
+    /// The user names in the client's verified certificate.
     pub(crate) certified_names: OnceLock<Vec<String>>,
-    /// It came to the port at which the whole cluster looks like one server, although cluster mode is on.
+    /// The client connected to the proxy port while cluster mode is on.
     pub(crate) at_proxy_port: AtomicBool,
-    /// Another member forwards its requests, and it takes no client's place here.
+    /// Another member forwards this client's requests, so it does not count against `maxclients`.
     is_introduced: AtomicBool,
     pub(crate) shown: Shown,
     pub(crate) names: Mutex<Names>,
-    /// The client has long been idle: its buffers are to be freed.
+    /// The client has been idle for long, so its buffers should be freed.
     is_to_shrink: AtomicBool,
-    /// Whether the front request waits: for the member's role, for acknowledgements or for data.
+    /// Whether the first queued request is waiting for the member's role, for acknowledgements or for data.
     pub(crate) blocked: AtomicBool,
     pub(crate) block: Block,
     pub(crate) mail: Mail,
-    /// Another thread did something that the connection has to look at.
+    /// Another thread has changed something that the connection must check.
     poked: AtomicBool,
     /// Whether the connection is also poked when the member's role changes.
     listens_to_role: AtomicBool,
 }
 
-/// Where a client is. Another member may be in between.
+/// A client's address. Its requests may be forwarded by another member.
 #[derive(Debug)]
 pub(crate) struct ClientAddr {
     peer: SocketAddr,
@@ -247,7 +246,7 @@ pub(crate) struct ClientAddr {
 }
 
 impl ClientAddr {
-    /// The peer is a member that forwards the requests of a client, which is there.
+    /// Records that the peer is a member which forwards requests for the client at `origin`.
     fn speaks_for(&self, origin: SocketAddr) {
         let _first_wins = self.origin.set(origin);
     }
@@ -272,17 +271,17 @@ impl fmt::Display for ClientAddr {
     }
 }
 
-/// What CLIENT LIST shows and the connection's task keeps up to date.
+/// The state that CLIENT LIST shows. The connection's task keeps it up to date.
 #[derive(Debug)]
 pub(crate) struct Shown {
     pub(crate) db: AtomicU8,
     pub(crate) resp: AtomicU8,
     pub(crate) readonly: AtomicBool,
-    /// Whether its reads count as uses of their keys.
+    /// Whether the client's reads count as key accesses. Cleared by CLIENT NO-TOUCH.
     pub(crate) touches: AtomicBool,
     /// Set by `CLIENT CAPA redirect`.
     pub(crate) follows_redirects: AtomicBool,
-    /// Whether it sees every command.
+    /// Whether the client has run MONITOR.
     pub(crate) monitors: AtomicBool,
     /// How many commands MULTI has queued; -1 outside of MULTI.
     pub(crate) multi: AtomicI64,
@@ -291,7 +290,7 @@ pub(crate) struct Shown {
     pub(crate) patterns: AtomicUsize,
     pub(crate) shard_channels: AtomicUsize,
     pub(crate) query_bytes: AtomicUsize,
-    /// Unused room in the buffer of requests.
+    /// Unused capacity of the query buffer.
     pub(crate) query_free_bytes: AtomicUsize,
     pub(crate) multi_bytes: AtomicUsize,
     /// Bytes of replies that wait to be sent.
@@ -369,7 +368,7 @@ impl Client {
         }
     }
 
-    /// Asks the connection to end, whatever it is doing.
+    /// Asks the connection to close, whatever it is doing.
     pub(crate) fn ask_to_close(&self) {
         self.close.store(true, Ordering::SeqCst);
         self.waker.wake();
@@ -379,7 +378,7 @@ impl Client {
         self.close.load(Ordering::SeqCst)
     }
 
-    /// Makes the task that polls now the one that is woken from now on.
+    /// Registers the waker of the connection's task, replacing any earlier one.
     pub(crate) fn register(&self, waker: &std::task::Waker) {
         self.waker.register(waker);
     }
@@ -388,7 +387,7 @@ impl Client {
         self.waker.wake();
     }
 
-    /// Has the connection look at what other threads did.
+    /// Wakes the connection so that it checks for changes made by other threads.
     pub(crate) fn poke(&self) {
         self.poked.store(true, Ordering::SeqCst);
         self.waker.wake();
@@ -398,17 +397,18 @@ impl Client {
         self.poked.load(Ordering::Relaxed)
     }
 
-    /// Whether the connection waits and its peer has sent more than is read meanwhile. Then no read shows that the peer has gone.
+    /// Whether the connection is blocked and its read-ahead buffer is full. It is then not read, so a disconnect goes
+    /// unnoticed.
     pub(crate) fn is_deaf(&self) -> bool {
         self.blocked.load(Ordering::Relaxed) && self.shown.query_bytes.load(Ordering::Relaxed) >= READ_AHEAD_BYTES_MAX
     }
 
-    /// Takes the poke. To be called before the connection looks at its cause.
+    /// Clears the poke flag, and returns whether it was set. Call this before checking for the cause.
     pub(crate) fn take_poke(&self) -> bool {
         self.is_poked() && self.poked.swap(false, Ordering::SeqCst)
     }
 
-    /// Has the connection free buffers that hold nothing, if it has any.
+    /// Asks the connection to free its empty buffers, if it has any.
     pub(crate) fn ask_to_shrink(&self) {
         if self.shown.query_free_bytes.load(Ordering::Relaxed) > 0 {
             self.is_to_shrink.store(true, Ordering::SeqCst);
@@ -420,7 +420,7 @@ impl Client {
         self.is_to_shrink.swap(false, Ordering::SeqCst)
     }
 
-    /// From now on the connection is poked when the member's role changes. To be called before the role is read.
+    /// Has the connection poked whenever the member's role changes. Call this before reading the role.
     pub(crate) fn listen_to_role(&self) {
         self.listens_to_role.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -436,12 +436,12 @@ impl Client {
         self.note_name(command);
     }
 
-    /// Notes which command `CLIENT LIST` and `ACL LOG` show.
+    /// Records the command that `CLIENT LIST` and `ACL LOG` show.
     pub(crate) fn note_name(&self, command: impl Into<CommandId>) {
         self.last_command.store(command.into().0.saturating_add(1), Ordering::Relaxed);
     }
 
-    /// Notes that a wait has ended: being served counts as activity.
+    /// Records the end of a wait, which counts as activity.
     pub(crate) fn note_end_of_wait(&self, now_ms: u64) {
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
     }
@@ -450,21 +450,21 @@ impl Client {
         self.last_command.load(Ordering::Relaxed).checked_sub(1).map(CommandId)
     }
 
-    /// Notes that the peer does not take the bytes that are to be written.
+    /// Records that the peer is not reading its pending output.
     pub(crate) fn note_stall(&self, now_ms: u64) {
         if self.stalled_ms.load(Ordering::Relaxed) == 0 {
             self.stalled_ms.store(now_ms.saturating_add(1), Ordering::Relaxed);
         }
     }
 
-    /// Notes that the peer took some bytes, or sent some.
+    /// Records that the peer has read or sent some bytes.
     pub(crate) fn note_progress(&self) {
         if self.stalled_ms.load(Ordering::Relaxed) != 0 {
             self.stalled_ms.store(0, Ordering::Relaxed);
         }
     }
 
-    /// For how many milliseconds the peer has neither taken the bytes that are to be written nor sent any.
+    /// For how many milliseconds the peer has neither read pending output nor sent anything.
     pub(crate) fn stalled_ms(&self, now_ms: u64) -> u64 {
         match self.stalled_ms.load(Ordering::Relaxed) {
             0 => 0,
@@ -472,7 +472,7 @@ impl Client {
         }
     }
 
-    /// Notes how much the connection's task holds, for CLIENT LIST and for the sum of all clients.
+    /// Records the memory that the connection's task holds, for CLIENT LIST and for the total of all clients.
     pub(crate) fn note_holdings(&self, Holdings { query, query_free, multi, replies, total }: Holdings) {
         self.shown.query_bytes.store(query, Ordering::Relaxed);
         self.shown.query_free_bytes.store(query_free, Ordering::Relaxed);
@@ -482,8 +482,8 @@ impl Client {
     }
 
     fn hold(&self, bytes: usize) {
-        // Only the connection's task writes `own_bytes`. All threads share the sum, so it is written only after a change: buffers rarely
-        // grow or shrink.
+        // Only the connection's task writes `own_bytes`. All threads share the sum, so it is written only after a
+        // change: buffers rarely grow or shrink.
         let before = self.own_bytes.load(Ordering::Relaxed);
         if before != bytes {
             self.own_bytes.store(bytes, Ordering::Relaxed);
@@ -491,24 +491,24 @@ impl Client {
         }
     }
 
-    /// Notes how many bytes the client's script uses; 0 once the script has ended.
+    /// Records the memory that the client's script uses. Pass 0 once the script has ended.
     pub(crate) fn note_script(&self, bytes: usize) {
         let before = self.script_bytes.swap(bytes, Ordering::Relaxed);
         self.count_bytes(bytes.wrapping_sub(before));
     }
 
-    /// Adds to the memory that all clients hold. A decrease is added by wrapping around.
+    /// Adds to the memory that all clients hold. To subtract, pass a wrapped negative.
     pub(crate) fn count_bytes(&self, added: usize) {
         self.memory.bytes.fetch_add(added, Ordering::Relaxed);
     }
 
-    /// How many bytes the client makes this member hold.
+    /// The total memory held for this client.
     pub(crate) fn held_bytes(&self) -> usize {
         let own = self.own_bytes.load(Ordering::Relaxed).saturating_add(self.script_bytes.load(Ordering::Relaxed));
         own.saturating_add(self.mail.bytes())
     }
 
-    /// How many bytes its script uses at present.
+    /// The memory that the client's script currently uses.
     pub(crate) fn script_bytes(&self) -> usize {
         self.script_bytes.load(Ordering::Relaxed)
     }

@@ -1,7 +1,8 @@
-//! When a member that was replaced lets go of the clients that are still connected to it.
+//! Decides when a retired member closes its remaining client connections.
 //!
-//! Owns when this member noticed that it is retired. A request that crosses with the end of its connection is lost, and many clients tell the application of
-//! an error then. So a connection ends in a pause of its client, and not in the middle of its work.
+//! Also records when this member learned that it is retired. A request that races with the close of its connection is
+//! lost, and many clients then report an error to the application. So a connection is closed while its client pauses,
+//! not in the middle of its work.
 
 pub(crate) mod moving;
 
@@ -20,21 +21,21 @@ use super::thread::Thread;
 use super::topology::Topology;
 use crate::net::input::Input;
 
-/// After how long without a request a client is in a pause. What it has sent by then has arrived.
+/// A client that has sent no request for this long is pausing. Everything that it sent has arrived by then.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The pause in which a forwarded connection may end is this part of the time in which it may end in a pause at all.
+/// A forwarded connection may be closed in a pause of at least the remaining closing time divided by this.
 const FIRST_PAUSE_PART: u32 = 4;
-/// A shorter time between two requests is no pause: the second one follows from the reply to the first.
+/// A shorter gap between two requests is not a pause: the second request is a reaction to the first one's reply.
 pub(crate) const SHORTEST_PAUSE_MS: u64 = 20;
 /// redis-py sends a long pipeline in chunks of more than this, so further requests may follow them.
 const PIPELINE_CHUNK_BYTES: usize = 6_000;
-/// By then a former primary forwards no cluster client's request any more, so a close cannot lose the reply to one.
+/// After this time a former primary no longer forwards cluster clients' requests, so a close cannot lose a reply.
 const ONLY_REDIRECTS_AFTER: Duration = Duration::from_secs(17);
 
-/// The times in which a client sends no request.
+/// A client's pauses between requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientPauses {
-    /// For how long it has been silent now.
+    /// How long the client has been silent so far.
     pub(crate) present: Duration,
     /// The length of the last pause that has ended.
     pub(crate) last: Option<Duration>,
@@ -43,14 +44,14 @@ pub(crate) struct ClientPauses {
 /// When a retired member closes a connection whose requests it forwards.
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
-    /// For how long after the retirement it stays open in any case.
+    /// How long after the retirement the connection always stays open.
     open: Duration,
-    /// For how long after that it is closed only in a pause.
+    /// How long after that it is closed only during a pause.
     closing: Duration,
 }
 
 impl Schedule {
-    /// Closing begins once Services no longer lead to this member.
+    /// Closing begins once Services no longer route to this member.
     const QUICK: Self = Self { open: Duration::from_secs(5), closing: Duration::from_secs(10) };
 
     fn fixed(linger: Duration) -> Self {
@@ -68,7 +69,7 @@ impl Schedule {
 #[derive(Debug, Default)]
 pub(crate) struct Retirement {
     since: OnceLock<Mono>,
-    /// None unless this member is retired and may end before `linger_s` has passed.
+    /// `None` unless this member is retired and may exit before `linger_s` has passed.
     quick: Mutex<Option<Quick>>,
 }
 
@@ -80,7 +81,7 @@ struct Quick {
 }
 
 impl Retirement {
-    /// Notes when the ring first said that this member is retired, and what it says about lingering now.
+    /// Records when the ring first showed this member as retired, and the ring's current linger settings.
     pub(crate) fn note(&self, thread: &Thread, topology: &Topology, now: Mono) {
         if !topology.is_retired() {
             return;
@@ -100,8 +101,8 @@ impl Retirement {
         self.since.get().map(|since| now.since(*since))
     }
 
-    /// Whether a cluster client is disconnected at its next redirect. By default, Lettuce never reads the topology
-    /// again, so it would keep this member for ten minutes. It reconnects to the same address without an error.
+    /// Whether a cluster client is disconnected at its next redirect. By default, Lettuce never refreshes the topology,
+    /// so it would keep this member alive for ten minutes. It reconnects to the same address without an error.
     pub(crate) fn ends_at_redirect(&self, client: &Client) -> bool {
         self.since.get().is_some_and(|since| boot_now().since(*since) >= ONLY_REDIRECTS_AFTER)
             && self.quick.lock().is_some_and(|quick| quick.is_address_kept)
@@ -110,7 +111,7 @@ impl Retirement {
     }
 }
 
-/// Whether the address at which clients knew this member leads to another one when this one has gone.
+/// Whether the address that clients use for this member will lead to another member once this one is gone.
 fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
     let ring = &topology.ring;
     let place = ring.members.get(&topology.me).and_then(|me| me.shard.zip(me.place));
@@ -123,8 +124,8 @@ fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
 }
 
 impl Shared {
-    /// How long ago a client last needed this member, in ms. That is its last command, unless the member lingers
-    /// quickly and a silent client would suffer from its end. Such a client counts for up to `linger_s`.
+    /// How long ago a client last needed this member, in ms. Normally that is the last command. With quick lingering, a
+    /// silent client that would fail if the member exited also counts, for up to `linger_s`.
     pub(crate) fn last_needed_ms(&self) -> Option<u64> {
         let (used_ms, quick) = (self.last_use_ms(), *self.retirement.quick.lock());
         let Some((quick, since)) = quick.zip(self.retirement.since.get()) else { return used_ms };
@@ -147,8 +148,8 @@ fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
         || misses_a_close(client.names.lock().lib_name.as_bytes())
 }
 
-/// Whether a cluster library may ask a closed connection for the topology at its next redirect, and then gives up.
-/// The blocking client of redis-rs does, and the asynchronous one has the same name.
+/// Whether a cluster library may request the topology on a closed connection at its next redirect, and then give up.
+/// The blocking client of redis-rs does, and the asynchronous one reports the same name.
 fn gives_up_at_redirect(library: &[u8]) -> bool {
     library.starts_with(b"redis-rs")
 }
@@ -158,8 +159,8 @@ fn checks_by_ping(library: &[u8]) -> bool {
     library.starts_with(b"jedis")
 }
 
-/// For how long a connection stays whose requests this member forwards, if its client is between two requests and stays
-/// silent. None if the member is not retired.
+/// How much longer a forwarded connection stays open if its client is between requests and remains silent. `None` if
+/// the member is not retired.
 pub(crate) fn kept_now(thread: &Thread, client: &Client) -> Option<Duration> {
     let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
     let (shared, now) = (&thread.shared, boot_now());
@@ -167,16 +168,17 @@ pub(crate) fn kept_now(thread: &Thread, client: &Client) -> Option<Duration> {
     Some(kept_for(shared.retirement.elapsed(now).unwrap_or_default(), schedule, client.pauses(shared.ms_of(now))))
 }
 
-/// Whether a retired member answers a PING by ending the connection, with cluster mode off. The pools of Jedis ask in this way whether a connection is still good,
-/// and make a new one if not. Jedis notices a lost connection only by the request that fails.
+/// Whether a retired member answers a PING by closing the connection, with cluster mode off. Jedis pools check
+/// connections with PING, and replace those that fail. Otherwise Jedis notices a lost connection only when a request
+/// fails.
 pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
     topology.is_retired() && checks_by_ping(library)
 }
 
-/// Whether a retired member closes a connection along with the reply that it is about to write, the last one that it owes.
+/// Whether a retired member closes a connection together with its last pending reply.
 ///
-/// The pools of redis-py check a socket before they use it, so an end that arrives with a reply races with no request.
-/// Celery would lose the job that it has just taken by such a race.
+/// redis-py's pools check a socket before they use it, so a close that arrives with a reply races with no request. In
+/// such a race, Celery would lose the job that it has just taken.
 pub(crate) fn ends_with_reply(thread: &Thread, client: &Client, input: &mut Input) -> bool {
     let Some(retired) = thread.shared.retirement.since.get() else { return false };
     let is_whole = input.take_arrived_bytes() < PIPELINE_CHUNK_BYTES && input.unparsed() == 0;
@@ -188,7 +190,7 @@ pub(crate) fn ends_with_reply(thread: &Thread, client: &Client, input: &mut Inpu
         && !ends_with_reset(client)
 }
 
-/// Whether a retired member ends an idle connection with a TCP reset.
+/// Whether a retired member closes an idle connection with a TCP reset.
 ///
 /// redis-py does not wait for the confirmation of a `SUBSCRIBE`, and the first write after an orderly close succeeds.
 /// Celery would send its task, and then miss the result while it reconnects. After a reset that write fails, so Celery
@@ -202,17 +204,19 @@ fn is_redis_py(library: &[u8]) -> bool {
     library.starts_with(b"redis-py") || library.starts_with(b"valkey-py")
 }
 
-/// For how long a client that is to look for another member keeps its connection, if it stays silent.
+/// How much longer a silent client keeps its connection when it has to move to another member.
 pub(crate) fn pause_left(silent: Duration) -> Duration {
     PAUSE.saturating_sub(silent)
 }
 
-/// At first the member forwards as before: a pool of connections may notice by itself that they are to be exchanged. Then connections end in a pause, and at last
-/// between any two requests, so that the member can end. The longer a client has been silent, the less likely is a request that crosses with the end of
-/// its connection: so the first pauses have to be long.
+/// How much longer a silent connection stays open. At first the member keeps forwarding, because a connection pool may
+/// replace its connections on its own. Then connections are closed during a pause, and finally between any two
+/// requests, so that the member can exit. The longer a client has been silent, the less likely a request races with the
+/// close, so the required pause starts out long and shrinks.
 ///
-/// Many clients work in a rhythm. A pause that has to be ever shorter would first be found just before their next request, at the worst moment. So a connection
-/// ends in the middle of a pause like its last one, once that is nearly long enough or half of the time is over.
+/// Many clients send requests at regular intervals. A shrinking threshold would first be met just before their next
+/// request, the worst moment. So a connection is closed in the middle of a pause as long as its last one, once that is
+/// nearly long enough or half of the closing time is over.
 fn kept_for(retired: Duration, Schedule { open, closing }: Schedule, pauses: ClientPauses) -> Duration {
     if retired < open {
         return open.saturating_sub(retired);
@@ -249,7 +253,8 @@ mod tests {
         }
     }
 
-    /// Django behind a forwarded port, with 50 ms between two pages, met the end of its connection in the middle of a page.
+    /// For example, Django behind a forwarded port, with 50 ms between pages, must not be closed in the middle of a
+    /// page.
     #[test]
     fn a_client_with_a_rhythm_is_let_go_far_from_its_next_request() {
         let ms = Duration::from_millis;
@@ -257,7 +262,7 @@ mod tests {
             .into_iter()
             .flat_map(|linger| (20..5_000).step_by(7).map(move |pause| (linger, pause)))
         {
-            // It sends some requests in a row, which take 5 ms, and then pauses.
+            // The client sends a burst of requests that takes 5 ms, and then pauses.
             let ended_after = (linger..).step_by(pause as usize + 5).find_map(|retired| {
                 let pauses = ClientPauses { present: Duration::ZERO, last: Some(ms(pause)) };
                 Some(kept_for(ms(retired), Schedule::fixed(ms(linger)), pauses)).filter(|kept| *kept < ms(pause))

@@ -1,8 +1,9 @@
-//! Settings and users that clients change for all members: the way of `CONFIG SET` and `ACL SETUSER` to the ring, and from the ring into this member.
+//! Cluster-wide settings and users: proposes `CONFIG SET` and `ACL SETUSER` to the ring, and applies the ring's values
+//! to this member.
 //!
-//! Owns what of the ring's [`Config`] and [`Users`] is in force here, and what held before the ring named it. In: changes that a client asks for, and
-//! rings. Out: a proposal to the ring, and settings and users of this member. Changes are never made on the way to the ring: a member that proposed
-//! one makes it when it comes back, as every other member does. Those of transactions are the exception ([`owed`]).
+//! Tracks which of the ring's [`Config`] and [`Users`] are applied here, and each setting's value from before the ring
+//! set it. A member does not apply a change when it proposes it, but when the change arrives in a ring, like every
+//! other member. Changes in transactions are the exception ([`pending`]).
 
 mod bucket_events;
 mod owed;
@@ -28,7 +29,7 @@ use super::options::ServeConfig;
 use super::registry::Client;
 use super::thread::Thread;
 
-/// How long a proposal waits that found no leader.
+/// The delay before retrying a proposal that found no leader.
 const WITHOUT_LEADER: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -39,41 +40,41 @@ pub(crate) struct RingConfig {
 
 #[derive(Default)]
 struct InForce {
-    /// The newest ring that was looked at.
+    /// The newest ring that was applied.
     ring: Option<(Generation, RingEpoch)>,
     level: Option<ringmaster_ring::FeatureLevel>,
     config: Config,
     users: Arc<Users>,
     buckets: Arc<ringmaster_ring::Buckets>,
-    /// What settings of the ring had as their values here before the ring named them.
+    /// The local values that settings had before the ring set them.
     defaults: BTreeMap<&'static str, String>,
-    /// Settings that hold here, and that the ring is still to take.
+    /// Settings that are applied here but not yet stored in the ring.
     owed: BTreeMap<String, String>,
-    /// Clients whose changes are committed, but in no ring that came here yet.
+    /// Clients whose changes are committed, but not yet in any ring that this member has received.
     waiting: Vec<Arc<Client>>,
-    /// Clients who delete users. Who deletes itself is told so before its connection ends.
+    /// Clients that are deleting users. A client that deletes its own user gets the reply before it is disconnected.
     deleting: Vec<(u64, Weak<Proposal>)>,
 }
 
-/// A change on its way.
+/// A change that was proposed to the ring.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     command: Command,
     outcome: Mutex<Option<Proposed>>,
 }
 
-/// How far a change is.
+/// The status of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// It holds for all members.
+    /// The change applies to all members.
     Holds,
-    /// The client is poked when there is something new.
+    /// The client is poked when the status may have changed.
     UnderWay,
     Refused(String),
 }
 
 impl InForce {
-    /// How far the change is that a request has asked for; none where it is to be decided, for the first time or anew.
+    /// The status of a request's proposal. `None` if the change must be evaluated, for the first time or again.
     fn standing(&mut self, client: &Arc<Client>, under_way: &mut Option<Arc<Proposal>>) -> Option<Standing> {
         let proposal = under_way.take()?;
         let outcome = proposal.outcome.lock();
@@ -83,7 +84,7 @@ impl InForce {
                 return Some(Standing::Holds);
             }
             Some(Proposed::Applied(_)) => true,
-            // Somebody else made a change at the same time: this one is decided anew on the ring that says so.
+            // A concurrent change won. Evaluate this one again once the ring with that change has arrived.
             Some(Proposed::Rejected(Rejection::StaleVersion { now, .. })) if self.version(&proposal.command) < *now => {
                 true
             }
@@ -102,7 +103,7 @@ impl InForce {
         Some(Standing::UnderWay)
     }
 
-    /// The version of what a command changes.
+    /// The current version of the state that a command changes.
     fn version(&self, command: &Command) -> Version {
         if matches!(command, Command::Users(_)) { self.users.version } else { self.config.version }
     }
@@ -115,19 +116,19 @@ impl InForce {
         }
     }
 
-    /// What the ring has to take of a client's changes, or why it will not.
+    /// The changes that the ring does not have yet, or why it would reject them.
     fn news(
         &self,
         shared: &Shared,
         config: &ServeConfig,
         changes: &[Change],
     ) -> Result<BTreeMap<String, String>, Rejection> {
-        // Applications set the same at each start, and the resource may have written it otherwise.
+        // Applications set the same values at each start, and the resource may spell a value differently.
         let holds = |change: &Change| {
             let set = self.config.settings.get(change.name).filter(|_| !self.owed.contains_key(change.name));
             set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
         };
-        // What is not made holds as it is, at every member.
+        // A change without effect already matches on every member.
         let settings = changes.iter().filter(|change| change.is_made(shared) && !holds(change));
         let settings: BTreeMap<String, String> =
             settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
@@ -137,7 +138,7 @@ impl InForce {
         }
     }
 
-    /// Makes a change, and keeps what held before the first one.
+    /// Applies a change, and saves the setting's value from before its first change.
     fn make(&mut self, shared: &Shared, config: &ServeConfig, change: &Change) {
         if !self.defaults.contains_key(change.name)
             && let Some(value) = config::all(shared, config).remove(change.name)
@@ -151,7 +152,7 @@ impl InForce {
     fn follow_ring(&mut self, shared: &Shared, config: &ServeConfig, name: &str) {
         match self.config.settings.get(name).map(|set| Change::parse(shared, config, name, &set.value)) {
             Some(Ok(change)) => self.make(shared, config, &change),
-            // A later version knows it.
+            // The setting or value comes from a later version.
             Some(Err(refusal)) => tracing::warn!(%name, ?refusal, "a setting of the ring does not hold here"),
             None => {
                 if let Some((name, value)) = self.defaults.remove_entry(name) {
@@ -163,7 +164,8 @@ impl InForce {
 }
 
 impl RingConfig {
-    /// Has the ring take a client's changes over, and says how far that is. To be called again with the same changes while they are under way.
+    /// Proposes a client's changes to the ring, and returns their status. Call it again with the same changes while
+    /// they are in progress.
     pub(crate) fn change(
         &self,
         shared: &Shared,
@@ -187,7 +189,7 @@ impl RingConfig {
         Standing::UnderWay
     }
 
-    /// Puts in force what a ring says, unless a newer one has been looked at.
+    /// Applies a ring, unless a newer one was already applied.
     pub(crate) fn take(&self, shared: &Shared, config: &ServeConfig, ring: &Ring) {
         let mut in_force = self.in_force.lock();
         let version = Some((ring.generation, ring.epoch));
@@ -218,7 +220,7 @@ impl RingConfig {
     }
 }
 
-/// Puts in force what each ring says, for as long as the thread lives.
+/// Applies each new ring, for as long as the thread lives.
 pub(crate) async fn follow(thread: Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     loop {
@@ -229,7 +231,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
     }
 }
 
-/// Puts in force what the newest ring says: before the first client is served, and after each change.
+/// Applies the newest ring. Called before the first client is served, and after each change.
 pub(crate) fn take_newest(thread: &Thread) {
     if let Some(topology) = thread.rings.newest() {
         thread.shared.ring_config.take(&thread.shared, &thread.config, &topology.ring);
@@ -243,7 +245,7 @@ impl std::fmt::Debug for RingConfig {
 }
 
 impl Shared {
-    /// Whether changes go through a ring. An older ring has no place for them: then each member has its own.
+    /// Whether changes go through the ring. An older ring cannot store them, so each member then has its own settings.
     pub(crate) fn shares_config(&self, ring: &Ring) -> bool {
         self.control().takes_proposals() && ring.has(Feature::SharedConfig)
     }

@@ -1,15 +1,16 @@
-//! Scripts that run on this member: where, for how long, and what ends them.
+//! Runs scripts on this member: scheduling, time limits and termination.
 //!
-//! A script runs on the thread that its request came to, on a stack of its own ([`Fibers`]). After each slice the script is suspended, and
-//! the thread serves its other connections before the script goes on. So a long script stops only the requests that need its lanes. These
-//! are parked. Once the script has taken longer than `busy_reply_threshold_ms`, they get the error BUSY. SCRIPT KILL ends a script, unless
-//! it has written. A long transaction is executed in slices, too. A bucket's script is ended at its time limit.
+//! A script runs on the thread that received its request, on its own stack ([`Fibers`]). After each time slice the
+//! script is suspended, and the thread serves its other connections before it resumes. So a long script blocks only the
+//! requests that need its lanes, which are parked. Once the script has run longer than `busy_reply_threshold_ms`, they
+//! get the error BUSY. SCRIPT KILL stops a script unless it has written. A long transaction runs in slices, too. A
+//! bucket's script is stopped at its time limit.
 //!
 //! ```text
-//! Fibers    stacks, each for a connection that executes something long
-//! Slices    when other connections have their turns
-//! Runner    interpreters: one for each script that is under way on this thread
-//! Watch     one execution of a script, and what ends it
+//! Fibers      stacks, one for each connection that runs something long
+//! TimeSlices  decides when to yield to other connections
+//! Runner      interpreters, one for each script in progress on this thread
+//! Supervisor  one execution of a script, and the reasons to stop it
 //! ```
 
 mod budget;
@@ -37,15 +38,16 @@ const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const EVICTED: &str = "The script uses too much memory.";
 const IN_THE_WAY: &str = "The script takes too long for a member that has to follow its primary.";
 const ROLE_LOST: &str = "The script takes too long: another member serves its keys now.";
-/// For how long a script runs before other connections have their turn.
+/// How long a script runs before it yields to other connections.
 const SLICE: Duration = Duration::from_micros(500);
-/// The memory of a bucket's interpreter. A script's writes may take as much again.
+/// The memory limit of a bucket's interpreter. A script's writes may take as much again.
 const BUCKET_MEMORY_BYTES_MAX: usize = 32 << 20;
-/// How many scripts may be under way on one thread.
+/// How many scripts may be in progress on one thread.
 const AT_ONCE_MAX: usize = 4;
-/// For how long a script that has written nothing may keep a replica from applying what its primary sends.
+/// How long a script that has not written may block a replica from applying its primary's records.
 const IN_THE_WAY_MAX: Duration = Duration::from_millis(100);
-/// For how long a script that cannot begin anew, and has written nothing, may go on while another member serves its keys, or is about to.
+/// How long a script that has not written and cannot be restarted may continue while another member serves its keys, or
+/// is about to.
 const WITHOUT_ROLE_MAX: Duration = Duration::from_secs(5);
 
 /// The scripts that run on this member.
@@ -74,17 +76,17 @@ impl Default for Scripts {
     }
 }
 
-/// A script that was suspended.
+/// A script that has been suspended at least once, and can be killed.
 #[derive(Debug)]
 struct Running {
     wrote: AtomicBool,
     kill: AtomicBool,
     began: Mono,
-    /// The request, if it is for a function of a library.
+    /// The request's arguments, if it calls a library function.
     function: Option<Vec<Vec<u8>>>,
 }
 
-/// Why no script was ended.
+/// Why SCRIPT KILL stopped no script.
 pub(crate) enum NotKilled {
     NoneRuns,
     HasWritten,
@@ -113,18 +115,18 @@ impl Scripts {
         &self.busy_reply_threshold_ms
     }
 
-    /// Whether a request gets the error BUSY if it is not permitted because of a script's lanes.
+    /// Whether requests that are blocked by a script's lanes get the error BUSY.
     pub(crate) fn are_busy(&self) -> bool {
         self.busy.load(Ordering::Relaxed) > 0
     }
 
-    /// A request that runs a function and takes long, and for how long it has.
+    /// The arguments of a long-running function call, and how long it has run.
     pub(crate) fn running_function(&self) -> Option<(Vec<Vec<u8>>, Duration)> {
         let running = self.running.lock();
         running.iter().find_map(|running| Some((running.function.clone()?, boot_now().since(running.began))))
     }
 
-    /// Ends the scripts that take long and have not written.
+    /// Stops the long-running scripts that have not written.
     pub(crate) fn kill(&self) -> Result<(), NotKilled> {
         let running = self.running.lock();
         if running.is_empty() {
@@ -147,17 +149,18 @@ pub(crate) struct Fibers {
 }
 
 impl Fibers {
-    /// Whether no further work can begin before other work ends.
+    /// Whether all stacks are in use, so that new work has to wait.
     pub(crate) fn are_taken(&self) -> bool {
         self.in_use.get() >= AT_ONCE_MAX
     }
 
-    /// Does work that may be suspended. Meanwhile other connections of this thread have their turns, and the network is polled.
+    /// Runs work that may be suspended. While it is suspended, this thread serves other connections and polls the
+    /// network.
     ///
     /// # Errors
     /// There is no memory for a stack.
     pub(crate) async fn run<T: 'static>(&self, work: impl FnOnce() -> T + 'static) -> std::io::Result<T> {
-        /// Counts a stack for as long as it is used.
+        /// Counts a stack as in use until dropped.
         struct Used<'a>(&'a Cell<usize>);
         impl Drop for Used<'_> {
             fn drop(&mut self) {
@@ -182,11 +185,11 @@ impl Fibers {
     }
 }
 
-/// Something that is executed in slices, for as long as it holds lanes. Requests that could not have these lanes are woken afterwards.
+/// Time-slices an execution that holds lanes. When it finishes, the requests that waited for those lanes are woken.
 #[derive(Debug)]
 pub(crate) struct Slices<'a> {
     shared: &'a Shared,
-    /// When the present slice was first checked. Most executions are never checked, and need no clock.
+    /// When the current slice was first checked. Most executions are never checked, and so never read the clock.
     began: Option<Mono>,
     has_rested: bool,
     budget: Option<Budget>,
@@ -197,7 +200,7 @@ impl<'a> Slices<'a> {
         Self { shared, began: None, has_rested: false, budget: None }
     }
 
-    /// Starts to count CPU time against a bucket's limit, unless it is counted already.
+    /// Starts counting CPU time against a bucket's limit, unless that has already started.
     pub(crate) fn limit(&mut self, bucket: Option<u8>) {
         self.budget = self.budget.take().or_else(|| bucket.map(Budget::new));
     }
@@ -216,8 +219,8 @@ impl<'a> Slices<'a> {
         now.since(*self.began.get_or_insert(now)) >= SLICE
     }
 
-    /// Lets other connections have their turns. The engine must know before that the execution rests, so that no thread waits for its
-    /// lanes.
+    /// Yields to other connections. The engine must be told first that the execution is suspended, so that no thread
+    /// blocks on its lanes.
     pub(crate) fn rest(&mut self) -> AfterRest {
         self.has_rested = true;
         let writer = tracking::suspend();
@@ -243,7 +246,7 @@ impl Drop for Slices<'_> {
 #[derive(Debug)]
 pub(crate) struct Runner {
     shared: Arc<Shared>,
-    /// The one that was used last is at the end.
+    /// The most recently used interpreter is last.
     idle: RefCell<Vec<Rc<Kept>>>,
     /// The buckets whose interpreters are in use.
     lent_to: RefCell<Vec<BucketId>>,
@@ -252,7 +255,7 @@ pub(crate) struct Runner {
 #[derive(Debug)]
 struct Kept {
     interpreter: Interpreter,
-    /// The only bucket that may use it; `None` for the cluster's users.
+    /// The only bucket that may use this interpreter. `None` for the cluster's users.
     bucket: Option<BucketId>,
     /// The memory of a bucket's interpreter when it became idle.
     idle_bytes: Cell<usize>,
@@ -260,7 +263,7 @@ struct Kept {
     generation: Cell<u64>,
 }
 
-/// An interpreter that no other script uses meanwhile.
+/// Exclusive use of an interpreter. Dropping it returns the interpreter to the pool.
 #[derive(Debug)]
 pub(crate) struct Lent<'a> {
     of: &'a Runner,
@@ -277,12 +280,13 @@ impl Runner {
         self.interpreter_of(None)
     }
 
-    /// Whether a script of the bucket is under way on this thread.
+    /// Whether a script of the bucket is in progress on this thread.
     pub(crate) fn is_running(&self, bucket: BucketId) -> bool {
         self.lent_to.borrow().contains(&bucket)
     }
 
-    /// An interpreter for a bucket, if one is given. That one may know scripts which have left the bucket's cache.
+    /// An interpreter for a bucket, or for the cluster's users. A bucket's interpreter may still hold scripts that have
+    /// left the bucket's cache.
     pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<Lent<'_>, String> {
         let place = self.idle.borrow().iter().rposition(|kept| kept.bucket == bucket);
         let idle = place.map(|place| self.idle.borrow_mut().remove(place));
@@ -329,7 +333,7 @@ impl Drop for Lent<'_> {
                 lent_to.swap_remove(place);
             }
             self.kept.idle_bytes.set(self.kept.interpreter.memory_bytes());
-            // The other idle interpreters of buckets may keep as much together as one may use.
+            // All other idle bucket interpreters together may keep as much memory as one may use.
             let bytes_max = self.of.shared.scripts.bucket_memory_bytes_max();
             let mut bytes: usize = idle.iter().map(|kept| kept.idle_bytes.get()).sum();
             idle.retain(|kept| {
@@ -342,18 +346,18 @@ impl Drop for Lent<'_> {
     }
 }
 
-/// One execution of a script.
+/// Supervises one execution of a script, and decides when it yields or is stopped.
 #[derive(Debug)]
 pub(crate) struct Watch<'a, 's> {
     shared: &'s Shared,
     client: Arc<Client>,
     slices: &'a mut Slices<'s>,
-    /// The access that the script asks the gate for, and whether the script can be executed again instead of being ended.
+    /// The access that the script needs from the gate, and whether the script can be rerun instead of failing.
     access: Access,
     may_be_abandoned: bool,
     /// When the script was first checked.
     began: Option<Mono>,
-    /// Since when another member serves the script's keys, or is about to.
+    /// Since when another member has served the script's keys, or has been about to.
     without_role: Option<Mono>,
     wrote: bool,
     is_busy: bool,
@@ -383,7 +387,7 @@ impl<'a, 's> Watch<'a, 's> {
         }
     }
 
-    /// The same for a request that runs a function, which `FUNCTION STATS` shows.
+    /// Marks the script as a function call, which `FUNCTION STATS` shows.
     pub(crate) fn of_function(mut self, request: Option<&'a [&'a [u8]]>) -> Self {
         self.function = request;
         self
@@ -393,7 +397,7 @@ impl<'a, 's> Watch<'a, 's> {
         &self.client
     }
 
-    /// Notes that the script has changed data: it cannot be killed any more.
+    /// Records that the script has changed data, so it can no longer be killed.
     pub(crate) fn note_write(&mut self) {
         self.wrote = true;
         if let Some(running) = &self.running {
@@ -401,7 +405,7 @@ impl<'a, 's> Watch<'a, 's> {
         }
     }
 
-    /// Returns whether the script goes on. If its slice is over, the script rests first.
+    /// Decides whether the script continues. If its slice is over, it yields first.
     pub(crate) fn tick(&mut self, txn: &mut ScriptTxn<'_, '_>, memory_bytes: usize) -> Tick {
         if self.slices.is_out_of_time() {
             return Tick::End(OUT_OF_TIME);
@@ -425,7 +429,8 @@ impl<'a, 's> Watch<'a, 's> {
         }
     }
 
-    /// Registers the script, so that it can be killed. Once it has taken long enough, requests that wait for it get the error BUSY.
+    /// Registers the script, so that it can be killed. Once it has run long enough, requests that wait for it get the
+    /// error BUSY.
     fn show(&mut self, elapsed: Duration) {
         let scripts = &self.shared.scripts;
         if self.running.is_none() {
@@ -439,7 +444,7 @@ impl<'a, 's> Watch<'a, 's> {
             self.running = Some(running);
         }
         let threshold_ms = scripts.busy_reply_threshold_ms.load(Ordering::Relaxed);
-        // A bucket's script ends by itself, and must not make its neighbours' requests fail.
+        // A bucket's script has a time limit, and must not make other tenants' requests fail.
         if threshold_ms > 0
             && self.slices.budget.is_none()
             && elapsed >= Duration::from_millis(threshold_ms)
@@ -475,13 +480,14 @@ impl<'a, 's> Watch<'a, 's> {
     }
 }
 
-/// Whether a script ends that has been without a role for so long. What a script has written is kept as a whole or not at all. So a script that has
-/// written ends by itself, or once another member serves: that member never gets the record of a script that still ran then.
+/// Whether to stop a script after the member has lost its role for this long. A script's writes are kept entirely or
+/// not at all. So a script that has written runs to completion, unless another member already serves the shard: that
+/// member never gets the record of a script that was still running.
 fn ends_without_role(has_written: bool, without_role: Duration, has_successor: bool) -> bool {
     if has_written { has_successor } else { without_role > WITHOUT_ROLE_MAX }
 }
 
-/// Whether the script could begin now. Too few replicas for a write do not end a script.
+/// Whether the gate would let the script start now. Having too few replicas for writes does not stop a script.
 fn is_permitted(gate: &Gate, access: Access, now: Mono) -> bool {
     matches!(gate.may_execute(access, now), Admission::Yes | Admission::Refused)
 }

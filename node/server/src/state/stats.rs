@@ -1,7 +1,7 @@
-//! What the serving threads count.
+//! The serving threads' counters.
 //!
-//! Owns the counters. Each serving thread writes its own set, on cache lines of its own, so that counting costs a plain
-//! addition; whoever wants the sums ([`Stats::totals`]) reads all sets.
+//! Each serving thread writes its own set, on its own cache lines, so that counting costs a plain addition.
+//! [`Stats::totals`] reads and sums all sets.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,19 +16,19 @@ use ringmaster_runtime::stats::{CommandTotals, TIMES, Times};
 use super::acl::CommandId;
 use super::longest::LongestWrites;
 
-/// How many kinds of errors are counted apart, as in Valkey.
+/// How many distinct error codes are counted, as in Valkey.
 const ERROR_CODES_MAX: usize = 128;
-/// A longer first word is no code. Scripts return errors of any text.
+/// A longer first word is not treated as an error code. Scripts can return any text as an error.
 const ERROR_CODE_BYTES_MAX: usize = 32;
 
-/// Errors by which a healthy member has clients send a request again, elsewhere or later. Each handover brings some.
+/// Errors with which a healthy member asks clients to retry, elsewhere or later. Every handover causes some.
 const ASKS_AGAIN: [&[u8]; 7] =
     [b"MOVED ", b"ASK ", b"TRYAGAIN ", b"CLUSTERDOWN ", b"READONLY ", b"NOSCRIPT ", b"THROTTLED "];
 
 /// The counters of all serving threads.
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// None before the serving threads begin.
+    /// Unset until the serving threads start.
     threads: OnceLock<Vec<Arc<Counters>>>,
     /// How many replies were errors, by the error's code.
     errors: Mutex<BTreeMap<String, u64>>,
@@ -44,12 +44,12 @@ macro_rules! counters {
         pub(crate) struct Counters {
             $($name: Counter,)*
             commands_by_id: Vec<CommandCounters>,
-            /// Hits and misses by the number of the bucket, and at 0 those outside buckets.
+            /// Hits and misses, indexed by bucket number. Index 0 counts those outside buckets.
             bucket_lookups: [[Counter; 2]; 256],
             pub(crate) longest_writes: LongestWrites,
             /// Requests for commands that this version does not know.
             pub(crate) unknown: Counter,
-            /// Grows for as long as the thread runs.
+            /// A heartbeat for the watchdog: increases for as long as the thread runs.
             pub(crate) pulse: Counter,
         }
 
@@ -91,19 +91,19 @@ counters! {
     /// Requests that were executed or refused.
     commands,
     connections_accepted,
-    /// Connections turned away because there were `connections_max` already.
+    /// Connections refused because there were already `connections_max`.
     connections_refused,
     bytes_read,
     bytes_written,
     /// Requests answered with MOVED.
     moved,
-    /// Connections that were handed on to the primary, with cluster mode off.
+    /// Connections that were forwarded to the primary, with cluster mode off.
     forwarded,
     /// Requests that had to wait because the member's role was about to change.
     parked,
-    /// Reads that were executed again because the first answer could not be given any more.
+    /// Reads that were executed again because a role change invalidated the first reply.
     rerun,
-    /// Connections closed because an executed request can never be answered truthfully.
+    /// Connections closed because an executed request can never get a correct reply.
     unanswerable,
     protocol_errors,
     /// Connections closed because their replies were not read.
@@ -117,7 +117,7 @@ counters! {
     keyspace_misses,
 }
 
-/// What was counted a second lately.
+/// Recent per-second rates.
 #[derive(Debug, Default)]
 pub(crate) struct Rates {
     pub(crate) commands: AtomicU64,
@@ -128,7 +128,7 @@ pub(crate) struct Rates {
 }
 
 impl Rates {
-    /// Notes what was counted between two looks.
+    /// Updates the rates from two snapshots of the totals.
     pub(crate) fn note(&self, before: &Totals, now: &Totals, elapsed_ms: u64) {
         let rate = |before: u64, now: u64| now.saturating_sub(before).saturating_mul(1_000) / elapsed_ms.max(1);
         self.commands.store(rate(before.commands, now.commands), Ordering::Relaxed);
@@ -139,11 +139,11 @@ impl Rates {
     }
 }
 
-/// One execution in how many is timed.
+/// One in this many executions is timed.
 pub(crate) const SAMPLE_EVERY: u64 = 32;
 
 impl Stats {
-    /// The counters of that many serving threads, made at the first call.
+    /// The counters for `threads` serving threads, created on the first call.
     pub(crate) fn of_threads(&self, threads: usize) -> &[Arc<Counters>] {
         self.threads.get_or_init(|| (0..threads).map(|_| Arc::new(Counters::new())).collect())
     }
@@ -152,7 +152,7 @@ impl Stats {
         self.threads.get().map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The pulse of each thread.
+    /// Each thread's heartbeat counter.
     pub(crate) fn pulses(&self) -> impl Iterator<Item = u64> {
         self.threads().iter().map(|thread| thread.pulse.read())
     }
@@ -171,13 +171,13 @@ impl Stats {
         totals
     }
 
-    /// Every command that was sent at least once. A container has the sums of its subcommands.
+    /// The totals of every command that was sent at least once. A container command includes its subcommands.
     #[must_use]
     pub fn by_command(&self) -> Vec<CommandTotals> {
         commands().filter_map(|spec| self.sum(spec.name, CommandId::from(spec).with_subcommands())).collect()
     }
 
-    /// The same with each subcommand apart, as `config|get`.
+    /// Like [`Self::by_command`], but lists each subcommand separately, as in `config|get`.
     pub(crate) fn by_subcommand(&self) -> Vec<CommandTotals> {
         CommandId::all().filter_map(|id| self.sum(id.name(), std::iter::once(id))).collect()
     }
@@ -222,8 +222,8 @@ impl Stats {
         self.denials.lock().get(reason).copied().unwrap_or(0)
     }
 
-    /// What was executed, without commands about connections and the server: clients send those whenever they come to a new primary, and
-    /// expect some of them to fail.
+    /// The executed work, excluding connection, cluster and server commands. Clients send those whenever they connect
+    /// to a new primary, and expect some of them to fail.
     pub(crate) fn work(&self) -> Work {
         let is_work = |spec: &&CommandSpec| !matches!(spec.group, Group::Cluster | Group::Connection | Group::Server);
         let known = commands().filter(is_work).map(|spec| {
@@ -243,14 +243,14 @@ impl Stats {
         all.filter(|(_, work)| *work != CommandWork::default()).map(|(name, work)| (name.to_owned(), work)).collect()
     }
 
-    /// Starts from nothing again. Additions that other threads make meanwhile may survive it.
+    /// Resets all counters. Concurrent additions by other threads may survive the reset.
     pub(crate) fn reset(&self) {
         self.threads().iter().for_each(|thread| thread.reset());
         self.errors.lock().clear();
         self.denials.lock().clear();
     }
 
-    /// Counts a reply that is an error, by its first word. A single word is a message without a code.
+    /// Counts an error reply by its first word. A one-word error has no code, and counts as `ERR`.
     #[cold]
     pub(crate) fn note_error(&self, reply: &[u8]) {
         let text = reply.strip_prefix(b"-").unwrap_or(reply);
@@ -310,7 +310,7 @@ impl Counter {
 
 #[derive(Debug, Default)]
 pub(crate) struct CommandCounters {
-    /// Executions as a request of its own. Only these are timed, and only these are [`Work`].
+    /// Top-level executions. Only these are timed, and only these count as [`Work`].
     calls: Counter,
     /// Requests that another member counts.
     skipped: Counter,
@@ -319,11 +319,11 @@ pub(crate) struct CommandCounters {
     pub(crate) rejected: Counter,
     succeeded: Counter,
     pub(crate) failed: Counter,
-    /// Failed and rejected requests that clients do not send again.
+    /// Failed and rejected requests that clients do not retry.
     failed_for_good: Counter,
     timed_successes: Counter,
     log_time: Counter,
-    /// How many of `calls` the times stand for.
+    /// How many of `calls` the timed samples represent.
     timed_calls: Counter,
     timed_ns: Counter,
     times: [Counter; TIMES],
@@ -357,7 +357,7 @@ impl CommandCounters {
         self.failed_for_good.add(is_final(error).into());
     }
 
-    /// Notes a request that counts elsewhere, so that a member that only forwards does not time every request.
+    /// Records a request that another member counts, so that a member that only forwards does not time every request.
     pub(crate) fn skip(&self) {
         self.skipped.add(1);
     }
@@ -371,8 +371,8 @@ impl CommandCounters {
         self.calls.read().wrapping_add(self.skipped.read()).is_multiple_of(SAMPLE_EVERY)
     }
 
-    /// Notes how long the last execution took. It stands for those since the one that was timed before, too, so that commands that are
-    /// always timed weigh as much as others.
+    /// Records the duration of the last execution. It is weighted by the calls since the previous sample, so that
+    /// commands that are always timed weigh the same as others.
     pub(crate) fn sample(&self, nanos: u64) {
         let calls = self.calls.read();
         let stands_for = calls.saturating_sub(self.timed_calls.read());
@@ -415,7 +415,7 @@ fn is_final(error: &[u8]) -> bool {
     !ASKS_AGAIN.iter().any(|code| error.strip_prefix(b"-").unwrap_or(error).starts_with(code))
 }
 
-/// A number of bytes as Redis shortens it.
+/// Formats a byte count as Redis does, for example `1.50G`.
 pub(crate) fn human(bytes: u64) -> String {
     const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
     match UNITS.iter().find(|(_, shift)| bytes >> shift > 0) {
@@ -503,7 +503,7 @@ mod tests {
             counters.sample(us * 1_000);
         }
         assert_eq!(counters.timed_ns.read(), 6_000 * SAMPLE_EVERY);
-        // Nobody knows yet how long the next ones took.
+        // These calls are not timed, so only the estimate grows.
         counters.calls.add(2);
         assert_eq!((counters.execution_us(), counters.timed_ns.read()), (6 * SAMPLE_EVERY + 6, 6_000 * SAMPLE_EVERY));
     }

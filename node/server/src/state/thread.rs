@@ -1,4 +1,4 @@
-//! What the connections of one serving thread have in common.
+//! The state shared by the connections of one serving thread.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -28,17 +28,17 @@ pub(crate) struct Thread {
     pub(crate) scripts: Runner,
     pub(crate) fibers: Fibers,
     pub(crate) stopwatch: Stopwatch,
-    /// The keys of single requests that were read and are about to be executed.
+    /// The keys of single requests that were parsed and are about to be executed.
     pub(crate) noted_keys: RefCell<Vec<Located>>,
 }
 
 impl Thread {
-    /// What clients may take at present.
+    /// The current client limits.
     pub(crate) fn limits(&self) -> ClientLimits {
         self.limits_seen.of(&self.shared.limits)
     }
 
-    /// Prefetches the keys that were noted, so that their waits for memory overlap.
+    /// Prefetches the collected keys, so that their cache misses overlap.
     pub(crate) fn prefetch_noted(&self) {
         let mut keys = self.noted_keys.borrow_mut();
         if keys.len() > 1 {
@@ -47,7 +47,7 @@ impl Thread {
         keys.clear();
     }
 
-    /// By this a client that came over TLS is told the names of members; none for others.
+    /// The TLS state if the client uses TLS. It provides the member names to advertise to that client.
     pub(crate) fn tls_of(&self, client: &Client) -> Option<&Tls> {
         let tls = self.shared.tls.get().filter(|_| client.over_tls.load(Ordering::Relaxed))?;
         Some(tls)

@@ -1,7 +1,7 @@
-//! The certificate that clients are shown, and the CAs that theirs must come from.
+//! The server certificate for clients, and the CAs that verify client certificates.
 //!
-//! A thread reloads both every few seconds, so serving threads touch no disk. A faulty pair never replaces a better one,
-//! and open connections keep their sessions.
+//! A thread reloads both every few seconds, so serving threads never touch the disk. A faulty certificate and key never
+//! replace a better pair, and open connections keep their sessions.
 
 mod clients;
 
@@ -26,7 +26,7 @@ use rustls::{Error, ServerConfig, ServerConnection};
 const READ_EVERY: Duration = Duration::from_secs(5);
 /// Rejected certificates are logged at most this often.
 const WARN_EVERY_MS: u64 = 1_000;
-/// Stands for a member's number in [`Tls::name_of`].
+/// The placeholder for a member's number in [`Tls::name_of`].
 const MEMBER: &str = "{member}";
 
 /// The member's side of TLS.
@@ -37,7 +37,7 @@ pub struct Tls {
     host: String,
     me: MemberId,
     shown: Arc<Shown>,
-    /// Asks for no certificate.
+    /// The configuration that requests no client certificate.
     for_clients: Arc<ServerConfig>,
     verifier: Option<ClientVerifier>,
     pub(crate) for_members: Arc<ServerConfig>,
@@ -48,8 +48,8 @@ pub struct Tls {
     refusals: AtomicU64,
 }
 
-/// The certificate that clients are shown. Without one their handshakes come to nothing, and the member is of use for all else: its data and its
-/// vote are not lost for a wrong Secret.
+/// The certificate presented to clients. Without one their handshakes fail, but the member otherwise keeps working, so
+/// a wrong Secret does not cost its data or its vote.
 #[derive(Debug)]
 struct Shown(Mutex<Option<Certificate>>);
 
@@ -60,11 +60,12 @@ impl ResolvesServerCert for Shown {
 }
 
 impl Tls {
-    /// `host` is the name under which clients reach a member; `{member}` in it stands for the member's number. The certificate is read, and one that
-    /// clients will not like is better than none. Where there is none yet, it comes with [`read_again`](Self::read_again).
+    /// `host` is the name under which clients reach a member, with `{member}` for the member's number. Loads the
+    /// certificate, even one that clients will reject, since that is better than none. If there is none yet,
+    /// [`reload`](Self::reload) loads it later.
     ///
     /// # Errors
-    /// The keys of members cannot be used.
+    /// The keys for connections between members are unusable.
     pub fn new(
         files: CertificateFiles,
         clients: Option<ClientCertificates>,
@@ -119,7 +120,7 @@ impl Tls {
         verifying.or_else(|| (!self.requires_certificates()).then(|| Arc::clone(&self.for_clients)))
     }
 
-    /// Notes a client's finished handshake, and returns the user names in its certificate.
+    /// Counts a client's completed handshake, and returns the user names in its certificate.
     pub(crate) fn identify(&self, session: &ServerConnection) -> Vec<String> {
         let Some([certificate, ..]) = session.peer_certificates() else {
             self.without_certificate.fetch_add(1, Ordering::Relaxed);
@@ -142,7 +143,7 @@ impl Tls {
         }
     }
 
-    /// Returns whether the bundle has changed. After an error the last readable one stays.
+    /// Returns whether the bundle has changed. After an error, the last readable bundle stays in use.
     fn reload_client_ca(&self) -> Result<bool, CertificateProblem> {
         self.verifier.as_ref().map_or(Ok(false), |verifier| verifier.reload(&self.for_clients))
     }
@@ -152,27 +153,27 @@ impl Tls {
         self.host.replace(MEMBER, &member.to_string())
     }
 
-    /// Whether the certificate that clients are shown names a host.
+    /// Whether the current certificate covers `host`.
     pub(crate) fn is_named(&self, host: &str) -> bool {
         self.shown.0.lock().as_ref().is_some_and(|shown| shown.names(host))
     }
 
-    /// Has a thread follow the files for as long as anybody is served.
+    /// Starts a thread that reloads the files until this is dropped.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The thread cannot be spawned.
     pub fn keep(self: &Arc<Self>) -> io::Result<()> {
         let tls = Arc::downgrade(self);
         std::thread::Builder::new().name("certificate".into()).spawn(move || follow_files(&tls))?;
         Ok(())
     }
 
-    /// From when and until when the certificate is valid that clients are shown, in seconds since 1970.
+    /// The current certificate's validity period, in seconds since 1970.
     pub(crate) fn validity_s(&self) -> Option<(u64, u64)> {
         self.shown.0.lock().as_ref().map(|shown| (shown.not_before_s, shown.not_after_s))
     }
 
-    /// Name, help and value of what it counts.
+    /// The name, help text and value of each TLS counter.
     pub(crate) fn counters(&self) -> [(&'static str, &'static str, u64); 3] {
         let [failures, refusals, anonymous] =
             [&self.failures, &self.refusals, &self.without_certificate].map(|count| count.load(Ordering::Relaxed));
@@ -191,10 +192,11 @@ impl Tls {
         certificate.problem(&self.name_of(self.me), wall_now_ms() / 1_000)
     }
 
-    /// Takes what the files hold now, unless it is worse than what is shown. Returns whether it is another certificate.
+    /// Loads the certificate from the files, unless it is worse than the current one. Returns whether the certificate
+    /// changed.
     ///
     /// # Errors
-    /// What is wrong with what the files hold. What is shown stays.
+    /// The problem with the files' content. The current certificate stays in use.
     pub fn read_again(&self) -> Result<bool, CertificateProblem> {
         let (chain, key) = self.files.read()?;
         let next = Certificate::parse(&chain, &key)?;
@@ -242,7 +244,7 @@ fn follow_files(tls: &Weak<Tls>) {
             Ok(false) => None,
             Err(problem) => Some(problem),
         };
-        // How long ago it expired is no news.
+        // Compare only the reason: the message changes as the time since expiry grows.
         let reason = problem.as_ref().map(CertificateProblem::reason);
         if let Some(problem) = problem.filter(|_| told != reason) {
             tracing::warn!(reason = problem.reason(), "the certificate is to be renewed: {problem}");

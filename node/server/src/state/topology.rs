@@ -1,6 +1,6 @@
-//! The ring as a serving thread needs it: whose a slot is, and where that member listens.
+//! A serving thread's view of the ring: which member serves each slot, and at which address.
 //!
-//! Owns what is derived from one ring document ([`Topology`]), and each thread's handle on the newest one ([`Rings`]).
+//! [`Topology`] holds the lookup tables derived from one ring, and [`Rings`] is each thread's handle to the newest one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,51 +12,53 @@ use tokio::sync::watch;
 
 use super::tls::Tls;
 
-/// One ring document, from the side of one member.
+/// One version of the ring, from the point of view of one member.
 #[derive(Debug)]
 pub(crate) struct Topology {
     pub(crate) ring: Arc<Ring>,
     pub(crate) me: MemberId,
-    /// For each slot the place of its shard in `owners`, plus one; 0 for none.
+    /// For each slot, the index of its shard in `owners`, plus one. 0 if it has no owner.
     owner_of_slot: Vec<u16>,
     owners: Vec<Owner>,
-    /// A bit for each slot whose shard this member holds a copy of: every request asks, and the owners take more cache than there is.
+    /// A bit for each slot whose shard this member holds a copy of. Every request checks this, and `owner_of_slot` is
+    /// too large for the CPU cache.
     mine: Vec<u64>,
-    /// The primary of that shard.
+    /// The primary of this member's shard.
     my_primary: Option<Holder>,
 }
 
-/// Who serves a shard.
+/// The primary of a shard.
 #[derive(Debug)]
 pub(crate) struct Owner {
-    /// Whether this member holds a copy of it.
+    /// Whether this member holds a copy of the shard.
     pub(crate) mine: bool,
     pub(crate) primary: Holder,
     /// `host:port` of the primary, if the ring knows it.
     pub(crate) endpoint: Option<String>,
 }
 
-/// An address that clients are told of.
+/// An address that is advertised to clients.
 #[derive(Debug)]
 pub(crate) struct Told<'a> {
-    /// Who is there; none at a place that no member has now. Its address leads to the primary.
+    /// The member at this address. `None` for an unassigned stable address, which leads to the primary.
     pub(crate) member: Option<MemberId>,
     pub(crate) id: String,
     pub(crate) ip: &'a str,
-    /// What a client over TLS looks for in the certificate.
+    /// The name that a TLS client checks against the certificate.
     pub(crate) name: Option<String>,
     pub(crate) port: u16,
     pub(crate) peer_port: u16,
 }
 
 impl Told<'_> {
-    /// The host by which a client is to reach it.
+    /// The host that a client should connect to.
     pub(crate) fn host(&self) -> &str {
         self.name.as_deref().unwrap_or(self.ip)
     }
 }
 
-/// A bit for each slot, set a word at a time: every serving thread does this with each new ring, while clients wait.
+/// Builds a bitmap of slots a word at a time, because every serving thread does this for each new ring while clients
+/// wait.
 fn bits_of(ranges: &[SlotRange]) -> Vec<u64> {
     let mut words = vec![0; usize::from(SLOT_COUNT) / 64];
     for range in ranges {
@@ -117,8 +119,8 @@ impl Topology {
         self.ring.shard_of_member(self.me)
     }
 
-    /// Members of a shard that clients are told of: its primary and the replicas in sync, if the ring knows where they listen. Some clients
-    /// read from every replica that is named, whatever is said of its state.
+    /// The members of a shard that are advertised to clients: its primary and in-sync replicas, if the ring knows their
+    /// addresses. Some clients read from every listed replica, whatever its reported state.
     pub(crate) fn listed_members(&self, shard: ShardId) -> impl Iterator<Item = (MemberId, &Member)> {
         self.ring.members_of(shard).filter(|(id, member)| self.is_listed(*id, member))
     }
@@ -127,7 +129,8 @@ impl Topology {
         member.present.is_some() && self.ring.is_offered(id)
     }
 
-    /// Where clients reach a member. A client over TLS, for which `tls` is there, is told of a name that the certificate has.
+    /// The address to advertise for a member. For a TLS client (`tls` is set), it includes a name that the certificate
+    /// covers.
     pub(crate) fn told_of(&self, member: MemberId, tls: Option<&Tls>) -> Option<Told<'_>> {
         let own = &self.ring.members.get(&member)?.present.as_ref()?.address;
         let id = self.node_id(member);
@@ -145,7 +148,7 @@ impl Topology {
         })
     }
 
-    /// A place whose address clients may be told of.
+    /// A stable address, if it can be advertised to this client.
     fn told_at(&self, shard: ShardId, place: Place, tls: Option<&Tls>) -> Option<Told<'_>> {
         let places = &self.ring.places;
         let ip = places.of_shard(shard).get(usize::from(place.0))?;
@@ -157,8 +160,8 @@ impl Topology {
         Some(Told { member: None, id, ip, name, port: places.addresses.port, peer_port: 0 })
     }
 
-    /// Every address of a shard that clients are told of: those of [`Topology::listed_members`], and then those of places that no member has now.
-    /// Lettuce takes no redirection to an address that it was not told of before.
+    /// All advertised addresses of a shard: those of [`Topology::listed_members`], then the unassigned stable
+    /// addresses. Lettuce does not follow a redirect to an address that was not advertised before.
     pub(crate) fn told(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<Told<'_>> {
         let members: Vec<(MemberId, Option<Place>)> =
             self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
@@ -168,7 +171,7 @@ impl Topology {
         members.iter().filter_map(|(id, _)| self.told_of(*id, tls)).chain(free).collect()
     }
 
-    /// `host:port` by which a client over TLS is to reach a member, if the ring knows it.
+    /// The `host:port` at which a TLS client should reach a member, if the ring knows it.
     pub(crate) fn endpoint_over(&self, tls: &Tls, member: MemberId) -> Option<String> {
         self.told_of(member, Some(tls)).map(|told| format!("{}:{}", told.host(), told.port))
     }
@@ -181,8 +184,8 @@ impl Topology {
         self.ring.members.get(&self.me).is_some_and(|member| !member.is_active())
     }
 
-    /// A member's name in cluster replies: 40 hexadecimal digits, the same for as long as the member lives. The serial comes first,
-    /// since tools shorten these names to their beginning.
+    /// A member's node id in cluster replies: 40 hexadecimal digits that never change. The member's number comes first,
+    /// because tools abbreviate ids to a prefix.
     pub(crate) fn node_id(&self, member: MemberId) -> String {
         format!("{:08x}{}", member.0, self.ring.cluster)
     }
@@ -191,7 +194,7 @@ impl Topology {
         format!("{:08x}{}", u32::from(shard.0) | 0x8000_0000, self.ring.cluster)
     }
 
-    /// What clients know of the ring: for each shard its primary, all members that they are told of, and its slots.
+    /// The part of the ring that clients see: for each shard its primary, its advertised members, and its slots.
     pub(crate) fn roles(&self) -> Vec<(MemberId, Vec<MemberId>, Vec<SlotRange>)> {
         let mut listed: BTreeMap<Option<ShardId>, Vec<MemberId>> = BTreeMap::new();
         for (id, member) in self.ring.members.iter().filter(|(id, member)| self.is_listed(**id, member)) {
@@ -206,7 +209,8 @@ impl Topology {
     }
 }
 
-/// The ids of free places begin with this, where those of members have their serial. No ring gives out so many.
+/// The node ids of unassigned stable addresses start with this, where members' ids have their number. No member number
+/// gets this high.
 const PLACE_IDS: u16 = 0xf000;
 
 /// Where clients without TLS reach a member, if the ring knows it.
@@ -216,15 +220,15 @@ fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
     Some(at_place.unwrap_or((&own.host, own.client_port)))
 }
 
-/// One thread's handle on the newest ring. Asking costs an atomic load while the ring stays the same.
+/// One thread's handle to the newest ring. A lookup costs one atomic load while the ring is unchanged.
 ///
-/// A process that restarts begins with the ring of its last snapshot, whose members may be gone for hours: nobody is sent
-/// to them. What it knows is of use once it names this very process.
+/// A restarted process begins with the ring from its last snapshot, whose members may have been gone for hours, so
+/// clients must not be redirected to them. A ring is used only once it names this very process.
 #[derive(Debug)]
 pub(crate) struct Rings {
     me: Holder,
     followed: RefCell<Followed>,
-    /// What the ring said when it was last asked. Once it has said no, it never says yes again.
+    /// The last result of `is_restoring`. Once false, it stays false.
     restoring: Cell<Option<bool>>,
 }
 
@@ -245,17 +249,18 @@ impl Rings {
         }
     }
 
-    /// What was published last before this call; none before the first ring that names this process.
+    /// The latest published ring. `None` until a ring names this process.
     pub(crate) fn newest(&self) -> Option<Rc<Topology>> {
         self.followed.borrow_mut().newest(self.me).cloned()
     }
 
-    /// Whether this member holds a copy of a slot's shard, by the newest ring.
+    /// Whether this member holds a copy of a slot's shard, according to the newest ring.
     pub(crate) fn is_mine(&self, slot: Slot) -> bool {
         self.followed.borrow_mut().newest(self.me).is_some_and(|topology| topology.is_mine(slot))
     }
 
-    /// Whether the cluster waits for the data of a backup. To be asked after the gate, which is never ahead of the ring.
+    /// Whether the cluster is waiting for data from a backup. Call this after checking the gate, which is never ahead
+    /// of the ring.
     #[inline]
     pub(crate) fn is_restoring(&self) -> bool {
         self.restoring.get() != Some(false) && self.ask_if_restoring()
@@ -283,7 +288,7 @@ impl Rings {
 impl Followed {
     fn newest(&mut self, me: Holder) -> Option<&Rc<Topology>> {
         let Self { rings, is_current, newest } = self;
-        // An error means that the publisher has ended: what it said last holds.
+        // An error means that the publisher is gone, so its last ring stays valid.
         if rings.has_changed().unwrap_or(newest.is_none()) {
             let ring = rings.borrow_and_update().clone();
             let names_me = |ring: &Arc<Ring>| ring.members.get(&me.member).and_then(Member::boot) == Some(me.boot);
@@ -300,7 +305,7 @@ pub(crate) async fn ring_changes(rings: &mut Option<watch::Receiver<Option<Arc<R
         None => std::future::pending().await,
     };
     if ended {
-        // The last ring stays in force.
+        // The last ring remains valid.
         *rings = None;
     }
 }

@@ -1,7 +1,7 @@
 //! Client tracking: which connection may have cached which key, so that it gets an invalidation when the key changes.
 //!
-//! The table is at the member that the client reached, also when other members execute its requests (ADR 0025). A key
-//! is noted before it is read, so a concurrent change causes one invalidation too many instead of one too few.
+//! The table is on the member that the client connected to, even when other members execute its requests (ADR 0025). A
+//! key is recorded before it is read, so a concurrent change causes an extra invalidation instead of a missed one.
 
 mod delivery;
 
@@ -17,7 +17,7 @@ use ringmaster_runtime::feed::Namespace;
 
 use super::registry::{Client, Registry};
 
-/// From this many readers of a key on, those that no longer track are removed.
+/// Once a key has this many readers, those that no longer use tracking are removed.
 const READERS_SWEPT_MIN: usize = 16;
 
 /// The options of CLIENT TRACKING.
@@ -30,11 +30,12 @@ pub(crate) struct Options {
     pub(crate) no_loop: bool,
 }
 
-/// Clients that hear of the same changes. As in Valkey, tracking ignores the number of a key's database.
+/// A group of clients that receive the same invalidations. As in Valkey, tracking ignores a key's database number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Audience {
     pub(crate) namespace: Namespace,
-    /// Clients of the proxy port hear all primaries. The others hear this member, also while it is a replica.
+    /// Clients of the proxy port get invalidations from all primaries. The others get them from this member, even while
+    /// it is a replica.
     pub(crate) is_proxied: bool,
 }
 
@@ -45,9 +46,9 @@ pub(crate) struct Tracker {
     pub(crate) registry: Arc<Registry>,
     pub(crate) audience: Audience,
     pub(crate) options: Options,
-    /// The id that marks its own changes.
+    /// The id that marks this connection's own changes, for NOLOOP.
     pub(crate) writer: u64,
-    /// With BCAST. The empty prefix stands for all keys.
+    /// The BCAST prefixes. The empty prefix matches all keys.
     pub(crate) prefixes: BTreeSet<Box<[u8]>>,
 }
 
@@ -74,7 +75,7 @@ pub(crate) struct Tracking {
     /// Some client tracks this member's keys, here or through another member.
     pub(super) is_active: AtomicBool,
     tables: Mutex<BTreeMap<Audience, Table>>,
-    /// Followed also while nobody tracks, so that the first client hears of no earlier slot migration.
+    /// Updated even while no client uses tracking, so that the first one is not notified of an earlier slot migration.
     were_served: Mutex<ServedSlots>,
     /// 0 for no limit.
     keys_max: AtomicUsize,
@@ -131,7 +132,7 @@ impl Tracking {
         }
     }
 
-    /// A connection is about to read a key.
+    /// Records that a connection is about to read a key.
     pub(crate) fn note(&self, audience: Audience, client: u64, key: &[u8]) {
         let mut tables = self.tables.lock();
         let table = tables.entry(audience).or_default();
@@ -145,26 +146,26 @@ impl Tracking {
         self.evict(&mut tables);
     }
 
-    /// Invalidates a key for one connection, whether it was noted or not.
+    /// Invalidates a key for one connection, whether or not it was recorded as a reader.
     pub(crate) fn tell_reader(&self, audience: Audience, client: u64, key: &[u8]) {
         if let Some(tracker) = self.tables.lock().get(&audience).and_then(|table| table.readers.get(&client)) {
             tracker.invalidate(key, None);
         }
     }
 
-    /// Invalidates a key for one connection, if that has read it.
+    /// Invalidates a key for one connection, if that connection has read it.
     pub(crate) fn forget_read(&self, audience: Audience, client: u64, key: &[u8]) {
         if let Some(table) = self.tables.lock().get_mut(&audience) {
             table.invalidate(key, |tracker| tracker.client.id != client);
         }
     }
 
-    /// `writer` has changed a key.
+    /// Sends the invalidations for a key that `writer` has changed.
     pub(crate) fn changed(&self, audience: Audience, key: &[u8], writer: u64) {
         let mut tables = self.tables.lock();
         let Some(table) = tables.get_mut(&audience) else { return };
         let is_own = |tracker: &Tracker| tracker.options.no_loop && tracker.writer == writer;
-        // The writer stays a reader: it may have read the key again before the event of its own change came.
+        // Keep the writer as a reader: it may have read the key again before the event for its own change arrived.
         table.invalidate(key, is_own);
         for tracker in table.broadcasts.values().filter(|tracker| !is_own(tracker)) {
             if let Some(prefix) = tracker.prefixes.iter().position(|prefix| key.starts_with(prefix)) {
@@ -173,7 +174,7 @@ impl Tracking {
         }
     }
 
-    /// Has the selected clients drop their whole caches.
+    /// Tells the selected clients to drop their whole caches.
     pub(crate) fn flush(&self, select: impl Fn(Audience) -> bool) {
         let mut freed_after_unlocking = Vec::new();
         for (_, table) in self.tables.lock().iter_mut().filter(|(audience, _)| select(**audience)) {
@@ -183,13 +184,13 @@ impl Tracking {
         }
     }
 
-    /// The audiences that hear only this member.
+    /// The audiences that get invalidations only from this member.
     pub(crate) fn direct_audiences(&self) -> Vec<Audience> {
         self.tables.lock().keys().copied().filter(|audience| !audience.is_proxied).collect()
     }
 
-    /// Invalidates keys whose slots have left this shard. Checks `count` keys behind `after`, and returns the last one
-    /// if there may be more.
+    /// Invalidates keys whose slots have left this shard. Checks the next `count` keys after `after`, and returns the
+    /// last one if there may be more.
     pub(crate) fn forget_moved(
         &self,
         audience: Audience,
@@ -205,7 +206,7 @@ impl Tracking {
         checked.into_iter().nth(count.saturating_sub(1))
     }
 
-    /// If a slot has left this shard, direct BCAST clients get a flush, since nobody knows which keys they cache.
+    /// If a slot has left this shard, direct BCAST clients get a flush, because the keys that they cache are unknown.
     pub(crate) fn note_slots(&self, slots: &SlotStates) {
         if self.were_served.lock().follow(slots) {
             let tables = self.tables.lock();
@@ -214,7 +215,8 @@ impl Tracking {
         }
     }
 
-    /// Enforces the limit at the cost of the largest table, so that one bucket cannot empty its neighbours' caches.
+    /// Enforces the key limit by evicting from the largest table, so that one bucket cannot empty other tenants'
+    /// caches.
     fn evict(&self, tables: &mut BTreeMap<Audience, Table>) {
         let keys_max @ 1.. = self.keys_max() else { return };
         for _ in keys_max..tables.values().map(|table| table.keys.len()).sum() {

@@ -1,6 +1,7 @@
 //! Traffic by slot and by key, for `CLUSTER SLOT-STATS` and `ringmaster top`.
 //!
-//! Nothing is counted or allocated until the setting is enabled or a sample begins. Until then a command costs one load.
+//! Nothing is counted or allocated until the setting is enabled or a sample begins. Until then a command costs one
+//! atomic load.
 
 mod tally;
 
@@ -76,7 +77,7 @@ impl Traffic {
         self.reset_where(|_| true);
     }
 
-    /// A slot that comes back starts at zero.
+    /// Resets the slots that this shard does not serve, so that a slot that returns starts at zero.
     pub(crate) fn reset_foreign(&self, states: &SlotStates) {
         self.reset_where(|slot| states.of(slot) == SlotState::Elsewhere);
     }
@@ -94,7 +95,7 @@ impl Traffic {
             bytes_in.fetch_add(request_bytes as u64, Relaxed);
             bytes_out.fetch_add(reply_bytes as u64, Relaxed);
         }
-        // Sharded channels have slots, but are no keys.
+        // Shard channels have slots, but are not keys.
         if observers & !SLOT_STATS == 0 || spec.group == Group::PubSub {
             return;
         }

@@ -1,8 +1,9 @@
-//! How CLIENT UNBLOCK reaches a client that waits for data.
+//! Lets CLIENT UNBLOCK interrupt a client that is blocked on data.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Whether a client waits for data, and what CLIENT UNBLOCK wishes of it. Its connection begins and ends the wait; others wish.
+/// Whether a client is blocked on data, and any pending CLIENT UNBLOCK request. Only the client's own connection begins
+/// and ends the wait. Other connections can only request its end.
 #[derive(Debug, Default)]
 pub(crate) struct Block(AtomicU8);
 
@@ -30,7 +31,7 @@ impl Block {
         self.0.load(Ordering::Acquire) != Self::NONE
     }
 
-    /// Wishes for the end of a wait. Says whether there is one that nobody wished to end before.
+    /// Requests the end of the wait. Returns whether the client was blocked and had no earlier request.
     pub(crate) fn unblock(&self, wish: Wish) -> bool {
         let wish = if wish == Wish::Timeout { Self::TIMEOUT } else { Self::ERROR };
         self.0.compare_exchange(Self::WAITS, wish, Ordering::AcqRel, Ordering::Relaxed).is_ok()

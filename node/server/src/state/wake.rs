@@ -1,10 +1,10 @@
-//! How connections that wait for the gate learn that it has changed.
+//! Wakes the connections that wait for the gate when it changes.
 //!
-//! Owns the way from the control threads, which publish the gate, to the connections that wait for it: [`WakeHub::wake`] wakes the
-//! serving threads that have waiting connections, and no other; there, [`Waiters`] wakes those connections whose answer is due.
+//! The control threads publish the gate and call [`WakeHub::wake`], which wakes only the serving threads that have
+//! waiting connections. On each of those, [`Waiters`] wakes the connections whose wait is over.
 //!
-//! No change is missed: a connection first notes that it waits and then looks at the gate once more; whoever publishes first
-//! changes the gate and then looks who waits. Of the two, at least one sees the other.
+//! No change is missed: a connection first registers as waiting and then rechecks the gate, while a publisher first
+//! changes the gate and then checks for waiters. At least one of the two sees the other.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,14 +17,14 @@ use tokio::sync::Notify;
 
 use super::registry::Client;
 
-/// The serving threads, as those see them who publish the gate.
+/// The handle through which publishers of the gate wake the serving threads.
 #[derive(Debug, Default)]
 pub(crate) struct WakeHub {
-    /// None before the serving threads begin.
+    /// Unset until the serving threads start.
     threads: OnceLock<Vec<Arc<ThreadBell>>>,
 }
 
-/// One serving thread's bell.
+/// The wakeup signal of one serving thread.
 #[derive(Debug, Default)]
 pub(crate) struct ThreadBell {
     has_waiters: AtomicBool,
@@ -32,12 +32,12 @@ pub(crate) struct ThreadBell {
 }
 
 impl WakeHub {
-    /// The bells of that many serving threads, made at the first call.
+    /// The signals for `threads` serving threads, created on the first call.
     pub(crate) fn bells(&self, threads: usize) -> &[Arc<ThreadBell>] {
         self.threads.get_or_init(|| (0..threads).map(|_| Arc::default()).collect())
     }
 
-    /// To be called after the gate was published. Costs a load a thread where nobody waits.
+    /// Call this after publishing the gate. Costs one atomic load for each thread without waiters.
     pub(crate) fn wake(&self) {
         fence(Ordering::SeqCst);
         for thread in self.threads.get().into_iter().flatten() {
@@ -55,12 +55,12 @@ pub(crate) struct Waiters {
     waiting: RefCell<Vec<Rc<Waiter>>>,
 }
 
-/// One connection's part in waiting.
+/// One connection's wait state.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     client: Arc<Client>,
     until: Cell<Until>,
-    /// Since when its oldest write has waited, if that is what waits.
+    /// When the connection's oldest write began waiting, if it waits for a write.
     write_since: Cell<Option<Mono>>,
     listed: Cell<bool>,
 }
@@ -68,11 +68,11 @@ pub(crate) struct Waiter {
 /// What a connection waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Until {
-    /// Nothing: it is awake, or waits for its socket alone.
+    /// Nothing: the connection is running, or waits only for its socket.
     Awake,
-    /// For the gate to say of its oldest held reply anything but "wait".
+    /// The gate's answer for its oldest held reply becomes anything but `Wait`.
     Answered(Ticket, Seq),
-    /// For any change.
+    /// Any change of the gate.
     Changed,
 }
 
@@ -86,7 +86,7 @@ impl Waiter {
         !matches!(self.until.get(), Until::Awake)
     }
 
-    /// It waits no longer.
+    /// Ends the wait.
     pub(crate) fn stop(&self) {
         self.until.set(Until::Awake);
     }
@@ -97,7 +97,7 @@ impl Waiters {
         Self { bell, waiting: RefCell::new(Vec::new()) }
     }
 
-    /// Notes that a connection waits from now on. It must look at the gate once more before it sleeps.
+    /// Registers a connection as waiting. It must recheck the gate before it sleeps.
     pub(crate) fn wait(&self, waiter: &Rc<Waiter>, until: Until, write_since: Option<Mono>) {
         waiter.until.set(until);
         waiter.write_since.set(write_since);
@@ -108,13 +108,13 @@ impl Waiters {
         fence(Ordering::SeqCst);
     }
 
-    /// Since when the oldest write has waited; none if no write waits.
+    /// When the oldest waiting write began. `None` if no write is waiting.
     pub(crate) fn oldest_write(&self) -> Option<Mono> {
         let waiting = self.waiting.borrow();
         waiting.iter().filter(|waiter| waiter.is_waiting()).filter_map(|waiter| waiter.write_since.get()).min()
     }
 
-    /// Hands the bell's ringing on to the connections, for as long as the thread lives.
+    /// Passes this thread's wakeups on to its connections, for as long as the thread lives.
     pub(crate) async fn listen(&self, gate: &Gate, now: impl Fn() -> Mono) {
         loop {
             self.bell.rung.notified().await;
@@ -122,7 +122,7 @@ impl Waiters {
         }
     }
 
-    /// Wakes the connections whose wait is over, and forgets those that wait no more.
+    /// Wakes the connections whose wait is over, and removes those that are no longer waiting.
     fn look(&self, gate: &Gate, now: Mono) {
         let mut waiting = self.waiting.borrow_mut();
         let look = gate.look(now);

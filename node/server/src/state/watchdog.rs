@@ -1,27 +1,28 @@
-//! Notices a serving thread that does not come back from a command.
+//! Detects a serving thread that is stuck in a command.
 //!
-//! Nobody can stop a function of C that a script calls, such as a pattern that tries every way to match. Its thread serves nobody
-//! meanwhile, and so does its share of the new connections; the leases, on a thread of their own, know nothing of that.
+//! A C function that a script calls cannot be interrupted, for example a pattern match that backtracks endlessly.
+//! Meanwhile the thread serves neither its connections nor its share of new ones. Leases are renewed on another thread,
+//! so they do not reveal the problem.
 
 use super::Shared;
 
-/// Looks at the threads again and again.
+/// Polls the serving threads' heartbeats.
 #[derive(Debug)]
 pub struct Watchdog {
-    /// For each thread its pulse at the last look, and how many looks have found the same.
+    /// For each thread, its heartbeat at the last poll, and for how many polls it has been unchanged.
     seen: Vec<(u64, u32)>,
     looks_max: u32,
 }
 
 impl Watchdog {
-    /// A thread is stuck that has the same pulse at more than so many looks. What counts are looks and not time: where the whole process did not
-    /// run, there were none. A pulse comes every second.
+    /// A thread is stuck if its heartbeat is unchanged for more than `polls_max` polls. Polls are counted instead of
+    /// time, so a pause of the whole process does not count. The heartbeat advances every second.
     #[must_use]
     pub fn new(looks_max: u32) -> Self {
         Self { seen: Vec::new(), looks_max }
     }
 
-    /// One look. Says whether a thread is stuck.
+    /// Polls once. Returns whether any thread is stuck.
     pub fn is_any_stuck(&mut self, shared: &Shared) -> bool {
         let now: Vec<u64> = shared.stats.pulses().collect();
         self.seen.resize(now.len(), (0, 0));

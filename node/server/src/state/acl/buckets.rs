@@ -1,4 +1,4 @@
-//! The users of buckets: what they may do. Whatever is not listed here they may not, also commands that a later version brings.
+//! The permissions of bucket users. Everything not listed here is denied, including commands added in later versions.
 
 use std::sync::{Arc, LazyLock};
 
@@ -10,7 +10,7 @@ use super::sources::UsersByName;
 use super::user::User;
 use crate::state::pubsub::has_shared_channels;
 
-/// Each of these reads or changes the bucket's databases alone, or the connection itself, or tells where slots are.
+/// Each of these commands affects only the bucket's databases or the connection itself, or reports the slot map.
 const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
     clusterscan copy dbsize del dump exists expire expireat expiretime flushall flushdb flushtag keys memory|usage move object persist pexpire pexpireat \
     pexpiretime pttl randomkey rename renamenx restore restore-asking scan touch ttl type unlink \
@@ -22,7 +22,7 @@ const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperl
     client|setinfo client|setname \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots";
 
-/// These need all members to keep buckets' channels and events apart.
+/// These rules are safe only once all members isolate each bucket's channels and events.
 const EVENT_RULES: &str = "allchannels +pubsub +config|get +config|set \
     +client|caching +client|getredir +client|tracking +client|trackinginfo";
 
@@ -39,7 +39,7 @@ static PERMITTED: LazyLock<Selector> = LazyLock::new(|| {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OwnBucket {
     pub(crate) db: Database,
-    /// Its name, a zero byte and its UID.
+    /// The bucket's name, a zero byte and its UID.
     pub(super) full_name: Vec<u8>,
     pub(crate) id: BucketId,
 }

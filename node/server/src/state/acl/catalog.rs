@@ -1,4 +1,4 @@
-//! Numbers for all commands and subcommands, and sets of them.
+//! Numeric ids for all commands and subcommands, and bit sets of them.
 
 use std::sync::LazyLock;
 
@@ -14,10 +14,10 @@ struct Entry {
     subcommand: Option<&'static str>,
 }
 
-/// Commands in the order of the table, each with its subcommands behind it.
+/// The commands in the order of the command table, each followed by its subcommands.
 struct Catalog {
     entries: Vec<Entry>,
-    /// By row of the table.
+    /// The id for each row of the command table.
     of_rows: Vec<CommandId>,
 }
 
@@ -35,7 +35,7 @@ static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
     catalog
 });
 
-/// Which row of the table a command is. All specifications lie in one array, so their addresses tell.
+/// The command's row in the table. All specs are in one array, so the row follows from the address.
 fn row_of(spec: &'static CommandSpec) -> usize {
     let first = commands().next().map_or(0, |first| std::ptr::from_ref(first).addr());
     std::ptr::from_ref(spec).addr().saturating_sub(first) / size_of::<CommandSpec>()
@@ -56,7 +56,7 @@ impl CommandId {
         std::iter::once(self).chain(self.subcommands())
     }
 
-    /// What a request asks for: the subcommand, where it is known.
+    /// The id of a request's subcommand if that is known, otherwise of its command.
     #[inline]
     pub(crate) fn of_request(spec: &'static CommandSpec, args: &[&[u8]]) -> Self {
         let command = Self::of_command(spec);
@@ -71,7 +71,7 @@ impl CommandId {
         CATALOG.of_rows.get(row_of(spec)).copied().unwrap_or(Self(u16::MAX))
     }
 
-    /// `get` or `config|get`, in any case.
+    /// Looks up a name such as `get` or `config|get`, ignoring case.
     pub(crate) fn find(name: &str) -> Option<Self> {
         let Some((container, subcommand)) = name.split_once('|') else {
             return lookup(name.as_bytes()).map(Self::of_command);
@@ -84,7 +84,7 @@ impl CommandId {
         CATALOG.entries.get(usize::from(self.0)).and_then(|entry| entry.subcommand)
     }
 
-    /// None for a subcommand.
+    /// Empty for a subcommand.
     pub(crate) fn subcommands(self) -> impl Iterator<Item = Self> {
         let behind = self.0.saturating_add(1)..u16::try_from(CATALOG.entries.len()).unwrap_or(u16::MAX);
         let is_command = self.subcommand().is_none();
@@ -95,7 +95,7 @@ impl CommandId {
         self.subcommands().next().is_some()
     }
 
-    /// As rules and errors name it.
+    /// The name used in rules and error messages.
     pub(crate) fn name(self) -> &'static str {
         CATALOG.entries.get(usize::from(self.0)).map_or("", |entry| &entry.name)
     }
@@ -137,7 +137,7 @@ impl CommandSet {
         }
     }
 
-    /// A command with all its subcommands, or a subcommand.
+    /// Sets a command and all its subcommands, or a single subcommand.
     pub(super) fn set_all_of(&mut self, id: CommandId, on: bool) {
         self.set(id, on);
         id.subcommands().for_each(|id| self.set(id, on));

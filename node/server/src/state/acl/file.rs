@@ -1,7 +1,8 @@
-//! The files that users come from: the ACL file, and the passwords of the default user.
+//! Loads users from files: the ACL file, and the default user's password file.
 //!
-//! Owns the thread that reads and writes them: serving threads touch no disk, so ACL LOAD and ACL SAVE are [`AclFileRequest`]s for it. The files are
-//! read again every few seconds: a changed Secret counts at all members at about the same time, not at each one's next start.
+//! A dedicated thread reads and writes them. Serving threads never touch the disk, so ACL LOAD and ACL SAVE send it an
+//! [`AclFileRequest`]. The files are reread every few seconds, so a changed Secret takes effect on all members at about
+//! the same time, without a restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,12 +20,12 @@ use crate::state::Shared;
 
 const READ_EVERY: Duration = Duration::from_secs(5);
 
-/// Why the users stay what they were.
+/// Why the users could not be loaded or saved. They remain unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum UserFileError {
     #[error("Error loading ACLs, opening file '{path}': {error}")]
     Unreadable { path: String, error: io::Error },
-    /// All that is wrong, each with the file and its line.
+    /// All errors, each with its file and line.
     #[error("{0} WARNING: ACL errors detected, no change to the previously active ACL rules was performed")]
     Wrong(String),
     #[error("{path} holds no password")]
@@ -33,7 +34,7 @@ pub enum UserFileError {
     Unwritable(io::Error),
 }
 
-/// Where users come from, if from anywhere.
+/// The optional files that users are loaded from.
 #[derive(Debug, Default)]
 pub struct UserFiles {
     acl: Option<Watched>,
@@ -43,11 +44,11 @@ pub struct UserFiles {
 #[derive(Debug)]
 struct Watched {
     path: PathBuf,
-    /// What was last read and taken.
+    /// The content that was last read and applied.
     text: Option<Vec<u8>>,
 }
 
-/// Something that a client wants done with the ACL file.
+/// A client's request to load or save the ACL file.
 #[derive(Debug)]
 pub(crate) struct AclFileRequest {
     pub(crate) kind: AclFileAction,
@@ -65,24 +66,25 @@ impl AclFileRequest {
         Self { kind, outcome: Mutex::default() }
     }
 
-    /// None while it is not done.
+    /// `None` until the request has completed.
     pub(crate) fn take_outcome(&self) -> Option<Result<(), UserFileError>> {
         self.outcome.lock().take()
     }
 }
 
 impl UserFiles {
-    /// `acl` has lines as ACL LIST shows them; `passwords` one password a line, which are those of the default user, whatever `acl` says of it.
+    /// `acl` has lines in the format of ACL LIST. `passwords` has one password per line for the default user, and
+    /// overrides that user's passwords in `acl`.
     #[must_use]
     pub fn new(acl: Option<PathBuf>, passwords: Option<PathBuf>) -> Self {
         let watched = |path| Watched { path, text: None };
         Self { acl: acl.map(watched), passwords: passwords.map(watched) }
     }
 
-    /// Reads what has changed, and says whether anything has.
+    /// Applies the files that have changed. Returns whether any had.
     ///
     /// # Errors
-    /// A file cannot be read or says nothing useful: the users stay.
+    /// A file is unreadable or invalid. The users remain unchanged.
     pub fn read_into(&mut self, acl: &Acl) -> Result<bool, UserFileError> {
         let users = self.acl.as_ref().map(Watched::read).transpose()?;
         let passwords = self.passwords.as_ref().map(Watched::read).transpose()?;
@@ -98,7 +100,7 @@ impl UserFiles {
         };
         let new_users = match (&users, &self.acl) {
             (Some(text), Some(file)) if new_users => Some(parse_users(text, &file.path)?),
-            // The users that were added since stay.
+            // The ACL file is unchanged, so keep the users that were added since it was read.
             _ => None,
         };
         acl.change(|sources| {
@@ -113,10 +115,10 @@ impl UserFiles {
         Ok(true)
     }
 
-    /// Has a thread keep the users up to date, and run clients' errands, for as long as anybody is served.
+    /// Starts the thread that reloads the files and handles clients' requests. It runs until `shared` is dropped.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// The thread cannot be spawned.
     pub fn keep(mut self, shared: Arc<Shared>) -> io::Result<()> {
         let (order, orders) = channel();
         if self.acl.is_some() {
@@ -147,7 +149,7 @@ impl UserFiles {
                     continue;
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                // Nobody gives orders where there is no ACL file.
+                // Without an ACL file there is no sender.
                 Err(RecvTimeoutError::Disconnected) => std::thread::sleep(READ_EVERY),
             }
             match self.read_into(shared.acl()) {
@@ -161,7 +163,7 @@ impl UserFiles {
         }
     }
 
-    /// Takes the users from the file, whatever has become of them here.
+    /// Reloads the users from the file, discarding local changes.
     fn load(&mut self, acl: &Acl) -> Result<(), UserFileError> {
         if let Some(file) = &mut self.acl {
             file.text = None;
@@ -169,7 +171,7 @@ impl UserFiles {
         self.read_into(acl).map(drop)
     }
 
-    /// Writes all users to the file, which is exchanged as a whole.
+    /// Writes all users to the file, replacing it atomically.
     fn save(&mut self, acl: &Acl) -> Result<(), UserFileError> {
         let Some(file) = &mut self.acl else { return Ok(()) };
         let mut text = acl.describe().join(&b'\n');
@@ -205,7 +207,7 @@ fn write_anew(path: &Path, text: &[u8]) -> io::Result<()> {
         file.sync_all()
     });
     written.and_then(|()| std::fs::rename(&next, path)).inspect_err(|_| {
-        // Best effort: it was never read by anybody.
+        // Best effort: nothing reads the temporary file.
         let _ = std::fs::remove_file(&next);
     })
 }
@@ -214,13 +216,14 @@ fn parse_passwords(text: &[u8], path: &Path) -> Result<Vec<PasswordDigest>, User
     let lines = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     let digests: Vec<_> = lines.filter(|line| !line.is_empty()).map(digest).collect();
     if digests.is_empty() {
-        // An emptied file opens nothing.
+        // An emptied file must not turn authentication off.
         return Err(UserFileError::NoPassword { path: path.display().to_string() });
     }
     Ok(digests)
 }
 
-/// Lines `user NAME rule…`, in any order; empty ones do not count. A default user that is not named may do everything.
+/// Parses lines of the form `user NAME rule…`, in any order, and skips empty ones. If the default user is not listed,
+/// it has all permissions.
 fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>, UserFileError> {
     let mut users = BTreeMap::new();
     let mut wrong = Vec::new();

@@ -1,13 +1,13 @@
-//! What was refused lately: ACL LOG.
+//! The log of recent refusals, for ACL LOG.
 
 use std::collections::VecDeque;
 
 const LEN_MAX_DEFAULT: usize = 128;
-/// Only so many of the newest entries are compared with a new one, so that a long log makes no refusal slow.
+/// A new entry is compared with at most this many of the newest ones, so that a long log does not slow refusals down.
 const COMPARED_MAX: usize = 128;
-/// What is refused again within so long is counted, not listed again.
+/// A refusal that repeats within this time increments the existing entry's count.
 const SAME_WITHIN_MS: u64 = 60_000;
-/// Longer texts of an entry are cut: clients choose them, and no memory limit counts the log.
+/// Longer strings in an entry are truncated, because clients choose them and no memory limit covers the log.
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Where a request came from.
@@ -28,7 +28,7 @@ impl Context {
     }
 }
 
-/// One refusal, or several that were alike.
+/// One refusal, or several identical ones.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) count: u64,
@@ -57,7 +57,7 @@ impl Default for Log {
 }
 
 impl Log {
-    /// `entry` has neither count nor id yet.
+    /// Adds an entry, and sets its count and id.
     pub(super) fn add(&mut self, mut entry: Entry) {
         for text in [&mut entry.object, &mut entry.user] {
             text.truncate(TEXT_BYTES_MAX);
@@ -89,12 +89,12 @@ impl Log {
         self.len_max
     }
 
-    /// A log that is longer gets shorter with its next entry, as in Valkey.
+    /// A longer log is truncated when the next entry is added, as in Valkey.
     pub(super) fn set_len_max(&mut self, len_max: usize) {
         self.len_max = len_max;
     }
 
-    /// The newest first.
+    /// Newest first.
     pub(super) fn newest(&self, count: usize) -> Vec<Entry> {
         self.entries.iter().take(count).cloned().collect()
     }

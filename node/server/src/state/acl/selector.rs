@@ -1,7 +1,8 @@
-//! One set of permissions: commands, keys, channels and databases. A user has one, and may have more in parentheses.
+//! An ACL selector: one set of permissions for commands, keys, channels and databases. A user has a root selector, and
+//! may have more in parentheses.
 //!
-//! Owns the rules' grammar, which is Valkey's, and their meaning. A rule is applied to what is there; the commands' rules are kept as they were
-//! given, without those that later ones make void, to be shown.
+//! Implements Valkey's rule grammar. Each rule modifies the current permissions. Command rules are also stored as
+//! given, for display, except those that later rules override.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use ringmaster_ring::Database;
 
 use super::catalog::{CommandId, CommandSet};
 
-/// Why a rule is none.
+/// Why a rule is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
     #[error("Syntax error")]
@@ -51,14 +52,14 @@ pub(crate) enum Denied {
         at: usize,
         channel: Vec<u8>,
     },
-    /// The database asked for, or the command that is about the present one.
+    /// The requested database, or the name of a command that uses the current database.
     Database {
         object: String,
     },
 }
 
 impl Denied {
-    /// The further a request comes, the more is said of why it was refused.
+    /// How far the request got through the checks. The denial that got furthest is reported.
     fn progress(&self) -> (u8, usize) {
         match self {
             Self::Database { .. } => (0, 0),
@@ -73,7 +74,7 @@ impl Denied {
     }
 }
 
-/// A request, as far as permission goes.
+/// The parts of a request that ACL checks need.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Asked<'a> {
     pub(crate) spec: &'static CommandSpec,
@@ -84,9 +85,9 @@ pub(crate) struct Asked<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Selector {
     commands: CommandSet,
-    /// Also those that are not yet known.
+    /// Includes commands that are not known yet.
     all_commands: bool,
-    /// What `commands` came from, behind +@all or -@all.
+    /// The rules that produced `commands`, after the initial +@all or -@all.
     command_rules: Vec<CommandRule>,
     /// Commands that are allowed with these first arguments.
     first_args: BTreeMap<CommandId, Vec<Box<[u8]>>>,
@@ -94,7 +95,7 @@ pub(super) struct Selector {
     keys: Vec<KeyPattern>,
     all_channels: bool,
     channels: Vec<Box<[u8]>>,
-    /// None for all.
+    /// `None` permits all databases.
     databases: Option<BTreeSet<u32>>,
 }
 
@@ -113,7 +114,7 @@ struct KeyPattern {
 }
 
 impl Selector {
-    /// It permits nothing, in any database.
+    /// A selector that permits no command, key or channel. It does not restrict databases.
     pub(super) fn nothing() -> Self {
         Self {
             commands: CommandSet::none(),
@@ -136,7 +137,7 @@ impl Selector {
         *self == Self::everything()
     }
 
-    /// Applies one rule. On an error nothing has changed.
+    /// Applies one rule. On an error nothing is changed.
     pub(super) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"allkeys" | b"~*" => (self.all_keys, self.keys) = (true, Vec::new()),
@@ -216,12 +217,13 @@ impl Selector {
         } else if !is_command_of_valkey(what) {
             self.allow_first_arg(allows, what)?;
         }
-        // A command that does not exist here can neither be allowed nor denied, but rules for Valkey name it.
+        // A Valkey command that does not exist here cannot be allowed or denied, but rules written for Valkey may name
+        // it.
         self.keep_rule(CommandRule { allows, what: what.to_owned() });
         Ok(())
     }
 
-    /// `+select|0`: the command with this first argument only.
+    /// Handles a rule such as `+select|0`, which allows the command only with this first argument.
     fn allow_first_arg(&mut self, allows: bool, what: &str) -> Result<(), RuleError> {
         let (command, first) = what.split_once('|').ok_or(RuleError::UnknownCommand)?;
         let id =
@@ -244,14 +246,15 @@ impl Selector {
         }
     }
 
-    /// Keeps a rule, in place of those that it makes void: an equal one, and for a command those about parts of it.
+    /// Stores a rule, and removes those that it overrides: rules for the same target, and for a command's subcommands
+    /// or first arguments.
     fn keep_rule(&mut self, rule: CommandRule) {
         let parts = format!("{}|", rule.what);
         self.command_rules.retain(|other| other.what != rule.what && !other.what.starts_with(&parts));
         self.command_rules.push(rule);
     }
 
-    /// Whether it permits all of a request.
+    /// Checks that this selector permits the whole request.
     pub(super) fn check(&self, asked: &Asked<'_>) -> Result<(), Denied> {
         self.check_database(asked)?;
         let Asked { spec, args, .. } = *asked;
@@ -268,7 +271,7 @@ impl Selector {
                 return Err(Denied::Key { at, key: key.to_vec() });
             }
         }
-        // From such a pattern any name can come.
+        // A key pattern, as in SORT BY, can expand to any key name.
         if let Some(pattern) = spec.unnamed_keys(args)
             && !(self.all_keys || self.keys.iter().any(|known| known.reads && *known.pattern == *b"*"))
         {
@@ -297,7 +300,8 @@ impl Selector {
             })
     }
 
-    /// Whether a channel may be heard and published to; a pattern, whether it is among the permitted ones itself.
+    /// Whether a channel may be subscribed and published to. A pattern must equal one of the permitted patterns
+    /// exactly.
     pub(super) fn permits_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.all_channels
             || self
@@ -322,7 +326,7 @@ impl Selector {
         }
     }
 
-    /// The rules that make it what it is.
+    /// The rules that would recreate this selector.
     pub(super) fn describe(&self) -> Vec<u8> {
         let mut parts = self.describe_keys();
         match &self.all_channels {
@@ -380,7 +384,7 @@ impl Selector {
     }
 }
 
-/// What follows a word, in any case.
+/// Strips `word` from the start of `text`, ignoring case.
 fn strip_word<'a>(text: &'a [u8], word: &[u8]) -> Option<&'a [u8]> {
     text.split_at_checked(word.len()).filter(|(start, _)| start.eq_ignore_ascii_case(word)).map(|(_, rest)| rest)
 }
@@ -392,7 +396,7 @@ fn parse_databases(ids: &[u8]) -> Option<BTreeSet<u32>> {
         .collect()
 }
 
-/// `R~…`, `W~…`, `RW~…`, in any case.
+/// Parses `R~…`, `W~…` or `RW~…`, ignoring the case of the letters.
 fn parse_key_pattern(text: &[u8]) -> Option<KeyPattern> {
     // Without a tilde the pattern is empty, as in Valkey.
     let mut parts = text.splitn(2, |byte| *byte == b'~');
@@ -405,12 +409,12 @@ fn parse_key_pattern(text: &[u8]) -> Option<KeyPattern> {
     Some(KeyPattern { pattern: pattern.into(), reads, writes })
 }
 
-/// Rules are separated by blanks where they are kept.
+/// Stored rules are separated by whitespace, so a pattern must not contain any.
 fn has_blank(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0)
 }
 
-/// The databases that a request names. What names none will be refused for that.
+/// The databases in a request's arguments. Invalid numbers are skipped, because the command itself rejects them.
 fn databases_named<'a>(spec: &CommandSpec, args: &'a [&'a [u8]]) -> impl Iterator<Item = u32> + use<'a> {
     let range = match spec.name {
         "select" => 1..2,

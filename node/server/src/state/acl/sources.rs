@@ -1,7 +1,7 @@
-//! Who says what of the users: the ring, which has those of all members, this member's files, and clients that change this member alone.
+//! Merges the sources of users: the ring (shared by all members), this member's files, and clients' local changes.
 //!
-//! In: what each source says. Out: the users that are in force here. The ring's come before the member's own. A member with an ACL file has the
-//! users of that file and no others.
+//! The result is this member's effective users. The ring's users take precedence over local ones. A member with an ACL
+//! file has only that file's users.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ pub(super) struct Sources {
     own: UsersByName,
     shared: BTreeMap<Vec<u8>, SharedUser>,
     has_acl_file: bool,
-    /// Those of `default`, where a file names them.
+    /// The passwords of `default`, if they come from a file.
     passwords: Option<Vec<PasswordDigest>>,
 }
 
-/// A user of the ring, and what it was read from.
+/// A parsed user from the ring, and the ring entry that it was parsed from.
 #[derive(Debug)]
 struct SharedUser {
     user: Arc<User>,
@@ -46,7 +46,8 @@ impl Sources {
         }
         for (name, SharedUser { user, from }) in &self.shared {
             let mut user = Arc::clone(user);
-            // The resource names the file, too, and has the later word.
+            // The password file applies unless the `CacheCluster` defines `default` itself. The resource also
+            // configures the file, so it takes precedence.
             if let (DEFAULT, Author::Client, Some(passwords)) = (name.as_slice(), from.author, &self.passwords) {
                 Arc::make_mut(&mut user).set_passwords(passwords.clone());
             }
@@ -63,7 +64,7 @@ impl Sources {
         self.passwords.is_some()
     }
 
-    /// Whether all members have a user as this one does: the ring has it, or it is the `default` that nobody has changed.
+    /// Whether a user is the same on all members: it is in the ring, or it is the unchanged `default`.
     pub(super) fn is_everywhere(&self, name: &[u8]) -> bool {
         let mut first = User::default_user();
         if let Some(passwords) = &self.passwords {
@@ -73,7 +74,8 @@ impl Sources {
         self.shared.contains_key(name) || is_first()
     }
 
-    /// Those that clients have made or changed here alone. Of `default` no other passwords than those of their file go further.
+    /// The users that clients created or changed on this member only. If there is a password file, `default` is
+    /// included only if it has exactly that file's passwords.
     pub(super) fn left_behind(&self) -> Vec<Arc<User>> {
         let has_passwords_of_file = |user: &User| {
             let of_file = self.passwords.as_ref().filter(|_| user.name == DEFAULT);
@@ -83,32 +85,32 @@ impl Sources {
         if self.has_acl_file { Vec::new() } else { own.cloned().collect() }
     }
 
-    /// This member alone has the user so.
+    /// Stores a user on this member only.
     pub(super) fn put_own(&mut self, user: User) {
         self.own.insert(user.name.clone(), Arc::new(user));
     }
 
-    /// Whether this member alone had such a user.
+    /// Removes a local user. Returns whether it existed.
     pub(super) fn remove_own(&mut self, name: &[u8]) -> bool {
         self.own.remove(name).is_some()
     }
 
-    /// From now on these are the passwords of `default`; without any it needs none.
+    /// Sets the passwords of `default`. With none, it needs no password.
     pub(super) fn set_passwords(&mut self, passwords: Vec<PasswordDigest>) {
         let default = self.own.entry(DEFAULT.to_vec()).or_insert_with(|| Arc::new(User::default_user()));
         Arc::make_mut(default).set_passwords(passwords.clone());
         self.passwords = Some(passwords).filter(|passwords| !passwords.is_empty());
     }
 
-    /// Takes the users of the ACL file.
+    /// Replaces the local users with those from the ACL file.
     pub(super) fn take_file(&mut self, users: UsersByName) {
         self.own = users;
         self.has_acl_file = true;
     }
 
-    /// Takes the users that all members have.
+    /// Applies the users from the ring.
     pub(super) fn take_shared(&mut self, users: &ringmaster_ring::Users) {
-        // There may be thousands, of which a change leaves most as they are.
+        // There may be thousands of users, and most are unchanged, so reuse the parsed ones.
         let mut former = std::mem::take(&mut self.shared);
         let read = |(name, user): (&String, &RingUser)| {
             let known = former.remove(name.as_bytes()).filter(|known| known.from == *user);
@@ -117,14 +119,14 @@ impl Sources {
         };
         self.shared = users.users.iter().map(read).collect();
         if !self.has_acl_file {
-            // Whom the ring took over goes with the ring's word.
+            // Drop the local copy of a user that is now in the ring, so that deleting it from the ring deletes it here.
             self.own.retain(|name, _| name == DEFAULT || !self.shared.contains_key(name));
         }
     }
 }
 
-/// A user as the ring has it. Whoever put it there has checked the rules, but may be of a later version: of commands that are unknown here nobody
-/// gets any right, and whose rules mean something else that is unknown may do nothing.
+/// Parses a user from the ring. The member that stored it checked the rules, but may run a later version. Unknown
+/// commands are not granted, and a user with any other unknown rule gets no permissions.
 fn read(name: &str, rules: &UserRules) -> User {
     let nobody = User::new(name.as_bytes());
     let Ok(rules) = split(&rules.0) else { return nobody };
@@ -133,7 +135,7 @@ fn read(name: &str, rules: &UserRules) -> User {
         if let [b'(', rules @ .., b')'] = rule.as_slice() {
             match read_selector(rules) {
                 Ok(selector) => user.selectors.push(selector),
-                // Each adds to what the user may do: without it that is less.
+                // Selectors only add permissions, so skipping one is safe.
                 Err(error) => {
                     tracing::warn!(user = name, %error, "some rights of a user of the ring do not hold here: they are those of a later version");
                 }
@@ -160,17 +162,18 @@ fn read_selector(rules: &[u8]) -> Result<Selector, RuleError> {
     Ok(selector)
 }
 
-/// Whether a rule that is not understood changes nothing here: it allows something that is unknown, or denies a command that cannot be run anyway.
+/// Whether an unknown rule can be ignored: it allows something unknown, or denies a command that cannot be run anyway.
 fn says_nothing(rule: &[u8], error: RuleError) -> bool {
     let cannot_be_run = |denied: &[u8]| {
         let command = std::str::from_utf8(denied).unwrap_or_default().split('|').next().unwrap_or_default();
-        // A first argument is denied by a word like that of a subcommand, and the command can be run with it.
+        // A rule that denies a first argument looks like one for a subcommand, but the command can be run with that
+        // argument.
         !denied.starts_with(b"@") && CommandId::find(command).is_none_or(CommandId::has_subcommands)
     };
     error == RuleError::UnknownCommand && (rule.starts_with(b"+") || rule.strip_prefix(b"-").is_some_and(cannot_be_run))
 }
 
-/// What is wrong with a user of a `CacheCluster`, if anything is.
+/// Validates a user of a `CacheCluster`, and returns the problem if there is one.
 #[must_use]
 pub fn user_problem(name: &str, rules: &str) -> Option<String> {
     let rules = match split(rules) {
@@ -192,7 +195,7 @@ fn split(rules: &str) -> Result<Vec<Vec<u8>>, Vec<u8>> {
     merge_parentheses(&words)
 }
 
-/// A user's rules as the ring keeps them, if they mean the same there.
+/// A user's name and rules as the ring stores them. `None` if they would not parse back to the same user.
 pub(super) fn as_shared(user: &User) -> Option<(String, UserRules)> {
     let name = String::from_utf8(user.name.clone()).ok()?;
     let rules = UserRules(String::from_utf8(user.rules()).ok()?);

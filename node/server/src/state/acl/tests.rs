@@ -1,4 +1,4 @@
-//! What rules make of a user, in the words of Valkey 9.1.
+//! Tests that ACL rules behave and are displayed as in Valkey 9.1.
 
 use ringmaster_engine::lookup;
 use ringmaster_ring::Database;
@@ -21,7 +21,7 @@ fn described(user: &User) -> String {
     String::from_utf8(user.describe()).unwrap().strip_prefix("user u ").unwrap().to_owned()
 }
 
-/// Why a request is refused, in short; nothing if it is not.
+/// A short description of why a request is refused. Empty if it is permitted.
 fn refused_in(user: &User, db: u8, request: &str) -> String {
     let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -70,7 +70,7 @@ fn users_are_described_by_the_rules_that_would_make_them_again() {
         ("on nopass +@all ~* (+get) reset", "off resetchannels -@all"),
         (">y <y", "off resetchannels -@all"),
         ("ON ALLKEYS", "on ~* resetchannels -@all"),
-        // Of a replica and of a module's command, as Valkey's manual makes such users.
+        // Commands for replicas and modules, as Valkey's manual uses them in such users.
         ("+psync +replconf +ping -module|load", "off resetchannels -@all +psync +replconf +ping -module|load"),
     ] {
         let made = user(rules);

@@ -1,4 +1,4 @@
-//! One user: whether and with what it may authenticate, and what it may do then.
+//! An ACL user: its credentials and permissions.
 
 use ringmaster_ring::Database;
 use sha2::{Digest, Sha256};
@@ -13,13 +13,13 @@ pub(super) type PasswordDigest = [u8; 32];
 pub(crate) struct User {
     pub(super) name: Vec<u8>,
     pub(super) on: bool,
-    /// Any password will do; the default user needs none at all.
+    /// `nopass`: any password is accepted, and the default user needs no authentication.
     pub(super) no_password: bool,
     pub(super) passwords: Vec<PasswordDigest>,
     pub(super) root: Selector,
-    /// Further ones, each of which suffices.
+    /// Additional selectors. A request is permitted if any one selector permits it.
     pub(super) selectors: Vec<Selector>,
-    /// It may use the database of this bucket alone.
+    /// Restricts the user to this bucket's databases.
     pub(super) bucket: Option<OwnBucket>,
 }
 
@@ -27,12 +27,12 @@ pub(crate) struct User {
 pub(crate) struct Shown {
     pub(crate) flags: Vec<&'static str>,
     pub(crate) passwords: Vec<String>,
-    /// Names and values, for the user's own permissions and then for each further set.
+    /// The field names and values of the root selector, then of each additional one.
     pub(crate) selectors: Vec<Vec<(&'static str, Vec<u8>)>>,
 }
 
 impl User {
-    /// One that may do nothing, which is how users begin.
+    /// A new user, without any permissions.
     pub(super) fn new(name: &[u8]) -> Self {
         Self {
             name: name.to_vec(),
@@ -45,12 +45,12 @@ impl User {
         }
     }
 
-    /// The user of connections that have not authenticated, as it is at first: it may do everything.
+    /// The initial user of unauthenticated connections, with all permissions.
     pub(super) fn default_user() -> Self {
         Self { on: true, no_password: true, root: Selector::everything(), ..Self::new(super::DEFAULT) }
     }
 
-    /// One that may do nothing and has no name.
+    /// A user without a name or permissions.
     pub(crate) fn nobody() -> Self {
         Self::new(b"")
     }
@@ -59,7 +59,8 @@ impl User {
         &self.name
     }
 
-    /// As what one member introduces it to another. That one may have another ring, in which a bucket's name is a namesake's.
+    /// The name by which members identify this user to each other. It includes a bucket's UID, because the other member
+    /// may have another version of the ring, with a different bucket of the same name.
     pub(crate) fn full_name(&self) -> &[u8] {
         self.bucket.as_ref().map_or(self.name(), |bucket| &bucket.full_name)
     }
@@ -76,20 +77,21 @@ impl User {
         self.root.permits_everything()
     }
 
-    /// Whether this password opens it. Takes the same time for every wrong one: digests are compared, and a guess cannot steer its own.
+    /// Whether the user is enabled and accepts this password. Timing reveals nothing about a wrong password: only
+    /// digests are compared, and an attacker cannot choose the digest of a guess.
     pub(super) fn admits(&self, password: &[u8]) -> bool {
         let known = self.passwords.contains(&digest(password));
         self.on && (known || self.no_password)
     }
 
-    /// Applies one rule. On an error nothing has changed.
+    /// Applies one rule. On an error nothing is changed.
     pub(crate) fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {
             b"on" => self.on = true,
             b"off" => self.on = false,
             b"nopass" => (self.no_password, self.passwords) = (true, Vec::new()),
             b"resetpass" => (self.no_password, self.passwords) = (false, Vec::new()),
-            // Dumps are always checked.
+            // RESTORE payloads are always validated.
             b"sanitize-payload" | b"skip-sanitize-payload" => {}
             b"reset" => *self = Self::new(&self.name),
             b"clearselectors" => self.selectors.clear(),
@@ -117,13 +119,13 @@ impl User {
         Ok(())
     }
 
-    /// Without any it needs none.
+    /// An empty list means that no password is needed.
     pub(super) fn set_passwords(&mut self, passwords: Vec<PasswordDigest>) {
         self.no_password = passwords.is_empty();
         self.passwords = passwords;
     }
 
-    /// Whether the same passwords open both.
+    /// Whether both users accept the same passwords.
     pub(crate) fn has_passwords_of(&self, other: &Self) -> bool {
         self.no_password == other.no_password && self.passwords == other.passwords
     }
@@ -141,7 +143,8 @@ impl User {
         Ok(())
     }
 
-    /// Whether one of its sets of permissions permits all of a request. If not, why the one that came furthest does not.
+    /// Checks that one of the user's selectors permits the whole request. The error comes from the selector whose
+    /// checks got furthest.
     pub(crate) fn check(&self, asked: &Asked<'_>) -> Result<(), Denied> {
         if self.bucket_db().is_some_and(|db| db != asked.db.with_number(0)) {
             return Err(Denied::Database { object: asked.db.number().to_string() });
@@ -159,7 +162,7 @@ impl User {
         Err(denied)
     }
 
-    /// Whether a subscription may stay.
+    /// Whether the user may be subscribed to this channel or pattern.
     pub(crate) fn may_hear(&self, channel: &[u8], is_pattern: bool) -> bool {
         std::iter::once(&self.root).chain(&self.selectors).any(|selector| selector.permits_channel(channel, is_pattern))
     }
@@ -182,12 +185,12 @@ impl User {
         }
     }
 
-    /// The line of `ACL LIST` and of the file.
+    /// The user's line in `ACL LIST` and in the ACL file.
     pub(super) fn describe(&self) -> Vec<u8> {
         [b"user ", self.name.as_slice(), b" ", &self.rules()].concat()
     }
 
-    /// The rules that make the same of a new user.
+    /// The rules that turn a new user into this one.
     pub(super) fn rules(&self) -> Vec<u8> {
         let mut line = if self.on { b"on".to_vec() } else { b"off".to_vec() };
         let mut add = |part: &[u8]| {

@@ -1,14 +1,15 @@
-//! The names that Valkey 9.1 knows, in tables: what kind of value each has, and why some do not change here.
+//! Tables of Valkey 9.1's settings: the type of each value, and why some cannot be changed here.
 //!
-//! The values are those that a server without a configuration file has, or what holds at any member. Where a value depends on the member,
-//! `config` puts another one in its place.
+//! The values are Valkey's defaults, or the ones that apply on every member. `config` substitutes the values that
+//! depend on the member.
 
 use super::Form::{self, Bytes, Integer, OneOf, Text, YesNo};
 
 const MAX: i64 = i64::MAX;
 
-/// Settings of how Valkey works inside: how it stores, expires, evicts, saves, copies, finds failures and logs. They tune what members do in
-/// their own way, and no application is wrong without them, so every valid value is taken and shown.
+/// Settings for Valkey's internals: storage, expiry, eviction, persistence, replication, failure detection and logging.
+/// Members implement these differently, and no application depends on the settings for correctness, so every valid
+/// value is accepted and shown.
 pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
     ("active-defrag-cycle-max", "25", Integer(1, 99)),
     ("active-defrag-cycle-min", "1", Integer(1, 99)),
@@ -99,7 +100,7 @@ pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
     ("zset-max-listpack-value", "64", Bytes),
 ];
 
-/// Settings that hold as they are, in groups with the reason for which another value is refused. Each is written as `name=value`.
+/// Fixed settings, written as `name=value` and grouped by the reason why other values are refused.
 pub(super) const FIXED: &[(&str, &str)] = &[
     (
         "it is chosen when a member starts",
@@ -152,7 +153,7 @@ pub(super) const FIXED: &[(&str, &str)] = &[
     ("texts are compared byte by byte", "locale-collate="),
 ];
 
-/// Second names, from before Valkey or from before a setting was renamed.
+/// Aliases, from before Valkey or from before a setting was renamed.
 pub(super) const ALIASES: &[(&str, &str)] = &[
     ("aof_rewrite_cpulist", "aof-rewrite-cpulist"),
     ("bgsave_cpulist", "bgsave-cpulist"),

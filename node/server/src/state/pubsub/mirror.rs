@@ -1,7 +1,8 @@
-//! While the cluster follows a source, all messages travel through it, and each member mirrors its subscriptions there.
+//! While the cluster follows a source, all messages travel through the source, and each member mirrors its
+//! subscriptions there.
 //!
-//! Owns the queue to the task that does so, and the first messages after the cut-over. Those wait until the source's
-//! last ones have arrived, so that subscribers get each publisher's messages in order.
+//! Owns the queue to the mirroring task. It also defers the first messages after the cut-over until the source's last
+//! ones have arrived, so that subscribers get each publisher's messages in order.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -38,7 +39,7 @@ pub(crate) struct Mirror {
     is_on: AtomicBool,
     updates: UnboundedSender<Update>,
     receiver: Mutex<Option<UnboundedReceiver<Update>>>,
-    /// The messages that wait, and their size.
+    /// The deferred messages, and their total size.
     deferred: Mutex<(Vec<Message>, usize)>,
 }
 
@@ -55,7 +56,7 @@ impl Default for Mirror {
 }
 
 impl Mirror {
-    /// Only the first call gets the updates. [`PubSub::end_mirror`] has to follow.
+    /// Starts mirroring. Only the first call returns the receiver. [`PubSub::end_mirror`] must be called later.
     pub(crate) fn begin(&self) -> Option<UnboundedReceiver<Update>> {
         self.is_on.store(true, Ordering::SeqCst);
         self.receiver.lock().take()
@@ -71,14 +72,14 @@ impl Mirror {
         }
     }
 
-    /// Calls `done` once the source knows the present subscriptions, and its earlier messages are delivered.
+    /// Calls `done` once the source knows the current subscriptions, and its earlier messages are delivered.
     pub(crate) fn sync(&self, done: impl Fn() + Send + Sync + 'static) {
         drop(self.updates.send(Update::Sync(Arc::new(OnDrop(Box::new(done))))));
     }
 }
 
 impl PubSub {
-    /// Keeps a message for [`Self::end_mirror`], and returns how many will get it. None if it need not wait.
+    /// Defers a message until [`Self::end_mirror`], and returns its number of receivers. `None` if it need not wait.
     #[cold]
     pub(super) fn defer(&self, message: &Message) -> Option<usize> {
         let mut deferred = self.mirror.deferred.lock();
@@ -100,7 +101,8 @@ impl PubSub {
         self.mirror.is_on.store(false, Ordering::SeqCst);
     }
 
-    /// Delivers a channel and payload to one subscription. The source sends a message once for each that matches.
+    /// Delivers a channel and payload to one subscription. The source sends a message once for each matching
+    /// subscription.
     pub(crate) fn deliver_mirrored(&self, kind: Kind, name: &[u8], body: [&[u8]; 2], select: impl Fn(&Client) -> bool) {
         let head: &[&[u8]] = match kind {
             Kind::Channel => &[b"message"],
@@ -112,7 +114,7 @@ impl PubSub {
         }
     }
 
-    /// How many subscribers of a channel the source does not count, because it takes each member for one.
+    /// How many subscribers of a channel the source does not count, because it sees each member as one subscriber.
     pub(crate) fn uncounted(&self, kind: Kind, channel: &[u8]) -> usize {
         let mut total = self.subscribers(View { namespace: None, is_global: false }, kind, channel).saturating_sub(1);
         self.followers

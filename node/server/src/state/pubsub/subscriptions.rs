@@ -1,4 +1,4 @@
-//! What one connection is subscribed to.
+//! One connection's subscriptions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,19 +19,19 @@ pub(crate) struct Subscriptions {
     namespace: Namespace,
     /// Other members count these subscriptions. With cluster mode off, all subscribers are at the primary anyway.
     is_announced: bool,
-    /// Each with what it needs from other members.
+    /// Each subscription, with the topic that it needs from other members.
     mine: BTreeMap<Name, Option<Interest>>,
-    /// How many there are of each kind.
+    /// The number of subscriptions of each kind.
     counts: [usize; Kind::ALL.len()],
-    /// The names together, in bytes.
+    /// The total length of the names, in bytes.
     name_bytes: usize,
-    /// Some of them began while this member was the primary.
+    /// Some of the subscriptions began while this member was the primary.
     pub(crate) began_at_primary: bool,
-    /// What the reply to a transaction that has subscribed waits for.
+    /// The barrier that the reply to a transaction with a subscribe command waits for.
     pub(crate) unconfirmed: Option<Barrier>,
 }
 
-/// What a subscription takes besides its name, which is kept twice, about.
+/// The approximate overhead of a subscription, besides its name, which is stored twice.
 const SUBSCRIPTION_BYTES: usize = 128;
 
 impl Subscriptions {
@@ -57,13 +57,13 @@ impl Subscriptions {
         self.mine.is_empty()
     }
 
-    /// How many a confirmation of this kind counts: channels and patterns together, or channels of the shard.
+    /// The count in a confirmation of this kind: channels plus patterns, or shard channels.
     pub(crate) fn count(&self, kind: Kind) -> usize {
         let [channels, patterns, shard_channels] = self.counts;
         if kind == Kind::ShardChannel { shard_channels } else { channels + patterns }
     }
 
-    /// Whether some are for notifications of what happens to keys.
+    /// Whether any subscription is for keyspace notifications.
     pub(crate) fn hear_of_keys(&self) -> bool {
         self.mine.keys().any(|(_, name)| is_about_keys(name))
     }
@@ -115,7 +115,7 @@ impl Drop for Subscriptions {
     }
 }
 
-/// What a subscription at the proxy port needs from other members, beside the messages that all members get.
+/// The topic that a subscription at the proxy port needs from other members, besides the messages that all members get.
 fn topic_of(kind: Kind, name: &[u8]) -> Option<Topic> {
     let literal = name.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
     match kind {
@@ -125,7 +125,7 @@ fn topic_of(kind: Kind, name: &[u8]) -> Option<Topic> {
     }
 }
 
-/// Whether a channel, or a pattern of channels, is for notifications of what happens to keys.
+/// Whether a channel or pattern is for keyspace notifications.
 pub(crate) fn is_about_keys(name: &[u8]) -> bool {
     name.starts_with(b"__key")
 }

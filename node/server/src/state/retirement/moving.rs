@@ -13,20 +13,20 @@ use crate::state::Shared;
 use crate::state::mail::{Message, encode};
 use crate::state::registry::Client;
 
-/// By then Services no longer lead to a retired member. A connection must be as old, so that a client which does come
-/// back does not reconnect in a loop.
+/// By then Services no longer route to a retired member. The connection must also be this old, so that a client which
+/// does reach this member again does not reconnect in a loop.
 const DUE_AFTER: Duration = Duration::from_secs(4);
 
 const NAMED_ENDPOINTS: [&[u8]; 4] = [b"internal-ip", b"internal-fqdn", b"external-ip", b"external-fqdn"];
 const USAGE: &str = "ERR syntax error, expected OFF or ON [moving-endpoint-type \
     internal-ip|internal-fqdn|external-ip|external-fqdn|none]";
 
-/// What a client has asked for.
+/// The maintenance notifications that a client has requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Notifications {
     #[default]
     Off,
-    /// It expects the push to name an endpoint, as libraries do by default.
+    /// The client expects the push to name an endpoint, as libraries do by default.
     WithEndpoint,
     WithoutEndpoint,
 }
@@ -50,13 +50,13 @@ impl Notifications {
         match self {
             Self::Off => false,
             Self::WithEndpoint => library.starts_with("go-redis") || library.starts_with("Lettuce"),
-            // After a move, node-redis 6.3 forgets its database and cannot reconnect any more.
+            // After a `MOVING` push, node-redis 6.3 forgets its database and cannot reconnect.
             Self::WithoutEndpoint => !library.starts_with("node-redis"),
         }
     }
 }
 
-/// Whether a connection is still to get the push.
+/// Whether a connection should still get the push.
 #[derive(Debug, Default)]
 pub(crate) struct Moving(Mutex<Notifications>);
 
@@ -66,8 +66,8 @@ impl Moving {
     }
 }
 
-/// The push that is to precede the reply to `command`, at most once per connection. `is_free` says that the connection
-/// speaks RESP3, is owed no other reply, and has no transaction or subscription.
+/// The push to send before the reply to `command`, at most once per connection. `is_free` means that the connection
+/// speaks RESP3, has no other pending reply, and has no transaction or subscription.
 pub(crate) fn push_before(
     shared: &Shared,
     client: &Client,
@@ -77,7 +77,8 @@ pub(crate) fn push_before(
 ) -> Option<Message> {
     let retired = shared.retirement.elapsed(now)?;
     let mut notifications = client.mail.moving.0.lock();
-    // Lettuce would lose a WATCH that races with its move, and redis-py would shorten the timeout of a blocking read.
+    // Lettuce would lose a WATCH that races with its reconnect, and redis-py would shorten the timeout of a blocking
+    // read.
     if command.name == "watch" || command.flags.has(Flags::BLOCKING) || command.flags.has(Flags::WAIT_OPTION) {
         *notifications = Notifications::Off;
     }
@@ -90,7 +91,7 @@ pub(crate) fn push_before(
     Some(encode(|push| {
         push.push(4);
         push.bulk(b"MOVING");
-        // The event's number, and the seconds that are left. Clients wait for half of them.
+        // The event's number, and the seconds remaining. Clients wait half of that time.
         push.integer(shared.holder.member.0.into());
         push.integer(0);
         push.null();

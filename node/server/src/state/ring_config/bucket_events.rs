@@ -1,7 +1,7 @@
 //! A bucket's own `notify-keyspace-events`.
 //!
-//! It is stored among the ring's settings, under the bucket's number. The value begins with the bucket's UID, so a later
-//! bucket with the same number does not inherit it.
+//! It is stored among the ring's settings, under the bucket's number. The value begins with the bucket's UID, so a
+//! later bucket with the same number does not inherit it.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) fn take(shared: &Shared, ring: &Ring) {
 }
 
 impl RingConfig {
-    /// As [`Self::change`], for one bucket.
+    /// Like [`Self::change`], for one bucket.
     pub(crate) fn change_bucket_events(
         &self,
         shared: &Shared,

@@ -1,7 +1,8 @@
-//! Settings that a transaction has changed. EXEC cannot wait for the ring, so they hold at this member at once, and it owes them to the ring.
+//! Settings changed inside a transaction. EXEC cannot wait for the ring, so they apply on this member immediately, and
+//! stay pending until the ring stores them.
 //!
-//! One task proposes all that is owed, again and again, until a ring has it. What the ring refuses for good is taken back here. Either way all
-//! members end up with the same.
+//! One task keeps proposing all pending settings until a ring has them. Those that the ring rejects permanently are
+//! rolled back here. Either way, all members end up with the same values.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,7 +23,7 @@ impl RingConfig {
         changes.iter().any(|change| in_force.owed.contains_key(change.name))
     }
 
-    /// Makes changes here, and has the ring take them afterwards. They are never under way.
+    /// Applies changes here, and proposes them to the ring afterwards. Never returns `InProgress`.
     pub(crate) fn change_at_once(
         &self,
         shared: &Shared,
@@ -36,7 +37,7 @@ impl RingConfig {
             Ok(settings) => settings,
             Err(rejection) => return Standing::Refused(rejection.to_string()),
         };
-        // Nobody could be told of a refusal later.
+        // Validate now, because a later rejection could not be reported to the client.
         let trial =
             ConfigChange { if_version: ring.config.version, author: Author::Client, settings: settings.clone() };
         if let Err(rejection) = ring.apply(&Command::Config(trial)) {
@@ -56,7 +57,8 @@ impl RingConfig {
         (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
     }
 
-    /// Has settings follow the ring again that it has taken or refused, unless another value is owed by now.
+    /// Makes settings follow the ring again after it has accepted or rejected them, unless another value is pending by
+    /// now.
     fn release(&self, thread: &Thread, proposed: &BTreeMap<String, String>) {
         let mut in_force = self.in_force.lock();
         for (name, value) in proposed {
@@ -69,8 +71,9 @@ impl RingConfig {
 }
 
 impl InForce {
-    /// Forgets what the ring has taken or the resource has set, and returns the names. To be called only after the ring's settings have changed: until
-    /// then an earlier proposal of another value may still be committed.
+    /// Removes the pending settings that the ring now has or that the resource has set, and returns their names. Call
+    /// this only after the ring's settings have changed: until then an earlier proposal of another value may still be
+    /// committed.
     pub(super) fn settle(&mut self) -> Vec<String> {
         let is_settled = |(name, value): &(&String, &String)| {
             self.config.settings.get(*name).is_some_and(|set| set.author == Author::Resource || set.value == **value)
@@ -81,7 +84,7 @@ impl InForce {
     }
 }
 
-/// Proposes what this member owes to the ring, for as long as the thread lives.
+/// Proposes this member's pending settings to the ring, for as long as the thread lives.
 pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     let ring_config = &thread.shared.ring_config;
@@ -98,7 +101,7 @@ pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
             .control()
             .propose(Command::Config(change.clone()), Box::new(move |proposed| drop(answered.send(proposed))));
         match answer.await {
-            // The next ring that comes here may already have a later client's value, which must not be undone.
+            // The next ring to arrive may already have a later client's value, which must not be undone.
             Ok(Proposed::Applied(epoch)) => {
                 while thread.rings.newest().is_none_or(|topology| topology.ring.epoch < epoch) {
                     if rings.changed().await.is_err() {

@@ -1,4 +1,4 @@
-//! The same way for users: `ACL SETUSER` and `ACL DELUSER` change them for all members.
+//! Cluster-wide users: `ACL SETUSER` and `ACL DELUSER` go through the ring, like settings.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,15 +15,17 @@ use crate::state::registry::Client;
 use crate::state::thread::Thread;
 
 impl Shared {
-    /// Whether changes of users go through a ring. An older ring has no place for them, and a member with an ACL file has its own.
+    /// Whether user changes go through the ring. An older ring cannot store users, and a member with an ACL file has
+    /// its own.
     pub(crate) fn shares_users(&self, ring: &Ring) -> bool {
         self.control().takes_proposals() && ring.has(Feature::SharedUsers) && !self.acl.has_file()
     }
 }
 
 impl RingConfig {
-    /// Has the ring take over what `decide` makes of the present users, and says how far that is. To be called again while it is under way; `decide` is
-    /// then called only if others have changed the users meanwhile. It may find that there is nothing to change, or say why it cannot be.
+    /// Proposes the change that `decide` derives from the current users, and returns its status. Call it again while
+    /// the change is in progress: `decide` then runs only if the users were changed concurrently. `decide` may return
+    /// no change, or an error.
     pub(crate) fn change_users(
         &self,
         shared: &Shared,
@@ -36,7 +38,7 @@ impl RingConfig {
             return standing;
         }
         let change = match decide(&in_force.users) {
-            // Somebody whom the ring does not have may be on the way there, and is deleted by this.
+            // Propose a deletion even if the ring lacks the user, because a proposal that adds it may be in flight.
             Ok(Some(change)) if !change.deleted.is_empty() || !in_force.users.holds(&change) => change,
             Ok(_) => return Standing::Holds,
             Err(why) => return Standing::Refused(why),
@@ -50,7 +52,7 @@ impl RingConfig {
         Standing::UnderWay
     }
 
-    /// What has the ring take over whom clients made here while it had no place for them.
+    /// The command that adds to the ring the users that clients created here before it supported users.
     fn handover_of_users(&self, thread: &Thread) -> Option<Command> {
         let (topology, acl) = (thread.rings.newest()?, &thread.shared.acl);
         let if_version = self.in_force.lock().users.version;
@@ -60,8 +62,8 @@ impl RingConfig {
     }
 }
 
-/// Hands over to the ring whom clients made here before it had a place for users, for as long as the thread lives. Other members do the same: where they
-/// have a user of the same name, that of the first holds, and each proposes only whom the newest ring lacks.
+/// Proposes the users that clients created here before the ring supported users, for as long as the thread lives. Other
+/// members do the same. Each proposes only users that the newest ring lacks, so the first proposal for a name wins.
 pub(crate) async fn hand_over_users(thread: Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     loop {
@@ -91,14 +93,14 @@ pub(crate) async fn hand_over_users(thread: Rc<Thread>) {
 }
 
 impl Proposal {
-    /// How many users it deletes.
+    /// How many users the proposal deletes.
     pub(crate) fn deletes(&self) -> usize {
         if let Command::Users(change) = &self.command { change.deleted.len() } else { 0 }
     }
 }
 
 impl InForce {
-    /// Puts the ring's users in force. `is_first` says whether this member knew no ring before.
+    /// Applies the ring's users. `is_first` means that this is the first ring that this member applies.
     pub(super) fn take_users(&mut self, shared: &Shared, users: &Arc<Users>, is_first: bool) {
         if self.users == *users {
             return;
@@ -109,8 +111,8 @@ impl InForce {
         self.deleting.retain(|(_, proposal)| proposal.strong_count() > 0);
         let deleting: Vec<u64> = self.deleting.iter().map(|(id, _)| *id).collect();
         shared.users_changed(&deleting);
-        // Who came before this member, or the ring, knew that a password is needed has shown none. As in Redis, clients who close the
-        // door behind them leave others inside.
+        // Clients that connected before this member or the ring required a password have not authenticated, so close
+        // them. But if a client set the password, existing connections stay open, as in Redis.
         let by_whom = users.users.get("default").map(|user| user.author);
         if was_open && shared.acl.is_authentication_required() && (is_first || by_whom == Some(Author::Resource)) {
             let without_password =

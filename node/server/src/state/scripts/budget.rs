@@ -8,8 +8,8 @@ use ringmaster_runtime::env::thread_cpu_time;
 
 use crate::state::Shared;
 
-/// After a longer request, the bucket's next script waits for half as long. Otherwise a pipeline of long scripts would
-/// take the lanes again before any neighbour could.
+/// After a request that takes longer than this, the bucket's next script waits for half of that request's time.
+/// Otherwise a pipeline of long scripts would retake the lanes before any other tenant could.
 const SHORT: Duration = Duration::from_millis(10);
 
 /// The CPU time of one request: a script, or a transaction from its first script on.

@@ -10,7 +10,7 @@ use rustls::server::NoServerSessionStorage;
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub(super) options: ClientCertificates,
-    /// The last readable bundle, and the configuration made from it.
+    /// The last readable bundle, and the configuration built from it.
     loaded: Mutex<Option<(Vec<u8>, Arc<ServerConfig>)>>,
 }
 

@@ -1,7 +1,7 @@
 //! Sends invalidations to clients.
 //!
-//! Those of one request leave together when it ends. A BCAST client then gets one message for each prefix, and a
-//! blocked client that the request has served gets its reply first.
+//! The invalidations caused by one request are sent together when it finishes. A BCAST client then gets one message for
+//! each prefix, and a blocked client that the request has served gets its reply first.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -117,7 +117,7 @@ impl Tracker {
                 };
                 (Arc::clone(&self.client), encode(broken))
             }
-            // Any other RESP2 connection would take a push for the reply to its next request.
+            // Any other RESP2 connection would mistake a push for the reply to its next request.
             _ => return,
         };
         target.send(&message, usize::MAX);

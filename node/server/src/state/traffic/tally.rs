@@ -1,7 +1,7 @@
 //! One sample's counts for a stripe of the slots, in bounded memory.
 //!
-//! Slots and buckets are counted exactly. Keys use the Misra-Gries summary: a count is never too high, and is too low by
-//! at most the stripe's operations divided by [`KEYS_MAX`].
+//! Slots and buckets are counted exactly. Keys use the Misra-Gries summary: a count is never too high, and is too low
+//! by at most the stripe's operations divided by [`KEYS_MAX`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
