@@ -1,7 +1,8 @@
-//! The backups of one cluster: when each begins, and what its status says.
+//! Plans the backups of one cluster: when each starts, and what its status reports.
 //!
-//! In: a `CacheBackup`, its cluster as it was observed and planned for, how far its Job is, and the time. Out: the Job to create, and the
-//! status. The Job does the work, and is right whatever happens to the cluster meanwhile: what is waited for here only spares it attempts.
+//! In: a `CacheBackup`, its cluster's observed state and plan, the state of its Job, and the time. Out: the Job to
+//! create, and the status. The Job does the work, and stays correct whatever happens to the cluster meanwhile. The
+//! preconditions checked here only save it from failed attempts.
 
 mod job;
 mod location;
@@ -25,13 +26,14 @@ pub use origin::{BadOrigin, RestoreOrigin};
 pub use restore::{RestoreTask, needs_restore_job, restore_job};
 pub use schedule::{Schedule, over};
 
-/// After how many seconds a backup is given up, unless it or its cluster says otherwise.
+/// The default timeout of a backup, in seconds. The `CacheBackup` or its cluster can override it.
 pub const DEADLINE_S: i32 = 3_600;
 
-/// The reason of a `CacheBackup` that was restored from a backup of its namespace. No backup has failed.
+/// The status reason of a `CacheBackup` that Velero restored along with its namespace. It does not mean that a backup
+/// failed.
 pub const RESOURCE_RESTORED: &str = "ResourceRestored";
 
-/// The cluster of a backup in this pass.
+/// The backup's cluster, as seen by the current reconciliation.
 #[derive(Clone, Copy, Debug)]
 pub struct Ground<'a> {
     pub observed: &'a Observed,
@@ -41,7 +43,7 @@ pub struct Ground<'a> {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct BackupPlan {
-    /// To be created before the status is written.
+    /// The Job to create before the status is written.
     pub job: Option<Job>,
     pub status: CacheBackupStatus,
 }
@@ -51,7 +53,8 @@ pub fn phase_of(backup: &CacheBackup) -> BackupPhase {
     backup.status.as_ref().map(|status| status.phase).unwrap_or_default()
 }
 
-/// What to do about a backup that has not ended. `ground` is none if its cluster does not exist, and `job` if its Job does not.
+/// Plans the next step of an unfinished backup. `context` is `None` if its cluster does not exist, and `job` is `None`
+/// if its Job does not.
 #[must_use]
 pub fn plan_backup(
     backup: &CacheBackup,
@@ -61,7 +64,7 @@ pub fn plan_backup(
 ) -> BackupPlan {
     let has_job = !matches!(job, None | Some(JobState::Hidden(_)));
     let mut plan = next_step(backup, ground, job, now);
-    // The status that told of a new Job may not have been written.
+    // The status update that recorded the new Job and its URL may have been lost.
     if (has_job || plan.job.is_some()) && plan.status.url.is_empty() {
         let at = ground.and_then(|ground| folder(backup, &ground.observed.cluster).ok());
         plan.status.url = at.map(|at| at.to_string()).unwrap_or_default();
@@ -77,7 +80,7 @@ fn next_step(backup: &CacheBackup, ground: Option<Ground<'_>>, job: Option<JobSt
     let waits_for = match (job, ground) {
         (Some(JobState::Done(figures)), _) => return BackupPlan { job: None, status: completed(backup, figures, now) },
         (Some(JobState::Failed(why)), _) => return only(BackupPhase::Failed, why),
-        // A Job that was made may still run, so slots go on waiting for it.
+        // An existing Job may still be running, so slot migrations keep waiting for it.
         (Some(JobState::Hidden(why)), _)
             if former.phase == BackupPhase::Running && left_s + 2 * job::AFTER_DEADLINE_S > 0 =>
         {
@@ -121,7 +124,7 @@ fn is_restored(backup: &CacheBackup) -> bool {
     backup.labels().contains_key(crate::names::LABEL_VELERO_RESTORE)
 }
 
-/// The status of a backup in a phase. Where it goes stays as it was said.
+/// Builds the status of a backup in the given phase. The URL is kept from the previous status.
 #[must_use]
 pub fn status(backup: &CacheBackup, phase: BackupPhase, why: Blocker, now: Timestamp) -> CacheBackupStatus {
     let former = backup.status.clone().unwrap_or_default();
@@ -171,7 +174,7 @@ fn completed(backup: &CacheBackup, figures: Option<Figures>, now: Timestamp) -> 
     }
 }
 
-/// For people: `1.5Gi`.
+/// Formats a byte count for display, for example `1.5Gi`.
 #[must_use]
 pub fn size(bytes: u64) -> String {
     let units = [(40, "Ti"), (30, "Gi"), (20, "Mi")];
@@ -183,19 +186,19 @@ fn running(backup: &CacheBackup) -> Blocker {
     blocker("", format!("the Job {} is taking the backup", job_name(backup)))
 }
 
-/// In seconds since 1970.
+/// The backup's deadline, in Unix seconds.
 fn deadline(backup: &CacheBackup, cluster: Option<&CacheCluster>) -> i64 {
     let of_cluster = cluster.and_then(|cluster| cluster.spec.backup.as_ref()?.deadline_seconds);
     let created = backup.creation_timestamp().map_or(0, |created| created.0.as_second());
     created + i64::from(backup.spec.deadline_seconds.or(of_cluster).unwrap_or(DEADLINE_S))
 }
 
-/// What a backup says itself, or else its cluster.
+/// Returns the backup's own setting or, if that is empty, the cluster's.
 fn own_or<'a>(own: &'a str, cluster: &'a CacheCluster, field: fn(&BackupSettings) -> &String) -> &'a str {
     cluster.spec.backup.as_ref().filter(|_| own.is_empty()).map_or(own, |settings| field(settings))
 }
 
-/// Where a backup goes. The folder of a scheduled one is named by its time alone.
+/// The folder in which a backup is stored. The folder of a scheduled backup is named after its time only.
 fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Blocker> {
     let to = own_or(&backup.spec.to, cluster, |settings| &settings.to);
     if to.is_empty() {
@@ -212,7 +215,8 @@ fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Bloc
 
 fn job_of(backup: &CacheBackup, cluster: &CacheCluster, maker: JobMaker<'_>, at: &Location, left_s: i64) -> Job {
     let mut arguments = vec![format!("--url={at}"), format!("--deadline-seconds={left_s}")];
-    // A scheduled resource that is deleted and made again finds its backup, since the folder alone tells which run it is.
+    // A scheduled `CacheBackup` gets no `--run`: the folder alone identifies the run, so the resource finds its backup
+    // even if it is deleted and recreated.
     match cluster.spec.backup.as_ref().filter(|_| schedule::is_scheduled(backup, cluster)) {
         Some(settings) => arguments.push(format!("--keep={}", settings.keep.max(1))),
         None => arguments.push(format!("--run={}", backup.uid().unwrap_or_default())),
@@ -220,7 +224,7 @@ fn job_of(backup: &CacheBackup, cluster: &CacheCluster, maker: JobMaker<'_>, at:
     maker.backup(backup, arguments, own_or(&backup.spec.secret_name, cluster, |settings| &settings.secret_name), left_s)
 }
 
-/// What makes the Job of a backup, or what that waits for.
+/// Returns the builder for a backup's Job, or the reason why the backup cannot start yet.
 fn job_maker(ground: Ground<'_>) -> Result<JobMaker<'_>, Blocker> {
     let maker = maker_for(ground.observed, ground.plan.spec(), ground.jobs)?;
     let begins_move =

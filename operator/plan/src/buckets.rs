@@ -1,8 +1,8 @@
-//! The buckets of one cluster: which of them the ring is to list, and what their statuses say.
+//! Plans the buckets of one cluster: which of them the ring should list, and what their statuses report.
 //!
-//! In: the cluster as it was observed, all of its `CacheBucket`s with their passwords, their Services, and the time. Out: at most one change of the ring, and a
-//! verdict for each bucket. A bucket that the ring has stays there for as long as its resource does, whatever is wrong with it: to leave it out
-//! would delete its keys.
+//! In: the observed cluster, all of its `CacheBucket`s with their passwords, their Services, and the time. Out: at most
+//! one ring change, and a verdict for each bucket. A bucket stays in the ring as long as its resource exists, even if
+//! the resource is invalid, because removing it would delete its keys.
 
 mod objects;
 mod room;
@@ -25,11 +25,11 @@ pub use objects::{KEY_OF_PASSWORD, LABEL_SELECTOR, secret, service};
 pub(crate) use room::{reserved_bytes, room_for_quotas};
 pub use status::{BucketVerdict, status, usage};
 
-/// For how long a password holds after its Secret has another one.
+/// How long the old password stays valid after the Secret has changed.
 const FORMER_PASSWORD_S: i64 = 10 * 60;
 const MEMORY_MIN: Bytes = Bytes(1 << 20);
 
-/// A resource, and the password in its Secret or why there is none.
+/// A `CacheBucket`, with the password from its Secret or the reason why that is unavailable.
 #[derive(Clone, Debug)]
 pub struct WantedBucket {
     pub resource: CacheBucket,
@@ -39,18 +39,19 @@ pub struct WantedBucket {
 #[derive(Clone, Debug, PartialEq)]
 pub struct BucketsPlan {
     pub change: Option<Command>,
-    /// In the order of the buckets that were given.
+    /// One verdict for each input bucket, in the same order.
     pub verdicts: Vec<BucketVerdict>,
 }
 
-/// The digest of what a Secret holds, unless that is empty.
+/// The digest of the first password in a Secret's value. `None` if the value is empty.
 #[must_use]
 pub fn password_of(text: &[u8]) -> Option<BucketPassword> {
     PasswordDigests::of(text)?.iter().next().map(|digest| BucketPassword(digest.to_owned()))
 }
 
-/// `wanted` are all buckets that name the cluster and are not being deleted: the ring loses any other. `services` are those of buckets in the
-/// namespace; they are needed only where the ring lacks a bucket.
+/// `wanted` must contain every bucket that names the cluster and is not being deleted: any other bucket is removed from
+/// the ring. `services` are the bucket Services in the namespace. They are needed only if a bucket is missing from the
+/// ring.
 #[must_use]
 pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Service], now: Timestamp) -> BucketsPlan {
     let Some(ring) = &observed.ring else {
@@ -73,7 +74,7 @@ pub fn plan_buckets(observed: &Observed, wanted: &[WantedBucket], services: &[Se
         }
     }
     let is_paused = observed.cluster.spec.maintenance.paused;
-    // A pause holds up everything but passwords.
+    // While the cluster is paused, only password changes are applied.
     let in_pause =
         is_paused.then(|| ring.buckets.buckets.clone().into_iter().chain(buckets.clone()).collect::<BTreeMap<_, _>>());
     let mut oldest_first: Vec<&WantedBucket> = wanted.iter().collect();
@@ -130,7 +131,8 @@ pub(crate) fn adopted_buckets<'r>(
     ring.buckets.buckets.iter().filter(move |(_, bucket)| !bucket.uid.starts_with(&prefix))
 }
 
-/// A new password holds at once, and the one before it for a while. That goes on also where the rest of the specification is refused.
+/// Applies a new password immediately, and keeps the old one valid for a while. This happens even if the rest of the
+/// spec is rejected.
 fn follow_password(bucket: &mut Bucket, in_secret: Option<&BucketPassword>, now: Timestamp) {
     bucket.former.take_if(|former| former.until_s <= now.as_second());
     if let Some(new) = in_secret.filter(|new| **new != bucket.password) {
@@ -139,7 +141,7 @@ fn follow_password(bucket: &mut Bucket, in_secret: Option<&BucketPassword>, now:
     }
 }
 
-/// A bucket as the ring is to have it beside the `others`, among which it may be already.
+/// Validates a bucket and returns its ring entry. `others` are the buckets admitted so far, and may include this one.
 fn admit(
     observed: &Observed,
     ring: &Ring,
@@ -226,7 +228,7 @@ fn admit(
     Ok(bucket)
 }
 
-/// Whether a client that gives no name gets in, at any member.
+/// Whether any member accepts clients that do not authenticate.
 fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
     let lacks_file = |recipe: &String| {
         serde_json::from_str::<CacheClusterSpec>(recipe).is_ok_and(|spec| spec.auth.password_secret.is_none())
@@ -234,7 +236,7 @@ fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
     let mut recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
     let auth = &observed.cluster.spec.auth;
     let all_have_file = (auth.generate_password || auth.password_secret.is_some()) && !recipes.any(lacks_file);
-    // The file of the password has the last word over what clients have made of the user.
+    // A member's password file overrides changes that clients have made to the `default` user.
     let Some(user) = ring.users.users.get("default").filter(|user| user.author == Author::Resource || !all_have_file)
     else {
         return !all_have_file;
@@ -242,14 +244,15 @@ fn is_open_to_all(observed: &Observed, ring: &Ring) -> bool {
     needs_no_password(&user.rules.0)
 }
 
-/// Whether a user with these rules gets in without a password.
+/// Whether a user with these ACL rules can log in without a password.
 pub(crate) fn needs_no_password(rules: &str) -> bool {
     let rules = || rules.split_ascii_whitespace();
     let is_on = rules().rfind(|rule| ["on", "off", "reset"].contains(rule)) == Some("on");
     is_on && rules().rfind(|rule| ["nopass", "resetpass"].contains(rule) || rule.starts_with('#')) == Some("nopass")
 }
 
-/// No eviction but a bucket's own takes its keys. So all of them together have to fit.
+/// Checks that all bucket quotas together fit into the cluster. They must, because a bucket's keys are evicted only to
+/// enforce its own quota.
 fn check_room(
     cluster: &CacheClusterSpec,
     others: &BTreeMap<String, Bucket>,
@@ -270,9 +273,11 @@ fn check_room(
     Err(blocker("NoRoom", why))
 }
 
-/// A database of which no member has keys: one that no bucket has had or, after those, the one that was released first.
+/// Picks a database number in which no member has keys: preferably one that was never used, otherwise the one released
+/// longest ago.
 ///
-/// Services outlive a ring. So a bucket takes the database to which its own still leads, and none to which another one does.
+/// Services outlive a ring. A bucket therefore prefers the database that its own Service still points to, and never
+/// takes one that another bucket's Service points to.
 fn free_database(
     observed: &Observed,
     ring: &Ring,
@@ -286,9 +291,10 @@ fn free_database(
             format!("a cluster can have at most {} buckets", BUCKET_DATABASES.len()),
         ));
     }
-    // A member that has not heard of a deletion may still take keys of the deleted bucket, and a move may still bring some.
+    // A member that has not seen a deletion yet may still accept keys of the deleted bucket, and a slot migration may
+    // still deliver some.
     let has_heard = |member| observed.statuses.get(member).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
-    // The disk of a member that is out of sync may hold such keys, too, and its shard may go on from there.
+    // The disk of an out-of-sync member may also hold such keys, and its shard may later recover from that disk.
     let is_in_sync = |member| observed.statuses.get(member).is_some_and(|status| status.in_sync);
     let mut with_volume = observed
         .volumes
@@ -314,7 +320,8 @@ fn free_database(
             && others.values().all(|other| other.db != *db)
             && observed.statuses.values().all(|status| !status.buckets.contains_key(db))
     };
-    // The number of a bucket on one shard determines that shard.
+    // For a `OneShard` bucket the database number determines the shard, so prefer the shard with the least reserved
+    // memory.
     let reserved = |db: &u8| {
         let slot = Database::of_bucket(*db, resource.spec.placement.into()).slot().filter(|_| own != Some(*db))?;
         Some(reserved_bytes(ring, ring.shard_of_slot(slot)?.0, others.values()))
@@ -324,7 +331,7 @@ fn free_database(
     })
 }
 
-/// Why buckets that the ring has are not served.
+/// The reason why the ring's buckets are unavailable to clients, if any.
 fn outage(observed: &Observed, ring: &Ring) -> Option<Blocker> {
     if crate::plan::is_forwarding(ring) {
         return Some(blocker("ClusterNotReady", "buckets are served once the cluster has cut over".to_owned()));
@@ -333,7 +340,7 @@ fn outage(observed: &Observed, ring: &Ring) -> Option<Blocker> {
         return Some(blocker("ClusterNotReady", "the cluster is being restored".to_owned()));
     }
     let serves = |member| observed.statuses.get(&member).is_some_and(|status| status.serves);
-    // Requests wait for a handover.
+    // A shard in a handover is not an outage: its requests only wait briefly.
     let mut shards = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty() && shard.pending_from.is_none());
     let (shard, _) = shards.find(|(_, shard)| !serves(shard.primary.member))?;
     Some(blocker("ClusterNotReady", format!("shard {shard} of the cluster is unavailable")))

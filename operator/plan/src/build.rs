@@ -1,6 +1,7 @@
-//! How a cluster looks as Kubernetes objects. Leaves that compute: a [`Spec`] in, an object out, the same each time.
+//! Renders a cluster as Kubernetes objects. The functions are pure: the same [`Spec`] always gives the same object.
 //!
-//! Services and disruption budgets are kept as rendered here. A member's StatefulSet is written once; only its memory may be raised.
+//! Services and PDBs are continually reconciled to what is rendered here. A member's StatefulSet is written once; only
+//! its memory may be raised later.
 
 mod addresses;
 mod arguments;
@@ -41,13 +42,13 @@ pub use stateful_set::{CONTAINER, GRACE_S, has_foreign_seeds, stateful_set};
 pub(crate) use stateful_set::{restricted_container, restricted_pod, token_volume};
 pub use volumes::{adopted_claim, grown_claim, owned_claim, protected_claim, storage_folders, wanted_volumes};
 
-/// Metadata of an object that goes when its cluster goes.
+/// Metadata for an object that is owned by the cluster, and so deleted with it.
 #[must_use]
 pub fn owned(spec: &Spec, name: String) -> ObjectMeta {
     metadata(&spec.namespace, &spec.name, &spec.uid, name)
 }
 
-/// The same for a resource whose spec may be invalid.
+/// Like [`owned`], for a cluster whose spec may be invalid.
 #[must_use]
 pub fn owned_by(cluster: &CacheCluster, name: String) -> ObjectMeta {
     metadata(&cluster.namespace().unwrap_or_default(), &cluster.name_any(), &cluster.uid().unwrap_or_default(), name)

@@ -22,7 +22,7 @@ pub fn secret_name(cluster: &str) -> String {
     format!("{cluster}-connection")
 }
 
-/// The connection Secret that the status names. It never names one that belongs to somebody else.
+/// The connection Secret to name in the status. A Secret that the cluster does not own is never named.
 pub(crate) fn binding(observed: &Observed) -> Option<LocalObjectReference> {
     match &observed.surroundings.connection_secret {
         Some(Ok(())) => Some(LocalObjectReference { name: secret_name(&observed.cluster.name_any()) }),
@@ -31,14 +31,14 @@ pub(crate) fn binding(observed: &Observed) -> Option<LocalObjectReference> {
     }
 }
 
-/// Where the password for a cluster's connection Secret is. Members mount their password, so a change of the spec
-/// counts only once a member has the new one, or no member requires the old one.
+/// The Secret key from which the connection Secret takes its password. Members mount their password, so a spec change
+/// takes effect only once a member has the new one, or no member requires the old one.
 #[must_use]
 pub fn password_source(observed: &Observed) -> Option<SecretKey> {
     let recipes = observed.workloads.values().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
     let of_recipe = |recipe: &String| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.auth.password_secret;
     let mut mounted: Vec<SecretKey> = recipes.filter_map(of_recipe).collect();
-    // A listed user reaches all members at once, through the ring.
+    // A user in `auth.users` is applied to all members at once, through the ring.
     let is_listed = observed.cluster.spec.auth.users.iter().any(|user| user.name == "default");
     match observed.cluster.default_password() {
         Some(wanted) if is_listed || mounted.contains(&wanted) => Some(wanted),
@@ -46,7 +46,7 @@ pub fn password_source(observed: &Observed) -> Option<SecretKey> {
     }
 }
 
-/// The first of the passwords under a Secret's key. Members accept each line.
+/// The first password in a Secret's value. Members accept every line as a password.
 #[must_use]
 pub fn first_password<'a>(secret: &'a Secret, key: &str) -> Option<&'a [u8]> {
     let lines = secret.data.as_ref()?.get(key)?.0.split(|byte| *byte == b'\n');

@@ -1,5 +1,6 @@
-//! The `CacheCluster` resource as users write it. Every rule that the API server can check stands here with a message
-//! that says what to write instead; `spec` checks the same again for objects that came before a rule.
+//! The `CacheCluster` resource as users write it. Every rule that the API server can check is declared here, with a
+//! message that says how to fix the resource. `spec` repeats the checks for objects that were stored before a rule
+//! existed.
 
 #![allow(unreachable_pub, reason = "the derive repeats the type inside a function")]
 
@@ -47,8 +48,8 @@ pub use status::*;
 pub use storage::{LogVolume, OnDelete, Storage, StorageSync, StorageType, Tier};
 pub use tls::{ClientCertificates, Tls, TlsMode, UserFrom};
 
-/// One change may ask for half of the former `memory.max`, or for as much as the members have: so a change that has not taken
-/// effect yet can be taken back.
+/// One change may lower `memory.max` by at most half, or to the amount that the members currently have. The latter lets
+/// users revert a change that has not taken effect yet.
 const LESS_MEMORY: &str = "!has(self.spec.memory) || !has(oldSelf.spec.memory) \
     || !isQuantity(string(self.spec.memory.max)) || !isQuantity(string(oldSelf.spec.memory.max)) \
     || quantity(string(self.spec.memory.max)).add(quantity(string(self.spec.memory.max)))\
@@ -243,7 +244,8 @@ pub struct CacheClusterSpec {
 }
 
 impl CacheCluster {
-    /// The UID by which the ring, the members and their volumes know the cluster: its own, or the one that it adopts.
+    /// The UID that identifies the cluster to the ring, the members and their volumes: its own, or that of the cluster
+    /// whose volumes it adopts.
     #[must_use]
     pub fn ring_uid(&self) -> &str {
         match self.spec.adopt_volumes_of.as_str() {
@@ -257,7 +259,7 @@ fn yes() -> bool {
     true
 }
 
-/// A rule that the API server checks. (The derive's own notation does not know structs that are defaulted as a whole.)
+/// A CEL rule for the API server. The derive's own syntax does not support structs that are defaulted as a whole.
 fn cel(rule: &str, message: &str) -> serde_json::Value {
     cels([(rule, message)])
 }
@@ -342,8 +344,8 @@ impl Cpu {
     }
 }
 
-/// Text or a number. A schema that allows fractions beside text can have no type, and then no rule with a message of its own: what the
-/// pattern lets pass and is no processor time, `spec` refuses.
+/// The schema of a CPU quantity: a string or a number. A schema that allows both fractions and strings cannot have a
+/// type, and so cannot have a rule with a custom message. `spec` rejects invalid values that pass the pattern.
 fn processors(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "x-kubernetes-preserve-unknown-fields": true,

@@ -1,10 +1,10 @@
-//! What the operator decides, without any client.
+//! The operator's decision logic, without any Kubernetes client or I/O.
 //!
-//! Owns: the `CacheCluster` resource ([`crd`]), its validation ([`spec`]), what is known when a plan is made
-//! ([`observed`]), the plan itself ([`plan()`]), and how a member looks as Kubernetes objects ([`build`]). In: an
-//! [`Observed`] and the time. Out: a [`Plan`], which is steps to take now and the status to show. Pure and total:
-//! nothing is remembered between two plans but the status that the last one wrote, and that may be lost. So an operator
-//! may be killed at any instruction.
+//! Owns: the `CacheCluster` resource ([`crd`]), its validation ([`spec`]), the planner's input ([`observed`]), the
+//! planner ([`plan()`]), and the rendering of members as Kubernetes objects ([`build`]). In: an [`Observed`] and the
+//! time. Out: a [`Plan`], with the steps to take now and the status to write. Planning is pure and total. The only
+//! state carried between two plans is the last status, and even that may be lost, so the operator may be killed at any
+//! instruction.
 
 pub mod backups;
 pub mod buckets;
@@ -33,5 +33,5 @@ pub use template::TemplateHash;
 pub use window::MaintenanceWindow;
 pub use words::counted;
 
-/// Wall time, as the caller read it.
+/// Wall-clock time, supplied by the caller.
 pub use k8s_openapi::jiff::Timestamp;

@@ -1,4 +1,4 @@
-//! Names and labels of everything that belongs to a cluster. The one place where they are spelled.
+//! The names, labels and ports of all objects that belong to a cluster. They are defined only here.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -9,43 +9,45 @@ use crate::persistence::VolumePart;
 
 pub const LABEL_SHARD: &str = "ringmaster.dev/shard";
 pub const LABEL_MEMBER: &str = "ringmaster.dev/member";
-/// The place of its shard whose address a Service gives.
+/// On a Service: which of its shard's stable addresses it provides.
 pub const LABEL_PLACE: &str = "ringmaster.dev/place";
 pub const LABEL_GENERATION: &str = "ringmaster.dev/generation";
-/// The UID of the `CacheCluster`: a namesake made later selects nothing of its predecessor.
+/// The UID of the `CacheCluster`, so that a later cluster with the same name selects none of its predecessor's objects.
 pub const LABEL_CLUSTER: &str = "ringmaster.dev/cluster";
-/// On the volumes of a cluster with `adoptVolumesOf`: that value.
+/// On the PVCs of a cluster with `adoptVolumesOf`: the value of that field.
 pub const LABEL_RING: &str = "ringmaster.dev/ring";
 /// On a `CacheBackup` that a schedule has created: the UID of its `CacheCluster`.
 pub const LABEL_SCHEDULED_FOR: &str = "ringmaster.dev/scheduled-for";
-/// Beside that label: a digest of the name that the schedule gave. A copy under another name has a wrong one.
+/// On a scheduled `CacheBackup`: a digest of its original name. It does not match in a copy with another name.
 pub const ANNOTATION_SCHEDULED_AS: &str = "ringmaster.dev/scheduled-as";
 pub const ANNOTATION_TEMPLATE: &str = "ringmaster.dev/template";
-/// The specification that a member was made from, on its StatefulSet.
+/// On a member's StatefulSet: its recipe, which is the serialized spec that the member was created from.
 pub const ANNOTATION_RECIPE: &str = "ringmaster.dev/recipe";
-/// On a `CacheCluster` that follows: each new value starts a comparison with the source.
+/// On a `CacheCluster` with `spec.follow`: each new value starts a comparison with the source.
 pub const ANNOTATION_VERIFY: &str = "ringmaster.dev/verify";
-/// On a `CacheCluster` that follows: the ID of a source that came back empty, and whose copy may be erased.
+/// On a `CacheCluster` with `spec.follow`: the ID of a source that came back empty. It allows the cluster to erase its
+/// copy of the data.
 pub const ANNOTATION_ACCEPT_EMPTY: &str = "ringmaster.dev/accept-empty";
-/// On a `CacheCluster` that follows: every change of it starts a full copy.
+/// On a `CacheCluster` with `spec.follow`: each new value starts a full copy.
 pub const ANNOTATION_COPY_AGAIN: &str = "ringmaster.dev/copy-again";
-/// How a value of [`ANNOTATION_VERIFY`] begins that asks for a repair, and one that asks for a cut-over's obstacles.
+/// Prefixes of an [`ANNOTATION_VERIFY`] value that request a repair, or a list of the obstacles to a cut-over.
 pub const VERIFY_REPAIR: &str = "repair";
 pub const VERIFY_DRY_RUN: &str = "dry-run";
-/// By this Kubernetes' Cluster Autoscaler knows which local volumes may be lost.
+/// Tells the Cluster Autoscaler which local volumes are safe to lose.
 pub const ANNOTATION_SAFE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
-/// What a member holds: [`HOLDS_DATA`] or, at a witness, [`HOLDS_VOTE`].
+/// What a member holds: [`HOLDS_DATA`] or, for a witness, [`HOLDS_VOTE`].
 pub const LABEL_HOLDS: &str = "ringmaster.dev/holds";
 pub const HOLDS_DATA: &str = "data";
 pub const HOLDS_VOTE: &str = "vote";
-/// Set to [`REQUIRED`] at copies that were made to have a node without another copy of their shard.
+/// Set to [`REQUIRED`] on copies that were created with required anti-affinity to the other copies of their shard.
 pub const LABEL_OWN_NODE: &str = "ringmaster.dev/own-node";
 pub const REQUIRED: &str = "required";
-/// What a volume is for: [`VolumePart::word`].
+/// The purpose of a volume: see [`VolumePart::name`].
 pub const LABEL_VOLUME: &str = "ringmaster.dev/volume";
-/// The value of [`LABEL_SHARD`] at a witness.
+/// The value of [`LABEL_SHARD`] for a witness.
 pub const SHARD_OF_WITNESS: &str = "witness";
-/// Keeps an object out of Velero's backups. A restored resource has a new UID and cannot use the objects of the old one.
+/// Keeps an object out of Velero's backups. A restored resource has a new UID and cannot use the objects of the old
+/// one.
 pub const EXCLUDED_FROM_BACKUP: (&str, &str) = ("velero.io/exclude-from-backup", "true");
 /// Velero puts this label on every object that it restores.
 pub const LABEL_VELERO_RESTORE: &str = "velero.io/restore-name";
@@ -62,17 +64,17 @@ pub const MEMORY_LIMIT_MIN: &str = "RINGMASTER_MEMORY_LIMIT_MIN";
 pub const MANAGER: &str = "ringmaster";
 
 pub const CLIENT_PORT: u16 = 6379;
-/// Where the whole cluster looks like one server: a member's default.
+/// The members' default proxy port, where the whole cluster looks like a single server.
 pub const OUTSIDE_PORT: u16 = 6378;
-/// For clients that came by an address that no member has.
+/// The port for clients that connect through a stable address that is assigned to no member.
 pub const GUEST_PORT: u16 = 9379;
-/// Its name at a container.
+/// The name of [`UNASSIGNED_PORT`] in a container.
 pub const PORT_OF_GUESTS: &str = "guests";
 pub const PEER_PORT: u16 = 7379;
 pub const HTTP_PORT: u16 = 8379;
 /// Where members serve keys over HTTP, once the cluster has a bucket.
 pub const HTTP_API_PORT: u16 = 8080;
-/// The name of memcached's port, at a container and at a Service.
+/// The name of the memcached port, in a container and in a Service.
 pub const PORT_OF_MEMCACHED: &str = "memcached";
 pub const SENTINEL_PORT: u16 = 26379;
 pub const PORT_OF_SENTINEL: &str = "sentinel";
@@ -107,7 +109,7 @@ pub fn pod_of(member: &str) -> String {
     format!("{member}-0")
 }
 
-/// The Job that looks for room for a new member.
+/// The trial Job that checks whether a new member fits on a node.
 #[must_use]
 pub fn room_check(cluster: &str, id: MemberId) -> String {
     format!("{}-room", member(cluster, id))
@@ -131,32 +133,32 @@ pub fn member_service(cluster: &str) -> String {
     format!("{cluster}-members")
 }
 
-/// The Service that gives a place of a shard its address.
+/// The Service that provides one stable address of a shard.
 #[must_use]
 pub fn address(cluster: &str, shard: ShardId, place: Place) -> String {
     format!("{cluster}-shard-{shard}-{place}")
 }
 
-/// The DNS names of these Services, with [`ANY_SHARD`] and [`ANY_PLACE`] for the numbers.
+/// The DNS name pattern of the stable addresses, with placeholders for the shard and address numbers.
 #[must_use]
 pub fn host_of_address(cluster: &str, namespace: &str) -> String {
     format!("{cluster}-shard-{ANY_SHARD}-{ANY_PLACE}.{namespace}.svc")
 }
 
-/// The option that members of a cluster with `spec.tls` have, and no others.
+/// A command-line option that a member has if and only if it was created with `spec.tls`.
 pub const CERTIFICATE_OPTION: &str = "--tls-certificate-file";
 
 /// Stands for a member's serial in [`tls_host`], also on the member's command line.
 pub const ANY_MEMBER: &str = "{member}";
 
-/// A DNS name with a number in the place of each [`ANY_MEMBER`], [`ANY_SHARD`] and [`ANY_PLACE`].
+/// Replaces each member, shard and address placeholder in a DNS name with `0`.
 #[must_use]
 pub fn with_numbers(host: &str) -> String {
     [ANY_MEMBER, ANY_SHARD, ANY_PLACE].iter().fold(host.to_owned(), |host, any| host.replace(any, "0"))
 }
 
-/// The name under which clients over TLS reach a member. One wildcard of a certificate covers all members. Clients without cluster support are told of
-/// none.
+/// The hostname at which TLS clients reach a member. One wildcard in a certificate covers all members. Without cluster
+/// mode no member is advertised, so this is the client Service.
 #[must_use]
 pub fn tls_host(cluster: &str, namespace: &str, cluster_mode: bool) -> String {
     match cluster_mode {
@@ -173,27 +175,28 @@ pub fn disruption_budget(cluster: &str, shard: Option<ShardId>) -> String {
     }
 }
 
-/// The Secret that holds the identity of a generation of the ring. The cluster's UID is part of its name: a kubelet that
-/// knows an immutable Secret from a pod that still ends gives a new pod what it knows, never the namesake made since.
+/// The Secret with the identity of a ring generation. The name includes the cluster's UID: a kubelet that has cached an
+/// immutable Secret for a terminating pod would give a new pod the cached contents, not those of a recreated Secret
+/// with the same name.
 #[must_use]
 pub fn identity_secret(cluster: &str, uid: &str, generation: Generation) -> String {
     format!("{cluster}-ring-{}-{generation}", short(uid))
 }
 
-/// The Secret that says which member may form a generation of the ring.
+/// The Secret that records which member may bootstrap a generation of the ring.
 #[must_use]
 pub fn birth_secret(cluster: &str, uid: &str, generation: Generation) -> String {
     format!("{cluster}-birth-{}-{generation}", short(uid))
 }
 
-/// A volume in its pod. Its claim adds the name of the pod. The cluster's UID is a part of it, so that a namesake made later gets none of the claims
-/// that were retained.
+/// The name of a volume in its pod; the PVC's name appends the pod's. It includes the cluster's UID, so that a later
+/// cluster with the same name does not pick up retained PVCs.
 #[must_use]
 pub fn volume(uid: &str, part: VolumePart) -> String {
     format!("{}-{}", part.word(), short(uid))
 }
 
-/// As much of a UID as tells namesakes apart.
+/// The first group of a UID, which is enough to distinguish clusters with the same name.
 pub(crate) fn short(uid: &str) -> &str {
     uid.split('-').next().unwrap_or(uid)
 }
@@ -212,7 +215,7 @@ pub fn labels(cluster: &str, uid: &str) -> BTreeMap<String, String> {
     labels.into_iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
 }
 
-/// What selects every member of a cluster.
+/// The label selector for all members of a cluster.
 #[must_use]
 pub fn selector(uid: &str) -> BTreeMap<String, String> {
     [("app.kubernetes.io/component", "cache"), (LABEL_CLUSTER, uid)]

@@ -1,5 +1,5 @@
-//! What is known when a plan is made: what the API server and the members said or, in the playground, the table of its
-//! processes. Each part is what one source said at one time; nothing here is concluded from anything else.
+//! The planner's input: the state reported by the API server and the members or, in the playground, by its process
+//! table. Each field is one source's report at one point in time. Nothing here is derived from other fields.
 
 mod affinity;
 mod own_clock;
@@ -25,63 +25,63 @@ pub struct Observed {
     pub defaults: Defaults,
     /// The identity of the newest generation that has one.
     pub identity: Option<Identity>,
-    /// The birth record of the same generation.
+    /// The bootstrap record of the same generation.
     pub birth: Option<Birth>,
-    /// The objects of each member. They are listed **after** [`Observed::ring`] and [`Observed::statuses`] were read,
-    /// so that a pod that is missing has gone: any process that the ring knows had its pod before. What a kubelet
-    /// writes into a pod's status is late all the same, and may be older than the ring.
+    /// The objects of each member. They are listed **after** [`Observed::ring`] and [`Observed::statuses`] were read.
+    /// Any process in the ring had a pod before then, so a missing pod is really gone. A pod's status still lags,
+    /// because the kubelet writes it, and may be older than the ring.
     pub workloads: BTreeMap<MemberId, Workload>,
     /// The volumes of each member that has some, listed after its other objects.
     pub volumes: BTreeMap<MemberId, Vec<VolumeClaim>>,
     pub nodes: BTreeMap<String, Node>,
-    /// What the members said that answered.
+    /// The statuses of the members that responded.
     pub statuses: BTreeMap<MemberId, MemberStatus>,
     /// The newest ring of the newest generation that any member knows.
     pub ring: Option<Ring>,
-    /// The Services that give places their addresses. None have one in the playground.
+    /// The Services that provide the stable addresses. Empty in the playground.
     pub addresses: BTreeMap<(ShardId, Place), PlaceAddress>,
     pub surroundings: Surroundings,
 }
 
-/// An address that stays, and to whom it leads now.
+/// A stable address, and the member that it currently points to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlaceAddress {
-    /// Of its Service.
+    /// The UID of the Service.
     pub uid: String,
     pub created_at: Timestamp,
     pub host: String,
     pub leads_to: Option<Behind>,
 }
 
-/// What others have made or said in the namespace that matters to the members.
+/// Other objects and events in the namespace that affect the members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Surroundings {
-    /// The disruption budgets of others that select members, too.
+    /// The names of other PDBs that also select members.
     pub budgets: Vec<String>,
     /// What is wrong with the Secret that holds the clients' passwords.
     pub password: Option<PasswordProblem>,
-    /// What the Secrets hold that `auth.users` name, by the user's name. None where nobody looked, or where the ring was read without its users: they
-    /// stay as they are.
+    /// The passwords from the Secrets that `auth.users` references, by username. `None` if the Secrets were not read,
+    /// or if the ring was read without its users. The ring's users are then left unchanged.
     pub passwords_of_users: Option<BTreeMap<String, Result<PasswordDigests, PasswordProblem>>>,
-    /// What members could not make sense of in the resource: rules of users and names of settings.
+    /// The ACL rules and config settings in the resource that members would reject.
     pub misfits: Vec<SpecProblem>,
     /// What is wrong with the Secret that `tls.secretName` names.
     pub certificate: Option<CertificateProblem>,
-    /// For a member whose StatefulSet could not make its pod: what the API server said.
+    /// The API server's error for each member whose StatefulSet could not create its pod.
     pub refusals: BTreeMap<MemberId, String>,
     /// Members for which an autoscaler is about to start a node.
     pub nodes_on_the_way: BTreeSet<MemberId>,
-    /// How many volumes each earlier cluster of this name has left, by the UID that `adoptVolumesOf` takes.
+    /// The number of volumes left by each earlier cluster with this name, keyed by the UID to use in `adoptVolumesOf`.
     pub volumes_of_namesakes: BTreeMap<String, usize>,
-    /// For members without a StatefulSet: the trial pods that look for room.
+    /// For members without a StatefulSet: the trial pods that check whether they fit on a node.
     pub room_checks: BTreeMap<MemberId, RoomCheck>,
-    /// All members are known as `localhost`, so no name of theirs has to reach DNS.
+    /// All members are addressed as `localhost`, so there is no need to wait for DNS records.
     pub is_one_machine: bool,
     /// The name of a backup that is being taken.
     pub running_backup: Option<String>,
-    /// Why the last attempt to restore the cluster has failed, or none can begin.
+    /// Why the last restore attempt failed, or why none can start.
     pub restore_problem: Option<Blocker>,
-    /// What the bridge has told the primaries in the last seconds.
+    /// The bridge's report to the primaries, if it is at most a few seconds old.
     pub bridge: Option<BridgeReport>,
     /// Whether the connection Secret is up to date, or why it is not. None if it was not checked in this pass.
     pub connection_secret: Option<Result<(), Blocker>>,
@@ -91,14 +91,14 @@ pub struct Surroundings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoomCheck {
     pub created_at: Timestamp,
-    /// It was scheduled, and has freed its room again.
+    /// The pod was scheduled, and has released its resources again.
     pub has_passed: bool,
     /// The API server refuses the pod, because its PriorityClass was deleted.
     pub lacks_class: bool,
 }
 
 impl Surroundings {
-    /// Whether members can make sense of all that the resource says in one of its fields.
+    /// Whether members would accept all values in this field of the resource.
     pub(crate) fn makes_sense(&self, field: &str) -> bool {
         self.misfits.iter().all(|misfit| !misfit.field.starts_with(field))
     }
@@ -107,7 +107,7 @@ impl Surroundings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PasswordProblem {
     SecretMissing,
-    /// The Secret has other keys, which are these.
+    /// The key is missing. The list has the keys that the Secret does have.
     KeyMissing(Vec<String>),
     /// There is nothing under the key.
     Empty,
@@ -120,7 +120,7 @@ pub enum PasswordProblem {
 pub struct PasswordDigests(Vec<String>);
 
 impl PasswordDigests {
-    /// Reads what a Secret holds under its key: one password a line.
+    /// Parses a Secret's value, which has one password per line.
     #[must_use]
     pub fn of(text: &[u8]) -> Option<Self> {
         let lines = text.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
@@ -138,49 +138,50 @@ impl PasswordDigests {
     }
 }
 
-/// A password that people can remember can be found by its digest.
+/// Hides the digests, because a weak password can be recovered from its digest.
 impl fmt::Debug for PasswordDigests {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} passwords", self.0.len())
     }
 }
 
-/// One CamelCase word, and what to do.
+/// A problem with the TLS certificate: a CamelCase reason, and a message that says how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateProblem {
     pub reason: String,
     pub message: String,
-    /// Some clients accept the certificate, as those that know the cache by another name.
+    /// Some clients still accept the certificate, for example those that use another hostname.
     pub is_tolerable: bool,
 }
 
-/// What the operator brings for fields that the user leaves empty.
+/// The operator's defaults for fields that the user leaves empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Defaults {
     /// The image for clusters that are created from now on.
     pub image: String,
 }
 
-/// What is fixed before a generation of the ring has its first member. Written once, never changed.
+/// The identity of a ring generation, fixed before its first member is created. It is written once and never changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub uuid: ClusterUuid,
     pub generation: Generation,
     /// Members of this generation have this serial or a greater one.
     pub first_serial: MemberId,
-    /// The image in force where the resource names none.
+    /// The image to use if the resource names none.
     pub image: String,
     /// Members that are older than this identity and take part in its ring: they survived the end of an earlier
     /// generation, or their volumes were adopted.
     pub recovered: BTreeSet<MemberId>,
 }
 
-/// Who alone may form a generation of the ring. Written once, before anybody is asked to.
+/// Records the only member that may form a generation of the ring. It is written once, before that member is asked to
+/// do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Birth {
     pub generation: Generation,
     pub founder: MemberId,
-    /// The founder's data directory: a process on another one forms nothing.
+    /// Identifies the founder's data directory. A process with another directory does not form the ring.
     pub voter: VoterId,
 }
 
@@ -197,15 +198,15 @@ pub struct Workload {
 pub struct StatefulSet {
     pub uid: String,
     pub template: String,
-    /// The specification that its pod was made from, as [`crate::Spec::recipe`] wrote it.
+    /// The spec that its pod was created from, as serialized by [`crate::Spec::recipe`].
     pub recipe: Option<String>,
     pub created_at: Timestamp,
     pub deleting: bool,
-    /// Its pod takes no node with another copy of its shard that was made so.
+    /// Its pod cannot share a node with another copy of its shard that has the same requirement.
     pub own_node_required: bool,
-    /// Somebody has asked for another pod, as `kubectl rollout restart` does.
+    /// A restart was requested, as by `kubectl rollout restart`.
     pub restart_asked: bool,
-    /// Somebody has set its replicas to another number than 1.
+    /// Its `replicas` was changed to a value other than 1.
     pub is_scaled: bool,
 }
 
@@ -232,20 +233,20 @@ pub struct Pod {
     pub uid: String,
     /// The node that it was scheduled to. A pod never leaves its node.
     pub node: Option<String>,
-    /// When its process is killed if it has not ended by then; none unless the pod is being deleted.
+    /// When the grace period ends and the process is killed. `None` unless the pod is being deleted.
     pub killed_at: Option<Timestamp>,
-    /// How many seconds lie between its deletion and `killed_at`.
+    /// The grace period: the seconds between the deletion and `killed_at`.
     pub grace_s: i64,
     pub restarts: u32,
-    /// Since when it has been ready; none while it is not.
+    /// When the pod became ready. `None` while it is not ready.
     pub ready_since: Option<Timestamp>,
-    /// Since when it has been on its node without a container; none once the container is created.
+    /// Since when the pod has been scheduled but without a container. `None` once the container is created.
     pub starting_since: Option<Timestamp>,
-    /// What keeps it from starting.
+    /// The problem that keeps the pod from starting.
     pub problem: Option<PodProblem>,
-    /// Its kubelet says that its container was never started. The kubelet reports late: the process may run by now.
+    /// The kubelet reports that the container never started. Its reports lag, so the process may be running by now.
     pub never_ran: bool,
-    /// What its specification allows the member's container. Its kubelet may not have followed yet.
+    /// The memory limit of the member's container in the pod's spec. The kubelet may not have applied it yet.
     pub memory_limit: Option<Bytes>,
     /// When the member's container was OOMKilled, by its node's clock. None if it last ended for another reason.
     pub oom_killed_at: Option<Timestamp>,
@@ -276,7 +277,7 @@ impl Pod {
         }
     }
 
-    /// Asks its process to end, as `kubectl delete pod` does.
+    /// Starts a graceful termination, as `kubectl delete pod` does.
     pub fn delete(&mut self, now: Timestamp) {
         if !self.is_deleting() {
             self.delete_within(GRACE_S, now);
@@ -294,7 +295,7 @@ impl Pod {
         self.killed_at.is_some()
     }
 
-    /// Whether its process was started and nobody asked it to end.
+    /// Whether the process has started and the pod is not terminating.
     #[must_use]
     pub fn runs(&self) -> bool {
         let can_start = self.problem.as_ref().is_none_or(|problem| problem.reason == crate::names::SIDECAR_NOT_READY);
@@ -305,7 +306,7 @@ impl Pod {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodProblem {
-    /// One CamelCase word, as Kubernetes says it: `Unschedulable`, `ImagePullBackOff`, …
+    /// A CamelCase reason from Kubernetes, such as `Unschedulable` or `ImagePullBackOff`.
     pub reason: String,
     pub message: String,
 }
@@ -332,21 +333,21 @@ const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 pub const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
-/// By this people say that a node is off, and that nothing on it runs any more.
+/// The taint with which administrators declare that a node is shut down and runs nothing.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 const KARPENTER_TAINT: &str = "karpenter.sh/disrupted";
-/// Karpenter gives it to each node that it makes.
+/// Karpenter sets this label on every node that it provisions.
 const KARPENTER_LABEL: &str = "karpenter.sh/nodepool";
 
-/// EKS puts it on all old nodes of a group at once, and then drains them one after another.
+/// EKS puts this taint on all old nodes of a group at once, and then drains them one after another.
 const EKS_UPDATE_TAINT: &str = "eks.amazonaws.com/nodegroup";
 
-/// OpenShift gives it to each of its nodes.
+/// OpenShift sets this label on all of its nodes.
 const OPENSHIFT_LABEL: &str = "node.openshift.io/os_id";
 
-/// Taints by which autoscalers, clouds and people say that a node is about to go. Where a value is named, the taint may have other
-/// values that mean something else.
+/// Taints with which autoscalers, clouds and administrators mark a node for removal. If a value is given, only that
+/// value means removal.
 const REMOVAL_TAINTS: [(&str, Option<&str>); 8] = [
     ("ToBeDeletedByClusterAutoscaler", None),
     (KARPENTER_TAINT, None),
@@ -401,8 +402,8 @@ impl Node {
         self.leaving().is_none() && self.would_take(name, rules)
     }
 
-    /// The same by the scheduler's rules, which let a member that tolerates every taint go to a node that it would have
-    /// to leave.
+    /// Like [`Self::admits`], but by the scheduler's rules only. They can place a member that tolerates every taint on
+    /// a node that it would have to leave.
     #[must_use]
     pub fn would_take(&self, name: &str, rules: &crate::crd::PlacementRules) -> bool {
         let is_required = rules.node_affinity.as_ref();
@@ -420,7 +421,8 @@ impl Node {
         self.ready && selected && fits && tolerated
     }
 
-    /// Whether Karpenter made this node. It makes one for pods that find none, and takes their preferences for demands.
+    /// Whether Karpenter provisioned this node. Karpenter adds nodes for unschedulable pods, and treats their
+    /// preferences as requirements.
     #[must_use]
     pub fn is_made_for_pods(&self) -> bool {
         self.labels.contains_key(KARPENTER_LABEL)
@@ -431,7 +433,8 @@ impl Node {
         self.labels.contains_key(OPENSHIFT_LABEL)
     }
 
-    /// By this label pods are kept from a node. Autoscalers know no other way.
+    /// The node's hostname label. Affinity rules exclude a node by this label, because autoscalers support no other
+    /// way.
     #[must_use]
     pub fn hostname<'a>(&'a self, name: &'a str) -> &'a str {
         self.labels.get(HOSTNAME_LABEL).map_or(name, String::as_str)
@@ -444,7 +447,8 @@ impl Node {
     }
 }
 
-/// Whether members with these rules tolerate the taint with which Karpenter begins to remove a node. It waits for none of these.
+/// Whether members with these rules tolerate the taint that Karpenter sets when it starts to remove a node. Karpenter
+/// does not wait for such pods.
 #[must_use]
 pub(crate) fn is_ignored_by_karpenter(rules: &crate::crd::PlacementRules) -> bool {
     let taint = Taint { key: KARPENTER_TAINT.to_owned(), value: String::new(), effect: "NoSchedule".to_owned() };

@@ -5,13 +5,14 @@ use ringmaster_ring::ShardId;
 use crate::crd::{OnDelete, Storage, StorageSync, StorageType};
 use crate::{Bytes, SpecProblem};
 
-/// A member keeps 1Gi of its log for others that restart, and lets the log grow to 1Gi before the smallest data get a snapshot.
+/// A member retains 1Gi of its log for peers that restart. Even with very little data, it lets the log grow by 1Gi
+/// before it takes a snapshot.
 const LOG_BESIDE_DATA: u64 = 2 << 30;
-/// A tier leaves 128Mi of its volume free, and needs room for the segment that is open and for one that is written anew.
+/// A tier leaves 128Mi of its volume free, and needs room for the open segment and for one that is being rewritten.
 const KEPT_FREE: u64 = 512 << 20;
-/// One file of the log.
+/// The size of one log file.
 const SIZE_MIN: Bytes = Bytes(64 << 20);
-/// A witness needs next to nothing, but some classes make no volume that is smaller than this.
+/// A witness needs almost no space, but some StorageClasses cannot provision a smaller volume than this.
 const WITNESS_SIZE_MAX: Bytes = Bytes(20 << 30);
 
 /// How members keep their data on a disk.
@@ -52,13 +53,13 @@ pub struct WantedVolume {
 /// What a volume of a member is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumePart {
-    /// The ring's log, snapshots, and the log of writes unless that has a volume of its own.
+    /// The ring's log, snapshots, and the write log unless that has a volume of its own.
     Data,
     Log,
 }
 
 impl VolumePart {
-    /// In names and labels.
+    /// The word used in object names and labels.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -77,7 +78,7 @@ impl VolumePart {
 }
 
 impl Persistence {
-    /// Reads `spec.storage`. None: data are in memory alone.
+    /// Parses `spec.storage`. Returns `None` if data is kept only in memory.
     pub(crate) fn of(storage: &Storage, memory_max: Bytes) -> Result<Option<Self>, SpecProblem> {
         let Storage { r#type, size, limit, class_name, log_volume, sync, on_delete, tier } = storage;
         let no = |field, why: &str| Err(SpecProblem { field, why: why.to_owned() });
@@ -100,7 +101,8 @@ impl Persistence {
             named => named.flatten(),
         };
         let Bytes(tier_bytes) = tier.unwrap_or_default();
-        // Segments, which are up to a third dead, and one snapshot. This must never rise: existing clusters and their recipes would be unreadable.
+        // The minimum holds the tier's segments, of which up to a third is garbage, and one snapshot. It must never be
+        // raised, because the specs of existing clusters and members would become invalid.
         if size.is_some_and(|size| size.0 < memory_max.0.saturating_add(tier_bytes.saturating_mul(3))) {
             return no(
                 "spec.storage.size",
@@ -134,7 +136,7 @@ impl Persistence {
         Ok(Some(Self { sync: sync.unwrap_or_default(), medium, tier }))
     }
 
-    /// The `size` that a full tier needs, if the specification names a smaller one.
+    /// The `size` that a full tier needs, if the spec sets a smaller one.
     pub(crate) fn advised_size(&self, memory_max: Bytes) -> Option<Bytes> {
         let tier = self.tier?;
         let (size, has_log_volume) = match &self.medium {
@@ -142,7 +144,8 @@ impl Persistence {
             Medium::Volumes(volumes) => (volumes.data.size, volumes.log.is_some()),
         };
         let data_bytes = memory_max.0.saturating_add(tier.0);
-        // A snapshot stays until the next one is whole. Some values are cold although memory would hold them, since a part of it is kept free.
+        // The old snapshot is kept until the new one is complete. Some values are only on disk although they would fit
+        // in memory, because part of the memory is kept free.
         let without_log = [data_bytes, data_bytes, segment_bytes(tier), memory_max.0 / 4, KEPT_FREE];
         let advised = match has_log_volume {
             true => Bytes(without_log.into_iter().fold(0, u64::saturating_add)).round_up_to_mebibytes(),
@@ -153,7 +156,7 @@ impl Persistence {
 }
 
 impl Volumes {
-    /// Those of a member of this shard. A witness gets one, too: otherwise its vote would go with its pod.
+    /// The volumes of a member of this shard. A witness gets one too, so that its vote outlives its pod.
     #[must_use]
     pub fn of_member(&self, shard: Option<ShardId>) -> Vec<WantedVolume> {
         match shard {
@@ -169,13 +172,13 @@ impl Volumes {
     }
 }
 
-/// Two snapshots, the log, and the segments of a tier.
+/// The default volume size, which holds two snapshots, the log, and the segments of a tier.
 fn default_size(memory_max: Bytes, tier: Bytes) -> Bytes {
     let parts = [memory_max.0.saturating_add(tier.0).saturating_mul(3), LOG_BESIDE_DATA, segment_bytes(tier)];
     Bytes(parts.into_iter().fold(0, u64::saturating_add)).round_up_to_mebibytes()
 }
 
-/// Up to a third of the segments is dead.
+/// The disk space for a tier's segments. Up to a third of it is garbage.
 fn segment_bytes(Bytes(tier_bytes): Bytes) -> u64 {
     tier_bytes.saturating_add(tier_bytes / 2)
 }

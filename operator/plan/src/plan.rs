@@ -1,11 +1,10 @@
-//! Makes a plan: from an [`Observed`] and the time to the steps that can be taken now and the status to show.
+//! The planner: turns an [`Observed`] and the time into the steps to take now and the status to write.
 //!
-//! Every [`Observed`] leads to a plan, and the same one always to the same plan. Each step is harmless if it was taken
-//! before, or if somebody else was faster: a ring command names the versions that it was decided on, an object is
-//! created once, and deleted by its UID.
+//! Planning is total and deterministic. Every step is safe to repeat, and safe if another actor got there first: a ring
+//! command names the versions that it was based on, an object is created only once, and deletions name a UID.
 //!
-//! How a drain goes: `kubectl drain` cordons the node, `reasons` finds that its members have to leave, `replace` brings
-//! each of them a spare, and `remains` deletes them once the ring has retired them.
+//! For example, `kubectl drain` cordons a node, `reasons` finds that its members must leave, `replace` creates a spare
+//! for each, and `cleanup` deletes them once the ring has retired them.
 
 mod addresses;
 mod adoption;
@@ -64,33 +63,33 @@ pub use status::{RESTING, ROLL_ABORTED, SETTLED, is_same_loss, standstill};
 use view::View;
 pub use volumes::{VolumeChange, VolumeStep};
 
-/// What to do now, in this order, and what to show.
+/// The steps to take now, in order, and the status to write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub steps: Vec<Note>,
     pub status: CacheClusterStatus,
-    /// Something is under way, or a shard is not served: the next plan should be made soon.
+    /// Work is in progress or a shard is unavailable, so the operator should reconcile again soon.
     pub busy: bool,
-    /// What the resource asks for, and what protects the members as they are; none where the resource cannot be read, or is paused.
-    /// All objects are made from this, since it says which image is in force.
+    /// The desired spec, and what the PDBs must protect. `None` if the resource is invalid or paused. All objects are
+    /// built from this spec, because it has the effective image.
     pub asked: Option<(Spec, Guards)>,
-    /// The Services that give places their addresses; none where those that there are stay.
+    /// The desired Services for the stable addresses. `None` leaves the existing ones unchanged.
     pub addresses: Option<Addresses>,
-    /// The operator creates no spares now, so the disruption budgets must admit no eviction.
+    /// The operator creates no spares now, so the PDBs must allow no eviction.
     pub closes_budgets: bool,
-    /// What the resource asks for while it is paused.
+    /// The desired spec while the cluster is paused.
     paused: Option<Spec>,
 }
 
 impl Plan {
-    /// The specification by which the steps are taken; none where the resource cannot be read.
+    /// The spec to execute the steps with. `None` if the resource is invalid.
     #[must_use]
     pub fn spec(&self) -> Option<&Spec> {
         self.asked.as_ref().map(|(spec, _)| spec).or(self.paused.as_ref())
     }
 }
 
-/// A step, and why it is taken: a sentence for events, logs and `ringmaster plan`.
+/// A step with its explanation, for events, logs and `ringmaster plan`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Note {
     pub step: Step,
@@ -101,7 +100,7 @@ pub struct Note {
 pub enum Step {
     /// Create the Secret of a generation, with a token drawn at random. Never overwrite one.
     CreateIdentity(Identity),
-    /// Create the birth Secret of a generation. Never overwrite one.
+    /// Create the bootstrap Secret of a generation. Never overwrite one.
     RecordBirth(Birth),
     /// Ask the founder to form the ring.
     Form { founder: MemberId, formation: Box<Formation> },
@@ -111,7 +110,8 @@ pub enum Step {
     CreateMember(NewMember),
     /// Raise the memory of a member's pod, if it still has this UID.
     ResizePod { member: MemberId, uid: String, limit: Bytes },
-    /// Write the present specification into a member's StatefulSet, if it still has this UID. Without a limit its memory stays as it is.
+    /// Write the current spec into a member's StatefulSet, if it still has this UID. Without a `limit`, its memory is
+    /// left unchanged.
     RecordSize { member: MemberId, uid: String, limit: Option<Bytes> },
     /// Delete a member's StatefulSet, if it still has this UID.
     DeleteMember { member: MemberId, uid: String },
@@ -124,7 +124,7 @@ pub enum Step {
     CheckRoom { like: NewMember, priority_class: String },
     /// Delete the trial pod of a member that is no longer wanted.
     CancelRoomCheck { member: MemberId },
-    /// Change or delete the claim of a member's volume.
+    /// Change or delete a member's PVC.
     Volume(VolumeStep),
 }
 
@@ -133,37 +133,38 @@ pub struct NewMember {
     pub member: MemberId,
     pub shard: Option<ShardId>,
     pub generation: Generation,
-    /// It must not share a node with another copy of its shard that was made under the same rule. Without the rule two
-    /// copies should not share a node, but may: so it is where nodes are scarce.
+    /// The member must not share a node with another copy of its shard that has the same requirement. If false, as when
+    /// nodes are scarce, a separate node is only a preference.
     pub own_node_required: bool,
-    /// The zone that it should prefer, as a value of the label by which copies are spread; none where any zone is as
-    /// good.
+    /// The preferred zone, as a value of the `placement.spread` label. `None` if any zone will do.
     pub zone: Option<String>,
-    /// It may share a node with members of other shards, as long as the cluster has three nodes. An autoscaler would otherwise start
-    /// a node for each member.
+    /// It may share a node with members of other shards, as long as the cluster has three nodes. An autoscaler would
+    /// otherwise start a node for each member.
     pub packs: bool,
-    /// Its namespace decides which group its volumes are given to.
+    /// On OpenShift the namespace determines the group that owns the volumes.
     pub on_openshift: bool,
-    /// The nodes that it should not go to if others take it, by their hostnames: the one on which the last spare was lost, and
-    /// those of other copies.
+    /// The hostnames of nodes to avoid if possible: the node on which the last spare was lost, and the nodes of other
+    /// copies.
     pub shuns: Vec<String>,
-    /// The hostnames of nodes that must not take it although its tolerations let it go there: members are to leave them.
+    /// The hostnames of nodes that members must leave. The member must not be scheduled there, although its tolerations
+    /// would allow it.
     pub avoids: Vec<String>,
-    /// The keys of the taints that nodes have in normal operation. Empty unless `avoids` names a node.
+    /// The keys of the taints that nodes have in normal operation. Empty unless `hard_avoid` names a node.
     pub ordinary_taints: Vec<String>,
-    /// Its reserves follow its data, because its image guards its own memory limit.
+    /// Its image guards its own memory limit, so its memory request can scale with the data size.
     pub guards_memory: bool,
-    /// How much data it must have room for, if that is more than the specification names; else 0. The next roll makes
-    /// it smaller.
+    /// The amount of data that it must have room for, if that exceeds `memory.max`; otherwise 0. The next rolling
+    /// update shrinks the member again.
     pub data: Bytes,
-    /// The memory limit of the member that it replaces. It refuses to start if admission lowers its own limit below that.
+    /// The memory limit of the member that it replaces. It refuses to start if admission lowers its own limit below
+    /// that.
     pub replaced_limit: Option<Bytes>,
-    /// The specification that it is made from, if that is not the present one.
+    /// The older spec to create it from. `None` for the current spec.
     pub former: Option<Box<Spec>>,
 }
 
 impl NewMember {
-    /// A member of the present specification that any node may take.
+    /// A member with the current spec and no placement constraints.
     #[must_use]
     pub fn anywhere(member: MemberId, shard: Option<ShardId>, generation: Generation) -> Self {
         Self {
@@ -184,7 +185,7 @@ impl NewMember {
         }
     }
 
-    /// The specification that it is made from.
+    /// The spec to create this member from.
     #[must_use]
     pub fn spec<'a>(&'a self, present: &'a Spec) -> &'a Spec {
         self.former.as_deref().unwrap_or(present)
@@ -197,13 +198,13 @@ impl NewMember {
     }
 }
 
-/// What the disruption budgets protect: the members as they are, and not as the specification wants them.
+/// What the PDBs protect: the members that exist now, which may differ from those that the spec asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guards {
     /// How many copies of each shard the ring keeps in sync.
     pub copies: u16,
     pub shards: Vec<ShardId>,
-    /// Shards without data that still have members: some are not founded yet, others are dissolved.
+    /// Shards that have members but no data, because they are not founded yet or were dissolved.
     pub empty_shards: Vec<ShardId>,
     pub witness: bool,
 }
@@ -219,7 +220,7 @@ impl Guards {
         }
     }
 
-    /// Where no ring is known.
+    /// The targets to use while no ring is known.
     fn of_spec(spec: &Spec, copies: u16, witness: bool) -> Self {
         Self { copies, shards: spec.shard_ids().collect(), empty_shards: Vec::new(), witness }
     }
@@ -231,7 +232,7 @@ pub fn plan(observed: &Observed, now: Timestamp) -> Plan {
     plan_refused(observed, Vec::new(), now)
 }
 
-/// The same plan, with a status that tells which of its steps were refused.
+/// Like [`plan`], but the status also reports the steps that were refused.
 #[must_use]
 pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) -> Plan {
     let resized = resize::in_force(observed);
@@ -239,7 +240,7 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     let remembered = Remembered::new(&observed.cluster, observed.birth.is_some(), now);
     let cluster = tls::in_force(observed);
     let spec = match Spec::of(&cluster, image_in_force(observed, remembered)) {
-        // A cluster does not begin without its users: nobody would be asked for a password.
+        // Do not create a cluster with invalid users, because it would require no password.
         Ok(_) if is_unborn(observed) && !observed.surroundings.misfits.is_empty() => {
             return unreadable(observed, &observed.surroundings.misfits, now);
         }
@@ -292,12 +293,12 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     let status = status::report(&view, &draft);
     let guards = match view.ring {
         Some(ring) => Guards::of_ring(&view, ring),
-        // The birth record is looked for by what the identity says. Without the identity, members that exist may belong
-        // to a ring.
+        // The bootstrap record is found through the identity. If the identity is missing, existing members may still
+        // belong to a ring.
         None if observed.birth.is_some() || observed.identity.is_none() && !observed.workloads.is_empty() => {
             Guards::of_spec(&spec, spec.copies, spec.wants_witness())
         }
-        // Nobody depends on members before there is a ring. They must not keep a node from being drained.
+        // No client depends on the members before there is a ring, so they must not block a node drain.
         None => Guards::of_spec(&spec, 0, false),
     };
     let busy = draft.is_busy();
@@ -310,8 +311,8 @@ pub fn plan_refused(observed: &Observed, refused: Vec<Blocker>, now: Timestamp) 
     Plan { steps: draft.steps, status, busy, asked, addresses, closes_budgets, paused }
 }
 
-/// The image from which members are made if the resource names none. It was written down at birth; if that Secret is
-/// lost, the last status says it.
+/// The members' image if the resource names none. It was recorded in the identity Secret at bootstrap. If that Secret
+/// is lost, it comes from the last status.
 fn image_in_force<'a>(observed: &'a Observed, remembered: Remembered<'a>) -> &'a str {
     match (&observed.identity, &observed.ring) {
         (Some(identity), _) => &identity.image,
@@ -320,7 +321,7 @@ fn image_in_force<'a>(observed: &'a Observed, remembered: Remembered<'a>) -> &'a
     }
 }
 
-/// Whether the cluster never had a ring, so that nobody depends on its members.
+/// Whether the cluster has never had a ring, so that no client depends on its members.
 fn is_unborn(observed: &Observed) -> bool {
     let has_begun = match &observed.identity {
         Some(identity) => identity.generation > Generation(1) || observed.birth.is_some(),
@@ -329,7 +330,7 @@ fn is_unborn(observed: &Observed) -> bool {
     !has_begun && observed.ring.is_none()
 }
 
-/// Where the resource cannot be read, the ring only learns which processes are gone, and the status says why.
+/// The plan for an invalid resource: it only reports dead processes to the ring, and the problems in the status.
 fn unreadable(observed: &Observed, problems: &[SpecProblem], now: Timestamp) -> Plan {
     let status = status::refusal(&observed.cluster, problems, now);
     let steps = remains::only_who_is_gone(observed);

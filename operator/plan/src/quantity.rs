@@ -1,4 +1,4 @@
-//! Kubernetes quantities of bytes: read as users write them, written in the one form that the API server keeps.
+//! Kubernetes byte quantities: parsed in any notation, and formatted in the API server's canonical form.
 
 use std::fmt;
 
@@ -6,22 +6,23 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Bytes(pub u64);
 
-/// A text that is no quantity of bytes.
+/// A string that is not a valid byte quantity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a quantity of bytes such as 512Mi or 1Gi")]
 pub struct QuantityError(pub String);
 
 const BINARY: [(&str, u128); 6] =
     [("Ki", 1 << 10), ("Mi", 1 << 20), ("Gi", 1 << 30), ("Ti", 1 << 40), ("Pi", 1 << 50), ("Ei", 1 << 60)];
-/// By their power of ten.
+/// The decimal suffixes, with their powers of ten.
 const DECIMAL: [(&str, i32); 9] =
     [("n", -9), ("u", -6), ("m", -3), ("k", 3), ("M", 6), ("G", 9), ("T", 12), ("P", 15), ("E", 18)];
 
 impl Bytes {
-    /// Reads what the API server takes for a quantity, rounded up to whole bytes: with a binary or decimal suffix, or an exponent.
+    /// Parses a quantity with a binary or decimal suffix or an exponent, as the API server does. Rounds up to whole
+    /// bytes.
     ///
     /// # Errors
-    /// What is no such quantity, or does not fit 64 bits.
+    /// If the text is not a valid quantity, or does not fit in 64 bits.
     pub fn parse(text: &str) -> Result<Self, QuantityError> {
         Self::read(text.trim()).ok_or_else(|| QuantityError(text.to_owned()))
     }
@@ -30,7 +31,7 @@ impl Bytes {
         Self::read_in(text, 1)
     }
 
-    /// Reads a quantity in parts of its unit: of those, `parts` make one.
+    /// Parses a quantity and multiplies it by `scale_by`, for example by 1,000 to get millicores.
     pub(crate) fn read_in(text: &str, parts: u128) -> Option<Self> {
         let binary = BINARY.iter().find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, *unit, 0)));
         let decimal = || DECIMAL.iter().find_map(|(suffix, power)| Some((text.strip_suffix(suffix)?, 1, *power)));
@@ -38,7 +39,7 @@ impl Bytes {
             || text.split_once(['e', 'E']).and_then(|(number, power)| Some((number, 1, power.parse().ok()?)));
         let (number, unit, power) = binary.or_else(decimal).or_else(exponent).unwrap_or((text, 1, 0));
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        // More digits than these make no difference of a byte.
+        // Further digits would change the result by less than a byte.
         let fraction = fraction.get(..fraction.len().min(18))?;
         let digits = format!("{whole}{fraction}");
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -82,7 +83,7 @@ mod tests {
         }
     }
 
-    /// As templates write them: Helm turns a large number of bytes into `1.073741824e+09`.
+    /// Helm templates render a large number of bytes as `1.073741824e+09`.
     #[test]
     fn every_notation_of_the_api_server_is_read() {
         for text in

@@ -17,13 +17,13 @@ use crate::{Bytes, TemplateHash, names};
 pub use network::AllowedPeers;
 pub use pod::PodExtras;
 
-/// What a user asked for, with every default filled in and every number in its type.
+/// The validated spec of a cluster, with all defaults filled in and all values parsed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Spec {
     pub name: String,
     pub namespace: String,
     pub uid: String,
-    /// See [`CacheCluster::ring_uid`]. `uuid` is the same as a number.
+    /// See [`CacheCluster::ring_uid`]. `uuid` is the same UID, parsed into a number.
     pub ring_uid: String,
     pub uuid: ClusterUuid,
     pub observed_generation: i64,
@@ -33,18 +33,18 @@ pub struct Spec {
     pub image_pull_secrets: Vec<LocalObjectReference>,
     pub template: TemplateHash,
     pub memory_max: Bytes,
-    /// For all clients of a member together. None: it follows from the memory for data.
+    /// The buffer memory shared by all clients of a member. `None` derives it from `memory_max`.
     pub client_memory: Option<Bytes>,
     pub policy: crd::EvictionPolicy,
     pub cpu_request: Option<String>,
     pub cpu_limit: Option<String>,
-    /// None: it follows from the CPU request.
+    /// `None` derives the number of threads from the CPU request.
     pub threads: Option<u16>,
     pub min_in_sync: u16,
     pub acks: Acks,
     pub on_data_loss: OnDataLoss,
     pub copy_lag_ms_max: u32,
-    /// None: data are in memory alone.
+    /// `None` if data is kept only in memory.
     pub persistence: Option<Persistence>,
     pub placement: crd::PlacementRules,
     pub pod: crd::PodSettings,
@@ -53,20 +53,20 @@ pub struct Spec {
     pub network_policy: Option<AllowedPeers>,
     pub on_cordon: OnCordon,
     pub on_no_room: OnNoRoom,
-    /// The operator leaves everything as it is.
+    /// Whether `maintenance.paused` suspends the operator's changes.
     pub paused: bool,
-    /// When members may be replaced that nobody waits for; none: at any time.
+    /// When routine replacements may start. `None` means at any time.
     pub window: Option<MaintenanceWindow>,
     /// None for automatic.
     pub surge_max: Option<usize>,
-    /// How long a canary follows, and how long it serves; 0: there is none.
+    /// How long a canary runs as a replica, and then as a primary. 0 disables the canary.
     pub canary_s: u32,
     pub repair_after_s: u32,
     pub linger_s: u32,
     pub sync_bytes_per_second: Option<Bytes>,
     pub password: Option<crd::SecretKey>,
     pub users: Vec<crd::User>,
-    /// By names as `CONFIG SET` takes them, in lower case.
+    /// Server settings, by their lowercase `CONFIG SET` names.
     pub config: BTreeMap<String, String>,
     pub tls: Option<crd::Tls>,
     pub expose: Option<crd::Expose>,
@@ -75,7 +75,7 @@ pub struct Spec {
     pub sentinel: Option<String>,
     pub cluster_mode: bool,
     pub addresses: Option<crd::ClientAddresses>,
-    /// The resource's specification that this was read from, with the image that is in force.
+    /// The resource's spec that this was parsed from, with the effective image filled in.
     source: CacheClusterSpec,
 }
 
@@ -89,20 +89,20 @@ pub struct SpecProblem {
 
 /// The greatest number of members that a cluster may ask for.
 pub const MEMBERS_MAX: i32 = 400;
-/// What a member requests where the resource names neither request nor limit: without any it gets next to no time on a
-/// busy node, and loses its lease. It needs more under load, but then six members and a spare still fit on a test
-/// cluster of four processors beside everything else; at 500m they would not.
+/// The CPU request if the resource sets neither a request nor a limit. Without any, a member gets almost no CPU time on
+/// a busy node, and loses its lease. It needs more under load, but at this value six members and a spare fit on a
+/// four-CPU test cluster along with everything else. At 500m they would not.
 const CPU_REQUEST: &str = "100m";
-/// With less, a client could not even send what the memory for data has room for.
+/// With less, a client could not even send values that would fit in the data memory.
 const CLIENT_MEMORY_MIN: Bytes = Bytes(64 << 20);
 /// Names of pods and Services add a suffix to the cluster's, within 63 characters.
 pub const NAME_LENGTH_MAX: usize = 40;
 
 impl Spec {
-    /// Reads a resource. `image` is what is in force where the resource names none.
+    /// Parses and validates a resource. `image` is the default if the resource names none.
     ///
     /// # Errors
-    /// Every problem at once.
+    /// All problems found, not just the first.
     pub fn of(cluster: &CacheCluster, image: &str) -> Result<Self, Vec<SpecProblem>> {
         let cluster = &*cluster.with_password_secret();
         let mut problems = Vec::new();
@@ -212,7 +212,7 @@ impl Spec {
         };
         let some = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         let cpu_limit = some(&spec.resources.limits.cpu);
-        // Kubernetes requests what a limit says, where there is no request.
+        // Without a request, Kubernetes uses the limit as the request.
         let cpu_default = cpu_limit.is_none().then(|| CPU_REQUEST.to_owned());
         Ok(Self {
             name,
@@ -269,10 +269,10 @@ impl Spec {
             source: CacheClusterSpec {
                 image: image.to_owned(),
                 consistency: crd::Consistency { on_data_loss: Some(on_data_loss), ..consistency.clone() },
-                // The ring has them.
+                // Users and config are stored in the ring, not in a member's spec.
                 auth: crd::Auth { users: Vec::new(), ..spec.auth.clone() },
                 config: BTreeMap::new(),
-                // Members know nothing of them.
+                // These fields do not affect members.
                 backup: None,
                 restore_from: None,
                 service: None,
@@ -282,19 +282,19 @@ impl Spec {
         })
     }
 
-    /// Whether members of `former` differ from those of this specification by their image alone.
+    /// Whether this spec and `former` create members that differ only in their image.
     pub(crate) fn only_changes_image_of(&self, former: &Self) -> bool {
         TemplateHash::of(&former.source, &self.image) == self.template
     }
 
-    /// The same for members that are made with a password that the resource names no more.
+    /// This spec with a password that the resource no longer names, but that new members still need.
     pub(crate) fn with_password(self, password: crd::SecretKey) -> Self {
         let auth = crd::Auth { password_secret: Some(password.clone()), ..self.source.auth };
         let source = CacheClusterSpec { auth, ..self.source };
         Self { template: TemplateHash::of(&source, &self.image), password: Some(password), source, ..self }
     }
 
-    /// The same for members that still forward to a source which the resource no longer names.
+    /// This spec with a `follow` that the resource no longer has, for members that still forward to the source.
     pub(crate) fn with_follow(self, follow: crd::Follow) -> Self {
         let source = CacheClusterSpec { follow: Some(follow), ..self.source };
         Self { template: TemplateHash::of(&source, &self.image), source, ..self }
@@ -305,7 +305,8 @@ impl Spec {
         self.source.follow.as_ref().map(|follow| follow.secret_name.as_str()).filter(|name| !name.is_empty())
     }
 
-    /// The same for a member that has volumes already, with or without one for the log. None if it fits as it is.
+    /// This spec adapted to a member's existing volumes, with or without a log volume. `None` if it already matches
+    /// them.
     pub(crate) fn with_volumes(&self, has_log: bool) -> Option<Self> {
         if self.volumes().is_some_and(|volumes| volumes.log.is_some() == has_log) {
             return None;
@@ -317,20 +318,21 @@ impl Spec {
         Some(Self { template: TemplateHash::of(&source, &self.image), persistence, source, ..self.clone() })
     }
 
-    /// The specification in a form that can be kept with a member, so that a later member can be made like it: see
+    /// The recipe: this spec serialized, to be stored with a member so that a later member can be created like it. See
     /// [`Spec::from_recipe`].
     #[must_use]
     pub fn recipe(&self) -> String {
         serde_json::to_string(&self.source).unwrap_or_default()
     }
 
-    /// The specification that a member of this cluster was made from, if its recipe can be read. Fields that do not go
-    /// into a member, such as `copies`, are those of the present specification.
+    /// Parses the spec that a member of this cluster was created from. Fields that do not affect a member, such as
+    /// `copies`, come from the current spec.
     #[must_use]
     pub fn from_recipe(cluster: &CacheCluster, recipe: &str) -> Option<Self> {
         let former: CacheClusterSpec = serde_json::from_str(recipe).ok()?;
         let CacheClusterSpec { shards, copies, consistency, maintenance, expose, addresses, .. } = cluster.spec.clone();
-        // The present `acks` may not go with the former `storage.sync`. No member is made from it.
+        // The current `acks` may conflict with the old `storage.sync`. Overriding it is safe, because `acks` is not
+        // part of a member's template.
         let acks =
             if former.storage.sync == Some(crd::StorageSync::Always) { crd::Acks::InSync } else { consistency.acks };
         let consistency = crd::Consistency { acks, ..consistency };
@@ -343,7 +345,7 @@ impl Spec {
         self.persistence.as_ref()?.tier
     }
 
-    /// The `storage.size` that a full tier needs, if the specification names a smaller one.
+    /// The `storage.size` that a full tier needs, if the spec sets a smaller one.
     #[must_use]
     pub fn advised_storage_size(&self) -> Option<Bytes> {
         self.persistence.as_ref()?.advised_size(self.memory_max)
@@ -354,7 +356,7 @@ impl Spec {
         Bytes(self.memory_max.0.saturating_add(self.tier().unwrap_or_default().0))
     }
 
-    /// Whether members of `former` differ from those of this specification by less `memory.max` and smaller volumes alone.
+    /// Whether this spec and `former` create members that differ only by a larger `memory.max` or larger volumes.
     pub(crate) fn only_adds_room_to(&self, former: &Self) -> bool {
         let (mut raised, wanted) = (former.source.clone(), &self.source);
         raised.memory.max = wanted.memory.max.clone();
@@ -383,14 +385,14 @@ impl Spec {
         (0..self.shards).map(ShardId)
     }
 
-    /// Whether the cluster gets a witness. Two members cannot tell which of them is cut off, and need a third vote.
+    /// Whether the cluster gets a witness. Two members cannot tell a partition from a failure, and need a third vote.
     #[must_use]
     pub fn wants_witness(&self) -> bool {
         u32::from(self.shards) * u32::from(self.copies) == 2
     }
 
-    /// The settings that the ring should have. Those that users cannot name stay as they are in `present`, and so do
-    /// the copies: `plan/settings.rs` decides when they change.
+    /// The settings that the ring should have. Settings that users cannot set are taken from `present`, and so is
+    /// `copies`: `plan/settings.rs` decides when that changes.
     #[must_use]
     pub fn settings(&self, present: &Settings) -> Settings {
         Settings {
@@ -400,7 +402,7 @@ impl Spec {
             on_data_loss: self.on_data_loss,
             copy_lag_ms_max: self.copy_lag_ms_max,
             linger_s: self.linger_s,
-            // A load balancer may lead to a pod long after it stopped being ready.
+            // A load balancer may route to a pod long after it stopped being ready.
             quick_linger: self.source.maintenance.linger_s().is_none() && self.source.expose.is_none(),
             memory_bytes_max: Some(self.memory_max.0),
             disk_wait_s: self.volumes().map(|_| self.repair_after_s),
@@ -413,7 +415,7 @@ impl Spec {
         }
     }
 
-    /// The name under which clients over TLS reach a member, with [`names::ANY_MEMBER`] for its serial.
+    /// The hostname at which TLS clients reach a member, with [`names::ANY_MEMBER`] in place of its serial.
     #[must_use]
     pub fn tls_host(&self) -> String {
         names::tls_host(&self.name, &self.namespace, self.cluster_mode)
@@ -432,7 +434,8 @@ pub fn parse_uid(uid: &str) -> Option<ClusterUuid> {
     if digits.len() == 32 { digits.parse().ok() } else { None }
 }
 
-/// What the API server refuses, too. The rules themselves are checked by members' code: see [`crate::observed::Surroundings::misfits`].
+/// Repeats the API server's checks of `auth`. The ACL rules themselves are checked with the members' code: see
+/// [`crate::observed::Environment::invalid_settings`].
 fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
     if auth.generate_password && auth.password_secret.is_some() {
         return Some(("spec.auth.generatePassword", "cannot be combined with auth.passwordSecret".to_owned()));
@@ -471,7 +474,7 @@ fn wrong_in_users(auth: &crd::Auth) -> Option<(&'static str, String)> {
     })
 }
 
-/// An amount of processor time in millionths of a processor; none where none is named.
+/// Parses a CPU quantity into millionths of a core. `None` if it is empty.
 fn processors(cpu: &str) -> Result<Option<Bytes>, ()> {
     match cpu {
         "" => Ok(None),

@@ -1,8 +1,9 @@
-//! What decides that a member is outdated: a hash of what the user asked for, pinned at the member's creation.
+//! The template hash, which decides whether a member is outdated. It covers the user's spec, and is fixed when the
+//! member is created.
 //!
-//! Only what differs from the defaults of the first release goes in. A field that a later release adds, with a default,
-//! so changes no hash of a cluster that does not use it, and neither does anything that the operator itself adds to a
-//! pod: upgrading the operator restarts no data.
+//! Only values that differ from the first release's defaults are hashed. A field that a later release adds therefore
+//! changes no hash unless a cluster uses it, and neither does anything that the operator itself adds to a pod. As a
+//! result, upgrading the operator replaces no members.
 
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -14,7 +15,7 @@ use crate::crd::CacheClusterSpec;
 pub struct TemplateHash(pub String);
 
 impl TemplateHash {
-    /// The hash of the parts of `spec` that a member is made from, with the image that is in force.
+    /// Hashes the fields of `spec` that affect a member, together with the effective image.
     #[must_use]
     pub fn of(spec: &CacheClusterSpec, image: &str) -> Self {
         let wanted = parts(spec, image);
@@ -27,8 +28,8 @@ impl TemplateHash {
     }
 }
 
-/// Flat, so that each part is compared with its default by itself. Destructured, so that a new field of the resource
-/// has to be placed on one side or the other.
+/// The fields that affect a member, flattened so that each is compared with its own default. `spec` is destructured
+/// exhaustively, so that a new field must be explicitly included or excluded.
 fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
     let CacheClusterSpec {
         shards: _,
@@ -42,10 +43,11 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         storage,
         placement,
         pod,
-        // How fast members send is no reason to send everything once more: those that are made from now on are told.
+        // A new sync bandwidth limit is no reason to resync every member. It applies only to members created
+        // afterwards.
         maintenance: _,
         auth,
-        // It is told to members that run, and so are users.
+        // Config, like users, is applied to running members.
         config: _,
         tls,
         expose: _,
@@ -91,12 +93,12 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
         "pod.env": pod.env,
         "pod.securityContext": pod.security_context,
         "auth.passwordSecret": auth.password_secret,
-        // Its mode is told to members that run.
+        // The TLS mode is left out, because it is applied to running members.
         "tls.secretName": tls.as_ref().map(|tls| &tls.secret_name),
         "tls.clientCertificates": tls.as_ref().and_then(|tls| tls.client_certificates.as_ref()),
         "clusterMode": cluster_mode,
         "memcached": memcached,
-        // Members read the rest of it from the ring.
+        // Members read the rest of `follow` from the ring.
         "follow.secretName": follow.as_ref().map_or("", |follow| &follow.secret_name),
         "sentinel.name": sentinel.as_ref().map(|sentinel| &sentinel.name),
     });
@@ -106,13 +108,13 @@ fn parts(spec: &CacheClusterSpec, image: &str) -> Map<String, Value> {
     }
 }
 
-/// The same amount is the same template, however it is written.
+/// Normalizes a quantity, so that the same amount gives the same hash in any notation.
 fn canonical(quantity: &str) -> String {
     Bytes::parse(quantity).map_or_else(|_| quantity.to_owned(), |bytes| bytes.to_string())
 }
 
-/// The default that each part had when it was first released. No entry ever changes, also where the default does. A new part gets an entry,
-/// with the default that it begins with: without one, every member would count as outdated.
+/// The default that each field had when it was first released. Never change an entry, even if the field's default
+/// changes. Add an entry for each new field, or every member would count as outdated.
 fn first_defaults() -> Map<String, Value> {
     let value = json!({
         "imagePullSecrets": [],

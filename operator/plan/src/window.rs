@@ -1,4 +1,5 @@
-//! When the operator may begin what nobody waits for. Time zones come with the program, since an image may have none.
+//! The maintenance window, in which rolling updates and other routine replacements may start. The time zone database is
+//! compiled in, because the image may have none.
 
 use jiff::civil::{Time, Weekday};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
@@ -7,7 +8,7 @@ use jiff::{SignedDuration, ToSpan, Zoned};
 use crate::Timestamp;
 use crate::crd::{Day, Window};
 
-/// A time of the week at which members may be replaced that nobody waits for.
+/// A weekly period during which routine replacements may start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MaintenanceWindow {
     /// On which days it opens.
@@ -17,8 +18,8 @@ pub struct MaintenanceWindow {
     zone: TimeZone,
 }
 
-/// A window is open for 24 hours at most, and days may have 25. So the one that is open may have begun two days ago, and the
-/// next one begins within a week.
+/// The days to search, relative to today. A window lasts up to 24 hours and a day up to 25, so an open window may have
+/// started two days ago. The next one starts within a week.
 const DAYS: std::ops::RangeInclusive<i32> = -2..=8;
 
 impl MaintenanceWindow {
@@ -41,12 +42,12 @@ impl MaintenanceWindow {
         })
     }
 
-    /// When it opens next; none while it is open.
+    /// When the window opens next. `None` while it is open.
     #[must_use]
     pub fn opens(&self, now: Timestamp) -> Option<Zoned> {
         let today = now.to_zoned(self.zone.clone()).date();
         for day in DAYS.filter_map(|days| today.checked_add(days.days()).ok()) {
-            // An hour that a change of the clocks leaves out is taken for the next one.
+            // A time that a daylight saving change skips is moved to the following hour.
             let Ok(begin) = day.to_datetime(self.from).to_zoned(self.zone.clone()) else { continue };
             let Ok(end) = begin.checked_add(self.stays_open) else { continue };
             if self.days.contains(&day.weekday()) && now < end.timestamp() {

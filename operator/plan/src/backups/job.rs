@@ -1,4 +1,5 @@
-//! The Jobs that take a backup and restore one, and what their pods tell of them. They run the operator's program, and alone hold the credentials.
+//! Builds the backup and restore Jobs, and derives their state from their pods. The Jobs run the operator's binary, and
+//! only they get the credentials.
 
 use std::collections::BTreeMap;
 
@@ -21,25 +22,26 @@ use crate::build::{MemberMemory, mount, owned, restricted_container, restricted_
 use crate::crd::CacheBackup;
 use crate::{Blocker, Bytes, Spec, Timestamp, names};
 
-/// The values of `app.kubernetes.io/component`. No Service and no disruption budget selects them.
+/// The values of `app.kubernetes.io/component`. No Service or PDB selects them.
 const BACKUP: &str = "backup";
 const RESTORE: &str = "restore";
 /// A Job's container is named after its task.
 pub const JOB_CONTAINERS: [&str; 2] = [BACKUP, RESTORE];
-/// A Job's program ends so when it has found out that it cannot succeed, and has said why.
+/// The exit code of a Job's process that has detected a permanent failure and reported the reason.
 pub const EXIT_FAILED: u8 = 3;
-/// The program watches its deadline itself, so that it can say where it stood. Kubernetes ends it so many seconds later.
+/// The process enforces its own deadline, so that it can report how far it got. Kubernetes kills it this many seconds
+/// later.
 pub(super) const AFTER_DEADLINE_S: i64 = 30;
-/// What a Job holds beside the longest records: some parts of two shards.
+/// The memory that a Job needs in addition to the largest records: a few backup parts of two shards.
 const MEMORY: Bytes = Bytes(256 << 20);
-/// A Job stays for its logs, and for an operator that is away when it ends.
+/// How long a finished Job is kept: for its logs, and in case the operator is down when it finishes.
 const KEPT_S: i32 = 86_400;
-/// A Job that has had no pod for so many seconds is refused one.
+/// If a Job has had no pod for this many seconds, its pod is assumed to have been rejected.
 const WITHOUT_POD_S: i64 = 30;
-/// A restore that has run for so many seconds has probably got past what it failed at before.
+/// A restarted restore that has run for this many seconds has probably got past its previous failure.
 const PAST_FAILURE_S: i64 = 30;
 
-/// What a Job's program leaves as its container's termination message.
+/// The result that a Job's process writes to its container's termination message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum JobReport {
@@ -52,31 +54,31 @@ pub enum JobReport {
 pub struct Figures {
     pub bytes: u64,
     pub keys: u64,
-    /// The URL of the oldest scheduled backup that is left, if all before it were deleted.
+    /// The URL of the oldest remaining scheduled backup, if all older ones were deleted.
     pub oldest_kept: String,
-    /// What went wrong beside the backup itself.
+    /// A problem that did not affect the backup itself.
     pub warning: String,
 }
 
-/// How far a Job is.
+/// The progress of a Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobState {
     Runs,
-    /// Its program does not run, and may yet.
+    /// The Job's process is not running, but may still start.
     Stuck(Blocker),
-    /// The operator is not allowed to find out, and so does not know whether there is a Job.
+    /// The operator lacks permission to read Jobs, so it does not know whether one exists.
     Hidden(Blocker),
-    /// Without figures if its pod is gone.
+    /// The statistics are `None` if the Job's pod is gone.
     Done(Option<Figures>),
     Failed(Blocker),
 }
 
 impl JobState {
-    /// `stuck` is what keeps one of its pods from starting.
+    /// `stuck` is the problem that keeps one of the Job's pods from starting, if any.
     #[must_use]
     pub fn of(job: &Job, pods: &[Pod], stuck: Option<Blocker>, now: Timestamp) -> Self {
         let containers = pods.iter().filter_map(|pod| pod.status.as_ref()?.container_statuses.as_ref()).flatten();
-        // Sidecars may have been added.
+        // Ignore the containers of injected sidecars.
         let states = containers.filter(|container| JOB_CONTAINERS.contains(&container.name.as_str()));
         let ends = states.filter_map(|container| {
             let state = container.state.as_ref()?;
@@ -117,14 +119,14 @@ fn said_of(end: &ContainerStateTerminated) -> String {
     format!("the Job's container exited with code {} ({})", end.exit_code, end.reason.as_deref().unwrap_or("Error"))
 }
 
-/// What Jobs take over from the operator.
+/// The settings that Jobs inherit from the operator.
 #[derive(Clone, Debug, Default)]
 pub struct JobSettings {
     pub image: String,
     pub logs_json: bool,
 }
 
-/// What the Jobs of a cluster are made from.
+/// Builds the Jobs of one cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JobMaker<'a> {
     pub(super) spec: &'a Spec,
@@ -144,10 +146,10 @@ pub fn restore_selector(uid: &str) -> String {
 }
 
 impl JobMaker<'_> {
-    /// It goes with its resource. A pod that is evicted or lost is followed by another one.
+    /// Builds a backup Job, owned by its `CacheBackup`. A pod that is evicted or lost is replaced.
     pub(super) fn backup(&self, backup: &CacheBackup, arguments: Vec<String>, secret: &str, left_s: i64) -> Job {
         let mut job = self.job(BACKUP, job_name(backup), arguments, secret, "Never");
-        // Whoever blocks an owner's deletion needs a right for it.
+        // Setting `blockOwnerDeletion` would require an extra permission on the owner.
         let owner =
             backup.controller_owner_ref(&()).map(|owner| OwnerReference { block_owner_deletion: None, ..owner });
         job.metadata.owner_references = owner.map(|owner| vec![owner]);
@@ -175,7 +177,8 @@ impl JobMaker<'_> {
         job
     }
 
-    /// It tries until it succeeds, and reads its Secret anew each time. Its name changes with all that it is made from.
+    /// Builds a restore Job. It retries until it succeeds, and reads its Secret again on each attempt. Its name
+    /// contains a hash of its definition.
     pub(super) fn restore(
         &self,
         arguments: Vec<String>,
@@ -225,7 +228,7 @@ impl JobMaker<'_> {
             "--token-file=/etc/ringmaster/ring/token".to_owned(),
             "--report-file=/dev/termination-log".to_owned(),
         ];
-        // The ring says so once every member has a certificate.
+        // The ring enables TLS only once every member has a certificate.
         arguments.extend((self.ring.settings.tls != TlsUse::Off).then(|| "--tls".to_owned()));
         arguments.extend(self.settings.logs_json.then(|| "--log-format=json".to_owned()));
         arguments.push(task.to_owned());
@@ -260,8 +263,8 @@ fn regions_of(secret: &str) -> Vec<EnvVar> {
     ["AWS_REGION", "AWS_DEFAULT_REGION"].map(variable).into()
 }
 
-/// A record is held as a whole, and may be as long as what one client may send. A quota that demands a limit of processor time of members
-/// demands it here, too.
+/// A Job buffers whole records, and a record can be as large as one client's maximum request. If a quota requires a CPU
+/// limit for members, it requires one for Jobs too.
 fn resources(spec: &Spec) -> ResourceRequirements {
     let records = MemberMemory::of(spec.memory_max, spec.client_memory).client_buffers;
     let limit = Bytes(MEMORY.0.saturating_add(records.0.saturating_mul(2))).round_up_to_mebibytes();

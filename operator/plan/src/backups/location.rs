@@ -3,11 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// `s3://bucket/path`, of characters that mean the same in a URL and in the name of an object.
+/// An `s3://bucket/path` URL, restricted to characters that need no escaping in a URL or an object key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
     pub bucket: String,
-    /// Without a slash at either end. It may be empty.
+    /// The path, without leading or trailing slash. It may be empty.
     pub path: String,
 }
 
@@ -16,14 +16,14 @@ pub struct Location {
 pub struct BadLocation(String);
 
 impl Location {
-    /// What lies in this folder under a name.
+    /// The location of the entry `name` in this folder.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
         let path = if self.path.is_empty() { name.to_owned() } else { format!("{}/{name}", self.path) };
         Self { bucket: self.bucket.clone(), path }
     }
 
-    /// The folder that holds this one, and its name there.
+    /// Splits the location into its parent folder and its own name.
     #[must_use]
     pub fn split(&self) -> (Self, &str) {
         let (path, name) = self.path.rsplit_once('/').unwrap_or(("", &self.path));

@@ -1,4 +1,4 @@
-//! Where `restoreFrom.url` takes a new cluster's data from.
+//! Parses `restoreFrom.url`, the origin of a new cluster's data.
 
 use std::path::PathBuf;
 use std::str::FromStr;

@@ -10,7 +10,7 @@ use crate::{Blocker, Observed, Spec, names};
 
 const SPOOL: &str = "spool";
 const SPOOL_DIR: &str = "/spool";
-/// The bridge leaves a lost node after this time. Kubernetes would wait five minutes.
+/// How long the bridge's pod tolerates a lost node. The Kubernetes default is five minutes.
 const ON_LOST_NODE_S: i64 = 30;
 
 /// What `ringmaster job restore` is asked to do, on Kubernetes and in the playground.
@@ -25,10 +25,10 @@ pub struct RestoreTask {
 }
 
 impl RestoreTask {
-    /// None if the resource names no origin any more.
+    /// Returns `None` if the resource no longer names an origin.
     ///
     /// # Errors
-    /// Why the task is unknown. A Job that runs should be left alone then.
+    /// The reason why the task cannot be determined. The caller should then leave a running Job alone.
     pub fn of(observed: &Observed) -> Result<Option<Self>, Blocker> {
         let (cluster, ring) = (&observed.cluster, observed.ring.as_ref());
         let following = ring.and_then(|ring| ring.settings.following.as_ref());
@@ -58,7 +58,7 @@ impl RestoreTask {
     }
 }
 
-/// Whether the ring waits for data, or has cut over from a source that is still to be kept fenced.
+/// Whether the ring is waiting for data, or has cut over from a source that must still be kept fenced.
 #[must_use]
 pub fn needs_restore_job(observed: &Observed) -> bool {
     observed.ring.as_ref().is_some_and(|ring| ring.settings.restoring.is_some() || ring.settings.following.is_some())
@@ -67,10 +67,10 @@ pub fn needs_restore_job(observed: &Observed) -> bool {
 /// The Job for the cluster's [`RestoreTask`], if it has one.
 ///
 /// # Errors
-/// Why no Job can be made now.
+/// The reason why the Job cannot be built now.
 pub fn restore_job(observed: &Observed, settings: &JobSettings) -> Result<Option<Job>, Blocker> {
     let Some(RestoreTask { origin, secret_name, arguments, .. }) = RestoreTask::of(observed)? else { return Ok(None) };
-    // Which image members run means nothing to a Job.
+    // The members' image is irrelevant to a Job, so any default image will do.
     let spec = Spec::of(&observed.cluster, &settings.image).ok();
     let maker = maker_for(observed, spec.as_ref(), settings)?;
     let arguments = arguments.iter().map(|argument| literal(argument)).collect();

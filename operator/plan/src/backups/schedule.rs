@@ -1,4 +1,4 @@
-//! Which backups a cluster's schedule asks for, and which resources of earlier ones are over.
+//! Decides when a scheduled backup is due, and which old `CacheBackup` resources can be deleted.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +13,22 @@ use super::{DEADLINE_S, Location, phase_of};
 use crate::crd::{BackupPhase, CacheBackup, CacheBackupSpec, CacheCluster};
 use crate::{Timestamp, names};
 
-/// A backup that the operator has missed is taken up to so many seconds late.
+/// If the operator misses a scheduled time, it still starts the backup up to this many seconds late.
 const LATE_S_MAX: i64 = 3_600;
-/// A run that is late still gets so many seconds, or the time between two runs.
+/// A late backup starts only if at least this many seconds remain before the next scheduled one.
 const LEFT_S_MIN: i64 = 30;
-/// How many resources of scheduled backups that failed stay.
+/// How many `CacheBackup` resources of failed scheduled backups are retained.
 const FAILED_KEPT: usize = 3;
 
-/// The five fields of cron, in UTC.
+/// A five-field cron expression, in UTC.
 #[derive(Clone, Debug)]
 pub struct Schedule(Cron);
 
 impl Schedule {
-    /// The schedule of a cluster; none if it has none.
+    /// Parses the cluster's schedule. Returns `None` if it has none.
     ///
     /// # Errors
-    /// A sentence that says what is wrong with it.
+    /// A message that explains why the expression is invalid.
     pub fn of(cluster: &CacheCluster, now: Timestamp) -> Result<Option<Self>, String> {
         let text = cluster.spec.backup.as_ref().map(|backup| backup.schedule.as_str()).unwrap_or_default();
         if text.is_empty() {
@@ -43,8 +43,8 @@ impl Schedule {
         Ok(Some(schedule))
     }
 
-    /// The Unix time by which the next scheduled backup must have completed, given when the newest backup did. An invalid
-    /// schedule is overdue at once. None without a schedule.
+    /// The Unix time by which the next scheduled backup must have completed, given when the newest backup did. An
+    /// invalid schedule is overdue at once. None without a schedule.
     #[must_use]
     pub fn completion_due(cluster: &CacheCluster, newest_s: Option<i64>) -> Option<i64> {
         let since_s = starts_at(cluster)?.as_second().max(newest_s.unwrap_or(i64::MIN));
@@ -54,7 +54,7 @@ impl Schedule {
         Some(schedule?.next(since)?.as_second() + i64::from(deadline_s))
     }
 
-    /// The first time after `now`.
+    /// The first scheduled time after `now`.
     #[must_use]
     pub fn next(&self, now: Timestamp) -> Option<Timestamp> {
         let next = self.0.find_next_occurrence(&DateTime::from_timestamp(now.as_second(), 0)?, false).ok()?;
@@ -66,7 +66,8 @@ impl Schedule {
         Timestamp::from_second(last.timestamp()).ok()
     }
 
-    /// The resource to create now. Its name says its time, so it is created once however often it is asked for.
+    /// Returns the `CacheBackup` to create now, if one is due. Its name contains the scheduled time, so creating it is
+    /// idempotent.
     #[must_use]
     pub fn due(&self, cluster: &CacheCluster, present: &[CacheBackup], now: Timestamp) -> Option<CacheBackup> {
         let (settings, last) = (cluster.spec.backup.as_ref()?, self.last(now)?);
@@ -77,7 +78,7 @@ impl Schedule {
             && starts_at(cluster).is_some_and(|start| start < last)
             && present.iter().all(|backup| backup.name_any() != name);
         let deadline_s = settings.deadline_seconds.unwrap_or(DEADLINE_S).min(i32::try_from(left_s).unwrap_or(i32::MAX));
-        // It has no owner: people look for it when the cluster is gone.
+        // The resource has no owner, because users need it after the cluster is deleted.
         let metadata = ObjectMeta {
             annotations: Some(BTreeMap::from([(names::ANNOTATION_SCHEDULED_AS.to_owned(), digest(&name))])),
             name: Some(name),
@@ -106,13 +107,15 @@ fn starts_at(cluster: &CacheCluster) -> Option<Timestamp> {
     }
 }
 
-/// Whether the schedule of this very cluster has created a resource. People copy one with its labels to take a backup by hand.
+/// Whether this cluster's own schedule created the resource. The label alone is not enough: users copy a resource with
+/// its labels to take a manual backup.
 pub(super) fn is_scheduled(backup: &CacheBackup, cluster: &CacheCluster) -> bool {
     backup.labels().get(names::LABEL_SCHEDULED_FOR).is_some_and(|uid| Some(uid) == cluster.metadata.uid.as_ref())
         && backup.annotations().get(names::ANNOTATION_SCHEDULED_AS) == Some(&digest(&backup.name_any()))
 }
 
-/// The resources of scheduled backups that a later one has deleted, and of those that failed long ago.
+/// Returns the scheduled `CacheBackup` resources to delete: those whose data a later backup has pruned, and failed ones
+/// beyond the newest few.
 #[must_use]
 pub fn over<'a>(cluster: &CacheCluster, present: &'a [CacheBackup]) -> Vec<&'a CacheBackup> {
     let mut scheduled: Vec<&CacheBackup> = present.iter().filter(|backup| is_scheduled(backup, cluster)).collect();

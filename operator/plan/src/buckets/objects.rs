@@ -1,4 +1,4 @@
-//! How a bucket looks as Kubernetes objects: a Service and a Secret of its name, which go when it goes.
+//! Builds a bucket's Kubernetes objects: a Service and a Secret that are named after the bucket and deleted with it.
 
 use k8s_openapi::api::core::v1::{Secret, Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -10,10 +10,11 @@ use crate::crd::{CacheBucket, CacheCluster};
 use crate::{connection, names};
 
 pub const KEY_OF_PASSWORD: &str = "password";
-/// Finds the objects of buckets.
+/// The label selector for the objects of all buckets.
 pub const LABEL_SELECTOR: &str = "app.kubernetes.io/name=ringmaster,app.kubernetes.io/component=bucket";
 
-/// It leads to ports at which any member answers for any key. They are named by their numbers, since a bucket replaces no member.
+/// Builds the bucket's Service. It targets ports on which any member serves any key. The target ports are numbers and
+/// not names, because adding a bucket does not recreate the members' pods.
 #[must_use]
 pub fn service(resource: &CacheBucket, cluster: &CacheCluster, bucket: &Bucket) -> Service {
     let mut selector = names::selector(&cluster.uid().unwrap_or_default());
@@ -34,7 +35,7 @@ pub fn service(resource: &CacheBucket, cluster: &CacheCluster, bucket: &Bucket) 
     Service { metadata: owned(resource), spec: Some(spec), ..Service::default() }
 }
 
-/// The database of this cluster into which a Service leads without a password.
+/// The database of this cluster that a Service exposes without a password, if any.
 pub(super) fn open_database(service: &Service, cluster: &CacheCluster) -> Option<u8> {
     let spec = service.spec.as_ref()?;
     if spec.selector.as_ref()?.get(names::LABEL_CLUSTER) != cluster.metadata.uid.as_ref() {
@@ -45,7 +46,7 @@ pub(super) fn open_database(service: &Service, cluster: &CacheCluster) -> Option
     u8::try_from(target.saturating_sub(MEMCACHED_PORT.into())).ok().filter(|db| BUCKET_DATABASES.contains(db))
 }
 
-/// With the entries that the Service Binding specification names.
+/// Builds the bucket's Secret, with the entries that the Service Binding specification defines.
 #[must_use]
 pub fn secret(resource: &CacheBucket, cluster: &CacheCluster, password: &str) -> Secret {
     connection::secret(owned(resource), cluster, &host(resource), Some((&resource.name_any(), password.as_bytes())))
@@ -55,7 +56,8 @@ pub(super) fn host(resource: &CacheBucket) -> String {
     format!("{}.{}.svc", resource.name_any(), resource.namespace().unwrap_or_default())
 }
 
-/// The labels are not those of the cluster: what selects its Services, as a ServiceMonitor does, must not find this one.
+/// The labels differ from the cluster's, so that selectors for the cluster's Services, such as a ServiceMonitor's, do
+/// not match a bucket's Service.
 fn owned(resource: &CacheBucket) -> ObjectMeta {
     let name = resource.name_any();
     let labels = [("name", "ringmaster"), ("component", "bucket"), ("instance", &name), ("managed-by", names::MANAGER)];

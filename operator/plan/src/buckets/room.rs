@@ -1,16 +1,16 @@
-//! Whether a shard has room for the buckets that keep all their keys there.
+//! Checks that a shard has enough memory for the `OneShard` buckets, which store all their keys on it.
 
 use ringmaster_ring::{Bucket, Ring, ShardId};
 
 use super::blocker;
 use crate::{Blocker, Bytes};
 
-/// How much of a shard's memory quotas may add up to. Above that, members scale all of them down.
+/// The maximum sum of the bucket quotas on one shard. Above it, members scale all quotas down.
 pub(crate) const fn room_for_quotas(memory_max: Bytes) -> u64 {
     memory_max.0 - memory_max.0 / 10
 }
 
-/// The part of these buckets' quotas that falls to a shard, including slots that it is receiving.
+/// The part of these buckets' quotas that is reserved on a shard, including for slots that it is receiving.
 pub(crate) fn reserved_bytes<'a>(ring: &Ring, shard: ShardId, buckets: impl IntoIterator<Item = &'a Bucket>) -> u64 {
     let part = |bucket: &Bucket| match bucket.database().slot() {
         Some(slot) if ring.holds_slot(shard, slot) => bucket.memory_bytes,
@@ -20,7 +20,7 @@ pub(crate) fn reserved_bytes<'a>(ring: &Ring, shard: ShardId, buckets: impl Into
     buckets.into_iter().map(part).fold(0, u64::saturating_add)
 }
 
-/// Refuses a new or larger bucket that would leave a bucket on one shard with less than its quota.
+/// Rejects a new or enlarged bucket that would leave a `OneShard` bucket with less than its quota.
 pub(super) fn check_shards(ring: &Ring, memory_max: Bytes, others: &[&Bucket], new: &Bucket) -> Result<(), Blocker> {
     for &shard in ring.shards.keys() {
         let is_here = |bucket: &Bucket| bucket.database().slot().is_some_and(|slot| ring.holds_slot(shard, slot));

@@ -1,4 +1,4 @@
-//! What the status of a bucket says.
+//! Builds the status of a `CacheBucket`.
 
 use k8s_openapi::api::core::v1::LocalObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -11,17 +11,17 @@ use crate::crd::{CacheBucket, CacheBucketStatus};
 use crate::plan::{health, whole_seconds};
 use crate::{Blocker, Observed, Timestamp};
 
-/// Problems that need a person.
+/// Problems that only the user can fix.
 const PERMANENT: [&str; 5] = ["InvalidSpec", "NoRoom", "TooManyBuckets", "NameTaken", "PasswordMissing"];
 
-/// How a bucket stands.
+/// The planner's result for one bucket.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BucketVerdict {
-    /// What the ring has of it.
+    /// The bucket's current entry in the ring.
     pub in_force: Option<Bucket>,
-    /// Why that is not what its specification says.
+    /// Why that entry differs from the spec.
     pub refusal: Option<Blocker>,
-    /// Why clients cannot use it, although the ring has it.
+    /// Why clients cannot use the bucket although it is in the ring.
     pub outage: Option<Blocker>,
 }
 
@@ -35,7 +35,7 @@ impl BucketVerdict {
         Self::refused(blocker("ClusterMissing", format!("there is no CacheCluster {cluster} in this namespace")))
     }
 
-    /// Whether it will change without anybody's help, and soon.
+    /// Whether the verdict is expected to change soon without user action.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.refusal.as_ref().is_some_and(|why| why.reason == "Pending")
@@ -43,7 +43,7 @@ impl BucketVerdict {
     }
 }
 
-/// What the primaries hold of a bucket; none unless all of them have said it.
+/// The bucket's usage, summed over all primaries. `None` unless all of them have reported.
 #[must_use]
 pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<BucketUse> {
     observed.ring.as_ref()?.shards.values().try_fold(BucketUse::default(), |sum, shard| {
@@ -52,7 +52,7 @@ pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<BucketUse> {
     })
 }
 
-/// Without `used`, the counts stay as they are.
+/// Builds the status. If `used` is `None`, the previous key and byte counts are kept.
 #[must_use]
 pub fn status(
     resource: &CacheBucket,
@@ -83,7 +83,7 @@ pub fn status(
     let Blocker { reason: state, message } = not_ready.as_ref().or(refusal.as_ref()).unwrap_or(&served).clone();
     let count =
         |of: fn(BucketUse) -> u64, former| used.map_or(former, |used| i64::try_from(of(used)).unwrap_or(i64::MAX));
-    // Once it had an address it keeps it, also while nobody knows the ring.
+    // Once a bucket has an endpoint it keeps it, even while the ring is unknown.
     let has_objects = in_force.is_some() || former.binding.is_some();
     let mut conditions = vec![condition("Ready", not_ready, &served), condition("Accepted", refusal, &accepted)];
     conditions.extend(conditions.iter().rfind(|condition| condition.status == "False").map(|cause| {

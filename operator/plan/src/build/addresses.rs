@@ -1,4 +1,4 @@
-//! One Service for each place of each shard: an address that stays, and leads to one member at a time.
+//! Builds one Service for each stable address of each shard. Such a Service points to one member at a time.
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -21,13 +21,13 @@ fn address(spec: &Spec, shard: ShardId, place: Place, behind: Behind) -> Service
     labels.insert(names::LABEL_PLACE.to_owned(), place.to_string());
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_MEMBER.to_owned(), member.to_string());
-    // A member that stands in for another one has to know which clients came for that one.
+    // A member that stands in for an unassigned address needs a separate port to recognize that address's clients.
     let target = if stands_in { names::PORT_OF_GUESTS } else { "redis" };
     let target_port = Some(IntOrString::String(target.to_owned()));
     let port = ServicePort { target_port, ..port("redis", names::CLIENT_PORT) };
     let service = ServiceSpec {
         type_: Some("ClusterIP".to_owned()),
-        // The ring says who is to be reached. A member that is not ready redirects its clients.
+        // The ring decides which member the address points to. A member that is not ready redirects its clients.
         publish_not_ready_addresses: Some(true),
         ..selecting(selector, vec![port])
     };

@@ -1,5 +1,5 @@
-//! What a member is told on its command line and in its environment about itself and about the user's spec, wherever it runs. Addresses, ports
-//! and paths are added by what starts it.
+//! The arguments and environment variables that give a member its identity and the user's spec, on Kubernetes and in
+//! the playground. The launcher adds addresses, ports and paths.
 
 use super::resources::{memory, threads};
 use crate::Spec;
@@ -32,7 +32,7 @@ pub fn member_arguments(spec: &Spec, new: &NewMember) -> Vec<String> {
     arguments
 }
 
-/// What a member is told in its environment: an image that does not know a variable starts all the same.
+/// Settings that are passed as environment variables, so that an older image that does not know them still starts.
 #[must_use]
 pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, String)> {
     let spec = new.spec(spec);
@@ -43,7 +43,7 @@ pub fn member_environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, St
         StorageSync::Always => "always",
     });
     let sync = sync.map(|sync| ("RINGMASTER_STORAGE_SYNC", sync.to_owned()));
-    // The ring waits for such a disk when its pod is gone.
+    // Marks the disk as outliving the pod, so that the ring waits for it when the pod is gone.
     let lasts = spec.volumes().map(|_| ("RINGMASTER_STORAGE_LASTS", true.to_string()));
     let tier = spec.tier().filter(|_| new.shard.is_some());
     let tier = tier.map(|size| ("RINGMASTER_STORAGE_TIER_SIZE", size.0.to_string()));

@@ -1,5 +1,5 @@
-//! One disruption budget for each shard, which keeps `kubectl drain` from taking a copy away before its spare is in
-//! sync. The ring refuses the same once more.
+//! Builds one PodDisruptionBudget for each shard, which keeps `kubectl drain` from evicting a copy before its spare is
+//! in sync. The ring enforces the same rule independently.
 
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -12,9 +12,9 @@ use crate::crd::OnCordon;
 use crate::plan::Guards;
 use crate::{Spec, names};
 
-/// Members leave a cordoned node by themselves, so no eviction is admitted before they have. With `onCordon: Ignore`
-/// they stay, and the eviction is what has them replaced: it is admitted for one member at a time, which serves until
-/// its spare has taken over.
+/// By default members leave a cordoned node on their own, so the PDBs allow no eviction until they have left. With
+/// `onCordon: Ignore` they stay, and the eviction itself triggers the replacement. The PDBs then allow one eviction at
+/// a time, and the evicted member serves until its spare has taken over.
 #[must_use]
 pub fn budgets(spec: &Spec, guards: &Guards) -> Vec<PodDisruptionBudget> {
     let evicted = match spec.on_cordon {
@@ -27,7 +27,7 @@ pub fn budgets(spec: &Spec, guards: &Guards) -> Vec<PodDisruptionBudget> {
     shards.chain(empty).chain(witness).collect()
 }
 
-/// A merge patch with which a present budget admits no eviction of a ready member. None if it admits none already.
+/// A merge patch that makes an existing PDB forbid the eviction of any ready member. `None` if it already does.
 #[must_use]
 pub fn closed_budget(budget: &PodDisruptionBudget, ring: &Ring) -> Option<Value> {
     let budget = budget.spec.as_ref()?;
@@ -45,12 +45,13 @@ fn budget(spec: &Spec, shard: Option<ShardId>, ready: u16) -> PodDisruptionBudge
     PodDisruptionBudget {
         metadata: owned(spec, names::disruption_budget(&spec.name, shard)),
         spec: Some(PodDisruptionBudgetSpec {
-            // A number and no percentage: Kubernetes would take a percentage of one pod, since each StatefulSet wants
-            // one.
+            // An absolute number: Kubernetes would apply a percentage to a single pod, because each StatefulSet has one
+            // replica.
             min_available: Some(IntOrString::Int(i32::from(ready))),
             selector: Some(LabelSelector { match_labels: Some(selector), ..LabelSelector::default() }),
             // Spares and retired members are not ready. They may be evicted unless the shard is short of copies.
-            // Kubernetes never takes a budget of 0 for healthy, and would keep what is not ready for ever.
+            // Kubernetes never considers a PDB with `minAvailable: 0` healthy, so `IfHealthyBudget` would block the
+            // eviction of unready pods forever.
             unhealthy_pod_eviction_policy: Some(if ready == 0 { "AlwaysAllow" } else { "IfHealthyBudget" }.to_owned()),
             ..PodDisruptionBudgetSpec::default()
         }),

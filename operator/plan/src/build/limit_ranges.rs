@@ -1,6 +1,7 @@
 //! Raises a container's resources to what the namespace's LimitRanges require.
 //!
-//! Users cannot set the resources of witnesses and Jobs, nor any memory request, so a refusal would leave them no way on.
+//! Users cannot set the resources of witnesses and Jobs, nor any memory request, so they could not fix a rejection
+//! themselves.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What `spec.follow` and `spec.sentinel` add to pods.
+//! The volumes and environment variables that `spec.follow` and `spec.sentinel` add to pods.
 
 use k8s_openapi::api::core::v1::Volume;
 
@@ -9,14 +9,15 @@ use crate::{NewMember, Spec, names};
 pub(super) const SOURCE_VOLUME: &str = "source";
 pub(crate) const SOURCE_SECRET_DIR: &str = "/etc/ringmaster/source";
 
-/// It is optional, so that members still start after the Secret was deleted together with the source.
+/// The volume is optional, so that members still start after the Secret was deleted together with the source.
 pub(crate) fn source_volume(secret_name: &str) -> Volume {
     let mut volume = secret_volume(SOURCE_VOLUME, secret_name.to_owned(), None);
     volume.secret.get_or_insert_default().optional = Some(true);
     volume
 }
 
-/// These are variables, so that an older image starts and the status can say that it is too old.
+/// These are environment variables and not arguments, so that an older image still starts and the status can report it
+/// as too old.
 pub(super) fn environment(spec: &Spec, new: &NewMember) -> Vec<(&'static str, String)> {
     let secret = new.shard.and(spec.source_secret());
     let mut variables = Vec::from_iter(secret.map(|_| ("RINGMASTER_SOURCE_SECRET_DIR", SOURCE_SECRET_DIR.to_owned())));

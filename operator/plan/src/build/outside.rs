@@ -1,4 +1,4 @@
-//! The Service at which the whole cluster looks like one server: it leads to the outside port of members that serve.
+//! Builds the Service for the members' proxy port, where the whole cluster looks like a single server.
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -7,10 +7,11 @@ use ringmaster_ring::{Feature, Ring};
 use super::owned;
 use crate::{Spec, names};
 
-/// What the Service was made from. Without it nobody would notice that an annotation is wanted no more: others add some of their own.
+/// Stores the `spec.expose` that the Service was built from. Other controllers add annotations too, so without it the
+/// operator could not detect that the user has removed one.
 const ANNOTATION_EXPOSE: &str = "ringmaster.dev/expose";
 
-/// None where the resource wants none, and while some members do not know the port.
+/// Returns `None` without `spec.expose`, and while some members are too old to have the proxy port.
 #[must_use]
 pub fn outside(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
     let expose = spec.expose.as_ref().filter(|_| ring.is_some_and(|ring| ring.has(Feature::Detours)))?;
@@ -19,7 +20,7 @@ pub fn outside(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
     let port = ServicePort {
         name: Some("redis".to_owned()),
         port: i32::from(names::OUTSIDE_PORT),
-        // By its number: pods that were made before the port had a name serve it, too.
+        // A number and not a name, because pods that were created before the port had a name also serve it.
         target_port: Some(IntOrString::Int(i32::from(names::OUTSIDE_PORT))),
         protocol: Some("TCP".to_owned()),
         ..ServicePort::default()

@@ -1,4 +1,4 @@
-//! What changes in the objects of a member that gets more memory, as strategic merge patches.
+//! Strategic merge patches that give a running member more memory.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use serde_json::{Value, json};
@@ -8,14 +8,15 @@ use super::arguments::{CLIENT_MEMORY, MEMORY_MAX};
 use super::stateful_set::{BESIDE_DATA, CONTAINER, GRACE_S, grace_s};
 use crate::{Bytes, Spec, names};
 
-/// For the subresource `resize` of the pod with this UID.
+/// The patch for the `resize` subresource of the pod with this UID.
 #[must_use]
 pub fn resized_pod(spec: &Spec, uid: &str, limit: Bytes, guards_memory: bool) -> Value {
     let resources = resources(spec, limit, guards_memory);
     json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": CONTAINER, "resources": resources}]}})
 }
 
-/// For a StatefulSet, so that its next pod begins with the size that the present one has grown to. All else stays as it was rendered.
+/// The patch for a StatefulSet, so that its next pod starts with the size of the resized pod. Everything else stays as
+/// it was rendered.
 #[must_use]
 pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>, guards_memory: bool) -> Value {
     let annotations = json!({names::ANNOTATION_TEMPLATE: spec.template.0, names::ANNOTATION_RECIPE: spec.recipe()});
@@ -37,8 +38,9 @@ pub fn resized_set(spec: &Spec, set: &StatefulSet, limit: Option<Bytes>, guards_
     json!({"metadata": metadata, "spec": {"template": {"spec": pod}}})
 }
 
-/// Whether a pod of the former size has time enough to hand on the data of the present one. Its grace period cannot change, and is reckoned
-/// twice as long as needed. So it may grow between two doublings of the shortest period: fixed bounds keep small steps from adding up.
+/// Whether a pod created for the `former` size has a long enough grace period to sync the new size's data. A pod's
+/// grace period is immutable, but is computed as twice the time needed. The data may therefore grow as long as the
+/// required period stays between the same two doublings of the minimum. Fixed bounds keep small steps from adding up.
 pub(crate) fn has_grace_for(spec: &Spec, former: Bytes) -> bool {
     let doublings = |data| (grace_s(spec, data) / GRACE_S).checked_ilog2();
     doublings(former) == doublings(spec.memory_max)

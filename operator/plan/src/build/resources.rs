@@ -8,38 +8,41 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use crate::persistence::Medium;
 use crate::{Bytes, NewMember, Spec};
 
-/// The most that the program may take beside data, log and clients. Only very large values and messages need it all.
+/// The most that the process may use in addition to data, log and client buffers. Only very large values and messages
+/// need all of it.
 const PROCESS: u64 = 128 << 20;
-/// What is requested for the program, plus half of the data, up to [`PROCESS`].
+/// The memory request for the process itself is this amount plus half of the data size, up to [`PROCESS`].
 const PROCESS_REQUEST_MIN: u64 = 12 << 20;
 const WITNESS_MEMORY_REQUEST: Bytes = Bytes(48 << 20);
 const WITNESS_MILLICORES: u64 = 100;
-/// A witness may lead the ring, so it gets more where its request is also its limit.
+/// A witness may lead the ring, so it gets more CPU when its request is also its limit.
 const GUARANTEED_WITNESS_MILLICORES: u64 = 500;
 /// A replica applies all writes on one thread, so more serving threads than this need an explicit `threads`.
 const AUTOMATIC_THREADS_MAX: u64 = 8;
-/// What clients have at least where the specification names nothing: two that each move 40 MB at a time leave room for others.
+/// The minimum default for client buffers: enough for two clients that each transfer 40 MB at a time, with room left
+/// for others.
 const CLIENT_BUFFERS_MIN: u64 = 128 << 20;
-/// What the threads of a disk tier hold of the values that they write and read.
+/// Buffers for the values that the disk tier's threads are reading and writing.
 const TIER_BUFFERS: u64 = 64 << 20;
 
-/// What a container's memory limit is made of.
+/// The components of a container's memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberMemory {
     /// `memory.max`: keys and values.
     pub data: Bytes,
     /// A replica evicts nothing by itself, so it has to hold whatever its primary holds at any time.
     pub copy_headroom: Bytes,
-    /// The log of writes that copies and spares follow.
+    /// The replication log that replicas and spares read.
     pub log: Bytes,
-    /// For all clients together: requests, replies that they have not read, and scripts.
+    /// Shared by all clients: requests, unread replies and scripts.
     pub client_buffers: Bytes,
-    /// The program, its threads and the ring.
+    /// The executable, its threads and the ring.
     pub process: Bytes,
 }
 
 impl MemberMemory {
-    /// The memory of a member with so much for data. `client_buffers`: what the specification names for them, if it does.
+    /// The memory of a member with `data` bytes for keys and values. `client_buffers` is `memory.clients`, if the spec
+    /// sets it.
     #[must_use]
     pub fn of(data: Bytes, client_buffers: Option<Bytes>) -> Self {
         Self {
@@ -51,7 +54,7 @@ impl MemberMemory {
         }
     }
 
-    /// The same for a member of this specification.
+    /// Like [`Self::of`], with the client buffers and disk tier of `spec`.
     #[must_use]
     pub fn for_spec(spec: &Spec, data: Bytes) -> Self {
         let memory = Self::of(data, spec.client_memory);
@@ -63,7 +66,8 @@ impl MemberMemory {
         self.sum().round_up_to_mebibytes()
     }
 
-    /// What the member needs in steady use. An image that does not guard its memory may fragment it up to the limit.
+    /// The memory request, which covers steady-state use. An image that does not guard its memory limit may fragment up
+    /// to the limit, so it requests all of it.
     pub(super) fn request(self, spec: &Spec, guards_memory: bool) -> Bytes {
         if !guards_memory || is_guaranteed(spec) {
             return self.limit();
@@ -86,11 +90,11 @@ impl MemberMemory {
     }
 }
 
-/// What a member has memory for.
+/// The memory breakdown of a new member.
 pub(super) fn memory(spec: &Spec, new: &NewMember) -> MemberMemory {
     match new.shard {
         Some(_) => MemberMemory::for_spec(spec, new.memory_max(spec)),
-        // A witness holds the ring alone, and clients only ask it where the data are.
+        // A witness stores only the ring, and clients only ask it for the topology.
         None => MemberMemory { client_buffers: Bytes(64 << 20), ..MemberMemory::of(Bytes(0), None) },
     }
 }
@@ -133,8 +137,8 @@ fn cpu(spec: &Spec, new: &NewMember) -> (Option<String>, Option<String>) {
     (request.clone(), if is_guaranteed(spec) { request } else { spec.cpu_limit.clone() })
 }
 
-/// Whether the CPU request equals the limit. The pods are then to have the QoS class `Guaranteed`, which needs the same
-/// of memory.
+/// Whether the CPU request equals the limit. The pods should then have the QoS class `Guaranteed`, which also requires
+/// the memory request to equal its limit.
 fn is_guaranteed(spec: &Spec) -> bool {
     spec.cpu_limit.as_deref().is_some_and(|limit| millicores(limit) == requested_millicores(spec))
 }

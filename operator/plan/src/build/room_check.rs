@@ -1,4 +1,5 @@
-//! The Job whose pod shows that a new member would fit on a node. It joins no ring, and ends at once.
+//! Builds the trial Job that checks whether a new member would fit on a node. Its pod joins no ring and exits
+//! immediately.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
@@ -7,11 +8,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::{owned, stateful_set};
 use crate::{NewMember, Spec, names};
 
-/// Its `app.kubernetes.io/component`, which no Service and no disruption budget selects.
+/// The Job's `app.kubernetes.io/component`, which no Service or PDB selects.
 pub const ROOM_CHECK: &str = "room-check";
-/// The pod ends this long after it was scheduled, even if an injected sidecar does not.
+/// The pod is terminated this long after it was scheduled, even if an injected sidecar keeps running.
 const RUNS_S: i64 = 10;
-/// How long its result counts.
+/// How long the finished Job is kept, and so how long its result is valid.
 const KEPT_S: i32 = 20;
 
 #[must_use]
@@ -26,7 +27,7 @@ pub fn room_check(spec: &Spec, like: &NewMember, priority_class: &str) -> Job {
     };
     let volumes: Vec<String> = pod.volumes.iter().flatten().map(|volume| volume.name.clone()).collect();
     for container in pod.containers.iter_mut().chain(pod.init_containers.iter_mut().flatten()) {
-        // Only a StatefulSet has claims.
+        // Drop the mounts of PVCs, which only a StatefulSet's pods get.
         container.volume_mounts.iter_mut().for_each(|mounts| mounts.retain(|mount| volumes.contains(&mount.name)));
     }
     pod.containers.iter_mut().for_each(|container| container.args = Some(vec!["--version".to_owned()]));

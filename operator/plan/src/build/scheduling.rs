@@ -11,8 +11,9 @@ use super::stateful_set;
 use crate::observed::HOSTNAME_LABEL;
 use crate::{NewMember, Spec, names};
 
-/// What to try, in order, if an admission policy rejects a member's affinity, as GKE Autopilot does. The first names no
-/// node. The second also has a spread constraint in place of pod anti-affinity. Both keep the user's own rules.
+/// Fallback StatefulSets to try, in order, if an admission policy rejects a member's affinity, as GKE Autopilot does.
+/// The first names no nodes. The second also replaces pod anti-affinity with a spread constraint. Both keep the user's
+/// own rules.
 #[must_use]
 pub fn with_less_affinity(spec: &Spec, new: &NewMember) -> [StatefulSet; 2] {
     let unnamed = NewMember { shuns: Vec::new(), avoids: Vec::new(), ..new.clone() };
@@ -38,7 +39,7 @@ pub(super) fn tolerations(spec: &Spec, new: &NewMember) -> Vec<Toleration> {
             |field: &Option<String>, value: &str| field.as_deref().is_none_or(|own| ["", value].contains(&own));
         let keys = new.ordinary_taints.iter().filter(|key| covers(&toleration.key, key));
         narrowed.extend(keys.map(|key| Toleration { key: Some(key.clone()), ..toleration.clone() }));
-        // No taint may evict the pod that would not have done so before.
+        // Keep tolerating `NoExecute` taints, so that the narrower tolerations cause no new evictions.
         if covers(&toleration.effect, "NoExecute") {
             narrowed.push(Toleration { effect: Some("NoExecute".to_owned()), ..toleration.clone() });
         }
@@ -46,8 +47,9 @@ pub(super) fn tolerations(spec: &Spec, new: &NewMember) -> Vec<Toleration> {
     narrowed
 }
 
-/// The pods that a member should keep away from: the other copies of its shard. A witness keeps away from everybody.
-/// Members of a lost generation hold nothing, and go once the next one has its ring: they must not keep it from nodes.
+/// Selects the pods that a member should not share a node with: the other copies of its shard or, for a witness, all
+/// members. Members of a lost generation are left out. They hold no data and are deleted once the next ring is formed,
+/// so they must not block nodes.
 fn peers(spec: &Spec, new: &NewMember) -> LabelSelector {
     let mut labels = names::selector(&spec.uid);
     if new.shard.is_some() {
@@ -57,7 +59,8 @@ fn peers(spec: &Spec, new: &NewMember) -> LabelSelector {
     LabelSelector { match_labels: Some(labels), ..LabelSelector::default() }
 }
 
-/// Over zones each shard is spread by itself. Where members may share nodes, no node gets more than a third of all.
+/// Spreads each shard across zones separately. If members may share nodes, each node should also get at most a third of
+/// all members.
 pub(super) fn spread(spec: &Spec, new: &NewMember) -> Vec<TopologySpreadConstraint> {
     let third = i32::from(spec.shards).saturating_mul(i32::from(spec.copies)).saturating_add(2) / 3;
     // The API server rejects two constraints with the same key.
@@ -89,8 +92,9 @@ pub(super) fn affinity(spec: &Spec, new: &NewMember) -> Affinity {
     let weighted = |weight, term| WeightedPodAffinityTerm { weight, pod_affinity_term: term };
     let from_everybody = (!new.packs).then(|| weighted(10, on_one_node(everybody(spec))));
     let preferred = from_everybody.into_iter().chain([weighted(100, on_one_node(peers(spec, new)))]).collect();
-    // What a pod requires also keeps later pods away from it, for as long as it lives. So the rule names only those that
-    // were made with it: once nodes are scarce, spares are made without it, and no member refuses them.
+    // A pod's required anti-affinity also repels later pods for as long as it exists. The rule therefore selects only
+    // pods that were created with the same rule. When nodes are scarce, spares are created without it, and no member
+    // repels them.
     let required = new.own_node_required.then(|| {
         let mut exclusive = peers(spec, new);
         let labels = exclusive.match_labels.get_or_insert_default();
@@ -107,12 +111,12 @@ pub(super) fn affinity(spec: &Spec, new: &NewMember) -> Affinity {
     }
 }
 
-/// What the resource says, the zone that is best for this member, and nodes that it had better not, or must not, go to.
+/// Combines the user's node affinity, the preferred zone for this member, and the nodes that it should or must avoid.
 fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
     let mut affinity = spec.placement.node_affinity.clone();
     // Karpenter starts no node for a pod whose node affinity has the hostname label.
     let (shuns, avoids): (&[String], &[String]) = if new.packs { (&[], &[]) } else { (&new.shuns, &new.avoids) };
-    // An autoscaler starts no node for a pod that names nodes by a field.
+    // Match the hostname label, because an autoscaler starts no node for a pod that uses `matchFields`.
     let is_not = |node: &String| NodeSelectorRequirement {
         key: HOSTNAME_LABEL.to_owned(),
         operator: "NotIn".to_owned(),
@@ -128,7 +132,7 @@ fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
             operator: "In".to_owned(),
             values: Some(vec![zone.clone()]),
         };
-        // Another zone is better than such a node.
+        // Avoiding the `soft_avoid` nodes matters more than getting the preferred zone.
         let weight = if shuns.is_empty() { 100 } else { 50 };
         prefer(NodeSelectorTerm { match_expressions: Some(vec![in_zone]), match_fields: None }, weight);
     }
@@ -142,7 +146,7 @@ fn node_affinity(spec: &Spec, new: &NewMember) -> Option<NodeAffinity> {
         if terms.is_empty() {
             terms.push(NodeSelectorTerm::default());
         }
-        // Terms are alternatives.
+        // Terms are ORed, so each of them needs the exclusion.
         for term in terms {
             term.match_expressions.get_or_insert_default().extend(avoids.iter().map(is_not));
         }

@@ -1,4 +1,4 @@
-//! The Service that clients use, and the one by which members find each other.
+//! Builds the client Service, and the headless Service through which members discover each other.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use crate::{Spec, names};
 pub fn services(spec: &Spec) -> [Service; 2] {
     let mut data = names::selector(&spec.uid);
     data.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
-    // By the second one, `kubectl port-forward` leads to all shards.
+    // The proxy port lets `kubectl port-forward` reach all shards.
     let mut ports = vec![port("redis", names::CLIENT_PORT), port("outside", names::OUTSIDE_PORT)];
-    // By its name, so it leads to no member that was made without it.
+    // The target port is a name, so the Service skips members that were created without that port.
     ports.extend(spec.memcached.then(|| port(names::PORT_OF_MEMCACHED, ringmaster_ring::MEMCACHED_PORT)));
     ports.extend(spec.sentinel.as_ref().map(|_| port(names::PORT_OF_SENTINEL, names::SENTINEL_PORT)));
     let client = ServiceSpec { type_: Some("ClusterIP".to_owned()), ..selecting(data, ports) };
@@ -47,8 +47,8 @@ pub(super) fn annotated(spec: &Spec, name: String, annotations: &BTreeMap<String
     metadata
 }
 
-/// A port that meshes must pass through as TCP. Istio takes a port named `http` for HTTP, but it may carry TLS, and is
-/// called by pod address.
+/// A port that service meshes must pass through as TCP. Istio treats a port named `http` as HTTP, but ours may carry
+/// TLS and is addressed by pod IP.
 fn opaque(name: &str, number: u16) -> ServicePort {
     ServicePort { app_protocol: Some("tcp".to_owned()), ..port(name, number) }
 }

@@ -1,12 +1,12 @@
-//! A member as a StatefulSet of one replica. It is written once: what is rendered here for a present member is never
-//! applied again, and any change but more memory reaches it as a new member.
+//! Renders a member as a StatefulSet with one replica. The StatefulSet is written once and never applied again: any
+//! change other than more memory creates a new member.
 //!
-//! **The rule**: the image is pinned, this program is not. A cluster keeps the image that it was born with, and the next
-//! operator renders the StatefulSets of its spares. So whatever is rendered for a spec must start under every image since
-//! the first release: an argument, a path or a port that a later image brings may be rendered only where the spec names a
-//! field that came with it, and none that the first image needs may go. An environment variable does no harm to an image that
-//! does not know it. `tests/golden/` keeps what is rendered; any other change of it breaks the next spare of every cluster
-//! that has an older image.
+//! **The rule**: the image is pinned, but the operator is not. A cluster keeps the image that it was created with,
+//! while a newer operator renders the StatefulSets of its spares. Whatever is rendered for a spec must therefore start
+//! under every image since the first release. An argument, path or port that a later image introduced may be rendered
+//! only if the spec sets a field that was introduced with it, and nothing that the first image needs may be removed.
+//! Environment variables are safe, because an image ignores unknown ones. `tests/golden/` records the output; any other
+//! change to it breaks the next spare of every cluster that has an older image.
 
 use std::collections::BTreeMap;
 
@@ -32,17 +32,17 @@ use crate::{Bytes, Spec, names};
 /// The name of a member's container.
 pub const CONTAINER: &str = "node";
 
-/// For how many seconds, at least, a member that was asked to end may wait for its replacement.
+/// The minimum termination grace period, in seconds. A terminating member uses it to wait for its replacement.
 pub const GRACE_S: i64 = 600;
 
-/// For how many seconds a member that hangs may go on. The time that pods have for their replacement would be time without service.
+/// The grace period after a failed probe. A hung member serves nothing, so the normal grace period would be an outage.
 const HUNG_GRACE_S: i64 = 10;
 
-/// The speed at which a sync is reckoned, at most: nobody knows the real one when a member is made.
+/// The highest sync speed that the grace period assumes. The real speed is unknown when a member is created.
 const SYNC_BYTES_PER_SECOND: u64 = 32 << 20;
 
-/// For how many seconds members of this size may wait: twice as long as a full sync of every copy takes, because all
-/// copies may have to be replaced and share one limit, and some time to find a node and start.
+/// The termination grace period for members of this size, in seconds. It is twice the time to fully sync every copy,
+/// because all copies may have to be replaced and share one bandwidth limit, plus some time to find a node and start.
 pub(super) fn grace_s(spec: &Spec, data: Bytes) -> i64 {
     let limit = spec.sync_bytes_per_second.map_or(SYNC_BYTES_PER_SECOND, |limit| limit.0.min(SYNC_BYTES_PER_SECOND));
     let sync_s = data.0.saturating_add(spec.tier().unwrap_or_default().0).div_ceil(limit.max(1));
@@ -50,13 +50,14 @@ pub(super) fn grace_s(spec: &Spec, data: Bytes) -> i64 {
     sync_s.saturating_mul(2).saturating_add(GRACE_S / 2).clamp(GRACE_S, GRACE_S_MAX)
 }
 
-/// By this variable the process knows how much of a raised limit is for data.
+/// The variable with the member's non-data memory. The process uses it to compute how much of a raised limit is for
+/// data.
 pub(super) const BESIDE_DATA: &str = "RINGMASTER_MEMORY_BESIDE_DATA";
 
 /// The pod's namespace. Members refuse peers from another one.
 const NAMESPACE_VARIABLE: &str = "POD_NAMESPACE";
 
-/// The group that volumes are given to, and that the member's process is in beside that of its image.
+/// The `fsGroup`: it owns the volumes, and is a supplementary group of the member's process.
 const VOLUME_GROUP: i64 = 65_532;
 
 /// A day.
@@ -67,7 +68,7 @@ pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
     let spec = new.spec(spec);
     let name = spec.member_name(new.member);
     let mut metadata = owned(spec, name);
-    // What the operator finds its objects by goes before what the user names.
+    // The operator's own labels override the user's, because it selects its objects by them.
     let mut labels = spec.pod.labels.clone();
     labels.extend(metadata.labels.clone().unwrap_or_default());
     labels.extend(labels_of(new));
@@ -107,7 +108,8 @@ pub fn stateful_set(spec: &Spec, new: &NewMember) -> StatefulSet {
 
 fn pod_annotations(spec: &Spec) -> BTreeMap<String, String> {
     let mut annotations = spec.pod.annotations.clone();
-    // Without this an autoscaler never removes a node whose pods have an emptyDir. This one may be lost: its member's vote moves first.
+    // Without this annotation an autoscaler never removes a node whose pods have an emptyDir. The data volume is safe
+    // to lose, because the member's vote moves first.
     let data = spec.volumes().is_none().then_some("data");
     let local = spec.pod_extras.volumes.iter().filter(|volume| volume.empty_dir.is_some());
     let safe: Vec<&str> = data.into_iter().chain(local.map(|volume| volume.name.as_str())).collect();
@@ -136,7 +138,7 @@ fn pod(spec: &Spec, new: &NewMember) -> PodSpec {
     let mut restricted = restricted_pod(spec);
     let security = restricted.security_context.get_or_insert_default();
     if spec.volumes().is_some() {
-        // A new volume is root's. OpenShift names a group itself, and admits no other.
+        // A new volume is owned by root. OpenShift assigns the group itself, and rejects any other.
         security.fs_group = security.fs_group.or((!new.on_openshift).then_some(VOLUME_GROUP));
         security.fs_group_change_policy.get_or_insert_with(|| "OnRootMismatch".to_owned());
     }
@@ -162,10 +164,11 @@ fn sidecar(container: Container) -> Container {
     Container { restart_policy: Some("Always".to_owned()), security_context: Some(context), ..container }
 }
 
-/// What all pods of a cluster have in common, those of its Jobs too.
+/// The settings that all pods of a cluster share, including those of its Jobs.
 pub(crate) fn restricted_pod(spec: &Spec) -> PodSpec {
     let placement = &spec.placement;
-    // By default, user and group are the image's, or what the namespace demands: OpenShift admits only its own.
+    // By default, the user and group come from the image or the namespace, because OpenShift accepts only the IDs that
+    // it assigns.
     let mut security = spec.pod_extras.security_context.clone().unwrap_or_default();
     security.run_as_non_root.get_or_insert(true);
     security
@@ -175,8 +178,8 @@ pub(crate) fn restricted_pod(spec: &Spec) -> PodSpec {
         image_pull_secrets: Some(spec.image_pull_secrets.clone()).filter(|secrets| !secrets.is_empty()),
         node_selector: Some(placement.node_selector.clone()).filter(|selector| !selector.is_empty()),
         tolerations: Some(placement.tolerations.clone()).filter(|tolerations| !tolerations.is_empty()),
-        // The first process of its own namespace would not hear a SIGTERM that comes before it listens, and a pod that is
-        // deleted while it starts would stay for the whole grace period. Here any other process is the first.
+        // As PID 1, the process would ignore a SIGTERM that arrives before its handler is installed, and a pod deleted
+        // during startup would stay for the whole grace period. With a shared namespace, another process is PID 1.
         share_process_namespace: Some(true),
         service_account_name: named(&spec.pod.service_account_name),
         automount_service_account_token: Some(false),
@@ -232,7 +235,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
         ),
         resources: Some(resources(spec, new)),
         volume_mounts: Some([volume_mounts(spec, new), spec.pod_extras.volume_mounts.clone()].concat()),
-        // A process may have to wait until the one before it has let go of the volume, and then reads all of its data.
+        // A process may have to wait for its predecessor to release the volume, and then loads all of its data.
         startup_probe: spec.persistence.as_ref().map(|_| Probe {
             failure_threshold: Some(i32::try_from(grace_s(spec, new.memory_max(spec))).unwrap_or(i32::MAX)),
             termination_grace_period_seconds: Some(HUNG_GRACE_S),
@@ -249,7 +252,7 @@ fn container(spec: &Spec, new: &NewMember) -> Container {
     }
 }
 
-/// Whether clients come to it by addresses that no member has.
+/// Whether the member may receive clients of unassigned stable addresses, and so needs a port for them.
 fn has_guests(spec: &Spec, new: &NewMember) -> bool {
     new.shard.is_some() && spec.cluster_mode
 }
@@ -271,13 +274,13 @@ fn environment(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let of_pod = [
         from_pod("RINGMASTER_ANNOUNCE_HOST", "status.podIP"),
         from_pod("RINGMASTER_NODE_NAME", "spec.nodeName"),
-        // By this the ring knows in which pod a process runs.
+        // The ring uses this to know which pod a process runs in.
         from_pod("POD_UID", "metadata.uid"),
-        // A second pod of the StatefulSet refuses to start.
+        // The process checks its pod's name, so that a second pod of the StatefulSet refuses to start.
         from_pod("POD_NAME", "metadata.name"),
         from_pod(NAMESPACE_VARIABLE, "metadata.namespace"),
     ];
-    // An image that does not know it starts all the same.
+    // An environment variable, so that an older image still starts.
     let guests = has_guests(spec, new).then(|| EnvVar {
         name: "RINGMASTER_GUEST_PORT".to_owned(),
         value: Some(names::GUEST_PORT.to_string()),
@@ -325,8 +328,8 @@ pub fn has_foreign_seeds(pod: &PodSpec, namespace: &str) -> bool {
     named.any(|named| named != namespace && named != format!("$({NAMESPACE_VARIABLE})"))
 }
 
-/// Tells a member how much of its node's disk to aim for, and how much it may use. The limit comes from the pod, because
-/// a LimitRange may add one. For a pod without a limit the kubelet gives the node's allocatable storage.
+/// Tells a member how much of its node's disk to aim for, and how much it may use. The limit comes from the pod,
+/// because a LimitRange may add one. For a pod without a limit the kubelet gives the node's allocatable storage.
 fn ephemeral_storage_bounds(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     let Some(Medium::Ephemeral { size, .. }) = data_medium(spec, new) else { return Vec::new() };
     let size = size.map(|size| EnvVar {
@@ -343,13 +346,13 @@ fn ephemeral_storage_bounds(spec: &Spec, new: &NewMember) -> Vec<EnvVar> {
     size.into_iter().chain([limit]).collect()
 }
 
-/// All of a Secret, or one of its keys under a path.
+/// A volume with a whole Secret or, with `only`, one of its keys at a given path.
 pub(super) fn secret_volume(name: &str, secret: String, only: Option<(&str, &str)>) -> Volume {
     Volume {
         name: name.to_owned(),
         secret: Some(SecretVolumeSource {
             secret_name: Some(secret),
-            // The files are root's, and the member's user is not known here.
+            // World-readable, because root owns the files and the member's user is not known here.
             default_mode: Some(0o444),
             items: only.map(|(key, path)| vec![KeyToPath { key: key.to_owned(), path: path.to_owned(), mode: None }]),
             optional: None,

@@ -1,7 +1,7 @@
-//! The volumes of a member: their claims in its StatefulSet, where they are mounted, and what changes in a claim later.
+//! A member's volumes: the PVC templates in its StatefulSet, their mount paths, and later patches of the PVCs.
 //!
-//! The StatefulSet makes the claims, so that a pod gets them again while no operator runs. It deletes none: a StatefulSet may go while the ring
-//! still needs what is on them.
+//! The StatefulSet creates the PVCs, so that a pod gets them again even while no operator runs. It never deletes them,
+//! because the ring may still need their data after the StatefulSet is gone.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::persistence::{VolumePart, WantedVolume};
 use crate::plan::NewMember;
 use crate::{Bytes, Spec, names};
 
-/// Where a pod has a volume.
+/// The path at which a pod mounts a volume.
 pub(super) fn mount_path(part: VolumePart) -> String {
     format!("/{}", part.word())
 }
@@ -26,7 +26,7 @@ pub fn wanted_volumes(spec: &Spec, new: &NewMember) -> Vec<WantedVolume> {
     new.spec(spec).volumes().map(|volumes| volumes.of_member(new.shard)).unwrap_or_default()
 }
 
-/// Where a member is told to write. `folder` says where a volume is.
+/// The environment variables with the directories that a member writes to. `folder` gives the location of a volume.
 #[must_use]
 pub fn storage_folders(
     spec: &Spec,
@@ -37,14 +37,14 @@ pub fn storage_folders(
     if spec.persistence.is_none() || new.shard.is_none() {
         return Vec::new();
     }
-    // The root of a volume is not the member's alone: it has `lost+found`, and the ring's log.
+    // Use a subdirectory, because the volume's root also holds `lost+found` and the ring's log.
     let inside = |part| format!("{}/shard", folder(part));
     let has_log = spec.volumes().is_some_and(|volumes| volumes.log.is_some());
     let log = has_log.then(|| ("RINGMASTER_STORAGE_LOG_DIR", inside(VolumePart::Log)));
     std::iter::once(("RINGMASTER_STORAGE_DIR", inside(VolumePart::Data))).chain(log).collect()
 }
 
-/// The claims have the `labels` of their member, by which it can be made again from them alone.
+/// The PVCs get their member's `labels`, so that the member can be recreated from the PVCs alone.
 pub(super) fn claim_templates(
     spec: &Spec,
     new: &NewMember,
@@ -77,7 +77,8 @@ pub(super) fn claim_templates(
     (!templates.is_empty()).then_some(templates)
 }
 
-/// When Argo CD tracks by label, it treats a PVC without an owner as part of the Application that is named like the cluster.
+/// When Argo CD tracks by label, it treats a PVC without an owner as part of the Application that is named like the
+/// cluster.
 fn protection() -> BTreeMap<String, String> {
     let annotations = [
         (names::ANNOTATION_ARGO_SYNC, "Prune=false,Delete=false"),
@@ -98,18 +99,19 @@ pub fn adopted_claim(spec: &Spec, uid: &str) -> Value {
     json!({"metadata": {"uid": uid, "labels": {names::LABEL_CLUSTER: spec.uid, names::LABEL_RING: spec.ring_uid}}})
 }
 
-/// A strategic merge patch that asks for more room, for the claim with this UID.
+/// A strategic merge patch that expands the PVC with this UID.
 #[must_use]
 pub fn grown_claim(uid: &str, size: Bytes) -> Value {
     json!({"metadata": {"uid": uid}, "spec": {"resources": {"requests": {"storage": size.to_string()}}}})
 }
 
-/// The same that has the claim go with its cluster, or stay.
+/// A strategic merge patch that adds or removes the cluster as an owner of the PVC, and so decides whether the PVC is
+/// deleted with it.
 #[must_use]
 pub fn owned_claim(spec: &Spec, uid: &str, goes_with_cluster: bool) -> Value {
     let owners = match goes_with_cluster {
         true => {
-            // The StatefulSet's controller complains about a claim that something else controls.
+            // The StatefulSet controller complains about a PVC that has another controller.
             let plain = |owner| OwnerReference { controller: None, block_owner_deletion: None, ..owner };
             let owners = owned(spec, String::new()).owner_references.unwrap_or_default();
             json!(owners.into_iter().map(plain).collect::<Vec<_>>())

@@ -1,4 +1,4 @@
-//! Amounts as people write them: with a suffix, or as a plain number, which YAML does not keep as text.
+//! Quantities as users write them: a string with a suffix, or a plain YAML number.
 
 use std::ops::Deref;
 
@@ -6,7 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-/// An amount such as `1Gi`, `500m` or `268435456`, in the words of its author. Where it is used it is checked.
+/// An amount such as `1Gi`, `500m` or `268435456`, exactly as the user wrote it. It is validated where it is used.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct Amount(pub String);
@@ -30,8 +30,8 @@ impl Amount {
     }
 }
 
-/// The schema of processor time lets anything pass that is neither text nor a number. It becomes a text that is no amount: an object that cannot
-/// be read at all would be lost from sight, with its status.
+/// The CPU schema also admits values that are neither strings nor numbers. They become a string that later fails
+/// validation, because the operator could not see an undecodable object or update its status.
 impl<'de> Deserialize<'de> for Amount {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self(match Value::deserialize(deserializer)? {
@@ -42,7 +42,7 @@ impl<'de> Deserialize<'de> for Amount {
     }
 }
 
-/// Text or a whole number. A fraction has no type beside these two in the API server's schemas: see [`Cpu`](super::Cpu).
+/// A string or an integer. The API server's schemas have no type that also allows fractions: see [`Cpu`](super::Cpu).
 impl JsonSchema for Amount {
     fn schema_name() -> std::borrow::Cow<'static, str> {
         "Amount".into()

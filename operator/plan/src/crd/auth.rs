@@ -1,4 +1,4 @@
-//! Who may use the cache, and with which password.
+//! `spec.auth`: client passwords and ACL users.
 
 use std::borrow::Cow;
 
@@ -48,13 +48,13 @@ pub struct User {
     pub password_secret: Option<SecretKey>,
 }
 
-/// So long rules may be, and so many passwords a user may have: the ring takes 4 KiB for both.
+/// The limits on a user's rules and number of passwords. The ring accepts 4 KiB for both together.
 pub(crate) const RULES_LENGTH_MAX: usize = 2_048;
 pub(crate) const PASSWORDS_MAX: usize = 16;
 pub(crate) const USERS_MAX: usize = 64;
 
 impl Auth {
-    /// The Secret with the password of everybody who gives no name.
+    /// The Secret with the password of the `default` user, which clients without a username log in as.
     #[must_use]
     pub fn of_default(&self) -> Option<&SecretKey> {
         let listed = self.users.iter().find(|user| user.name == "default");
@@ -89,7 +89,8 @@ impl CacheCluster {
     }
 }
 
-/// Rules over a list need its size. They stand here, because those of the items would be counted once for each item.
+/// CEL rules over a list need a maximum size. The rules are declared on the list, because the cost of a rule on the
+/// items would be counted once for each item.
 fn users(generator: &mut SchemaGenerator) -> Schema {
     let mut schema = Vec::<User>::json_schema(generator);
     schema.insert("maxItems".to_owned(), USERS_MAX.into());

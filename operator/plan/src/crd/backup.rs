@@ -1,4 +1,4 @@
-//! The `CacheBackup` resource and its status, and what a `CacheCluster` says of backups.
+//! The `CacheBackup` resource and its status, and the backup and restore settings of a `CacheCluster`.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Amount, cel};
 
-/// One change may ask for half of the former `memory`, or for any amount that holds the bucket's present data.
+/// One change may lower `memory` by at most half, or to any amount that still holds the bucket's current data.
 const LESS_MEMORY: &str = "!isQuantity(string(self.spec.memory)) || !isQuantity(string(oldSelf.spec.memory)) \
     || quantity(string(self.spec.memory)).add(quantity(string(self.spec.memory)))\
     .compareTo(quantity(string(oldSelf.spec.memory))) >= 0 \

@@ -1,4 +1,4 @@
-//! What the status says about the first member that runs a new image.
+//! The status of the canary, the first member that runs a new image.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;

@@ -1,12 +1,12 @@
-//! Settings by the names of `CONFIG SET`.
+//! The schema of `spec.config`: server settings, by their `CONFIG SET` names.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
-/// How many there may be, and how long a value.
+/// The limits on the number of settings and on the length of a value.
 const SETTINGS_MAX: usize = 128;
 const VALUE_LENGTH_MAX: usize = 1_024;
 
-/// Which names there are, members know. The operator asks their code.
+/// The schema does not list the valid names. The operator checks them with the members' own code.
 pub(super) fn settings(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",

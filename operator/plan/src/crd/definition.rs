@@ -22,7 +22,7 @@ fn finish(mut definition: CustomResourceDefinition) -> CustomResourceDefinition 
     for schema in spec.versions.iter_mut().filter_map(|version| version.schema.as_mut()?.open_api_v3_schema.as_mut()) {
         drop_nullable_false(schema);
         if let Some(status) = schema.properties.as_mut().and_then(|properties| properties.get_mut("status")) {
-            // Flux takes a resource without a status for ready. Generations start at 1.
+            // Flux treats a resource without a status as ready. Generations start at 1, so 0 means not yet reconciled.
             status.default = Some(JSON(json!({ "observedGeneration": 0 })));
         }
     }

@@ -28,7 +28,7 @@ pub enum ExposeType {
 }
 
 impl ExposeType {
-    /// As Kubernetes spells it.
+    /// The name in a Service's `spec.type`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

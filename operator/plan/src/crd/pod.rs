@@ -1,4 +1,4 @@
-//! What users add to members' pods.
+//! `spec.pod`: the user's additions to the members' pods.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ pub struct PodSettings {
     pub security_context: Option<Embedded>,
 }
 
-/// By labels that begin so, the operator, Services and budgets find the members.
+/// The reserved label prefixes. The operator, Services and PDBs select members by these labels.
 pub(crate) const OWN_LABELS: [&str; 2] = ["ringmaster.dev/", "app.kubernetes.io/"];
 
 impl PodSettings {
@@ -57,7 +57,8 @@ impl PodSettings {
     }
 }
 
-/// The values are checked here: a StatefulSet with a wrong one would be refused only when the next member is made. Rules over a map need its size.
+/// Label values are validated here, because otherwise an invalid one would fail only when the next member's StatefulSet
+/// is created. CEL rules over a map need a maximum size.
 fn labels(_: &mut SchemaGenerator) -> Schema {
     let [first, second] = OWN_LABELS.map(|own| format!("!label.startsWith('{own}')"));
     json_schema!({

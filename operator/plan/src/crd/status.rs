@@ -1,4 +1,5 @@
-//! What the operator reports about a cluster. Some of it the operator reads again itself: see `plan/remembered.rs`.
+//! The status of a `CacheCluster`. The operator reads some of it back in later reconciliations: see
+//! `plan/last_status.rs`.
 
 use std::fmt;
 

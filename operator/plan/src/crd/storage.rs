@@ -1,6 +1,7 @@
 //! Where members keep their data.
 //!
-//! No field but `type` has a default in the schema: the API server would write it into every cluster, also into those that keep their data in memory.
+//! Only `type` has a default in the schema. The API server would write any other default into every cluster, including
+//! memory-only ones.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

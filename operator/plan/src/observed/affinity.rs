@@ -1,6 +1,6 @@
 //! Whether a node fits what a node affinity requires, by the scheduler's rules.
 //!
-//! Terms are alternatives; the requirements of one term hold together. Preferences exclude no node.
+//! Terms are ORed, and the requirements within a term are ANDed. Preferences exclude no node.
 
 use std::collections::BTreeMap;
 

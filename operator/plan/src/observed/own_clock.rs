@@ -1,8 +1,8 @@
-//! Times that other machines wrote, told by the clock of this one.
+//! Translates timestamps that other machines wrote to the operator's clock.
 //!
-//! The API server dates objects, and each kubelet dates what happens to its pods. If such a clock is ten minutes ahead, what
-//! begins now seems to begin in ten minutes; if it is behind, it seems to have gone on for ten minutes. Every rule that waits
-//! for some seconds would wait too long, or not at all.
+//! The API server timestamps objects, and each kubelet timestamps the events of its pods. If such a clock is ten
+//! minutes ahead, a new event appears to be ten minutes in the future. If it is behind, the event appears ten minutes
+//! old. Every timeout would then expire too late, or immediately.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +11,15 @@ use ringmaster_ring::{MemberId, Place, ShardId};
 use super::{PlaceAddress, Workload};
 use crate::Timestamp;
 
-/// What began when, in one cluster. A process that has just started knows nothing of it: then a time counts as it was
-/// written, if it has come by this clock.
+/// The local times at which the events of one cluster were first seen. A newly started operator has no such history, so
+/// it uses each written timestamp, capped at the current time.
 #[derive(Clone, Debug, Default)]
 pub struct OwnClock {
     /// None before the first translation.
     begun: Option<BTreeMap<(String, What), Begun>>,
 }
 
-/// What is dated of an object with a UID.
+/// The timestamped events of an object, which is identified by its UID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum What {
     Created,
@@ -30,14 +30,14 @@ enum What {
 
 #[derive(Clone, Copy, Debug)]
 struct Begun {
-    /// As it was written.
+    /// The timestamp as the other machine wrote it.
     written: Timestamp,
     at: Timestamp,
 }
 
 impl OwnClock {
-    /// Puts a time of this clock in the place of each time in `workloads` and `addresses`. What was not there the last time has begun
-    /// now.
+    /// Replaces each timestamp in `workloads` and `addresses` with local time. An event that was absent in the previous
+    /// call is dated `now`.
     pub fn translate(
         &mut self,
         workloads: &mut BTreeMap<MemberId, Workload>,
@@ -74,7 +74,7 @@ impl OwnClock {
     }
 }
 
-/// So many seconds later, or the same time where there is none.
+/// Adds `seconds`. Returns `time` unchanged if the result is out of range.
 fn later(time: Timestamp, seconds: i64) -> Timestamp {
     Timestamp::from_second(time.as_second().saturating_add(seconds)).unwrap_or(time)
 }
@@ -88,7 +88,7 @@ mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    /// What is told of a pod whose kubelet and API server wrote these times.
+    /// Returns the translated pod, after `change` has set the times that its kubelet and the API server wrote.
     fn look(clock: &mut OwnClock, now: i64, change: impl FnOnce(&mut Pod)) -> Pod {
         let mut pod = Pod::created("a".to_owned());
         change(&mut pod);
@@ -106,7 +106,7 @@ mod tests {
                 let pod = look(&mut clock, now, |pod| pod.ready_since = Some(at(written)));
                 assert_eq!(pod.ready_since, Some(at(1_000)), "{written} at {now}");
             }
-            // It was not ready for a moment.
+            // A new timestamp means that the pod was briefly not ready.
             let pod = look(&mut clock, 1_020, |pod| pod.ready_since = Some(at(written + 15)));
             assert_eq!(pod.ready_since, Some(at(1_020)));
         }

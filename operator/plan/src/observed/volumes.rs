@@ -12,25 +12,25 @@ pub struct VolumeClaim {
     pub name: String,
     pub uid: String,
     pub part: VolumePart,
-    /// Those that its member was made for.
+    /// The generation and shard that its member was created for.
     pub generation: Generation,
     pub shard: Option<ShardId>,
     pub requested: Bytes,
-    /// None until the claim is bound: nothing was written so far.
+    /// `None` until the PVC is bound, which means that nothing has been written to it.
     pub capacity: Option<Bytes>,
     pub deleting: bool,
-    /// Kubernetes deletes it with its cluster.
+    /// The cluster owns the PVC, so Kubernetes deletes them together.
     pub goes_with_cluster: bool,
     /// It has sync options for Argo CD, ours or the user's.
     pub is_protected: bool,
     /// It still has the labels of the deleted cluster that this one adopts.
     pub is_retained: bool,
-    /// Why it is not bound, in the words of Kubernetes' last complaint.
+    /// The message of Kubernetes' latest event about why the PVC is unbound.
     pub complaint: Option<String>,
 }
 
 impl VolumeClaim {
-    /// Those of a member that was created just now, where volumes are there at once. Their names stand for their UIDs.
+    /// The PVCs of a newly created member, assuming that they bind immediately. Their names serve as their UIDs.
     #[must_use]
     pub fn created(spec: &Spec, new: &NewMember) -> Vec<Self> {
         let claim = |WantedVolume { part, size, class: _ }| {
@@ -53,7 +53,7 @@ impl VolumeClaim {
         build::wanted_volumes(spec, new).into_iter().map(claim).collect()
     }
 
-    /// As the API server takes a change. The volume follows later.
+    /// Applies a change as the API server would. The underlying volume is updated later.
     pub fn change(&mut self, change: VolumeChange) {
         match change {
             VolumeChange::Grow(size) => self.requested = size,

@@ -1,10 +1,13 @@
-//! Keeps an address for each place of each shard, so that clients find the next member where they knew the last one (docs/internals/adr/0009).
+//! Maintains the stable addresses of each shard, so that clients find a replacement at the address of its predecessor
+//! (docs/internals/adr/0009).
 //!
-//! A Service gives the address, and leads to the one member that the ring has there; a free one leads to the shard's primary. Clients are told of
-//! these addresses once there is one for each place, and then no member takes over before its own leads to it.
+//! Each address is a Service that points to the member that the ring assigns to it. An unassigned address points to the
+//! shard's primary. The addresses are advertised to clients once all of them exist. From then on, a member becomes
+//! primary only after its own Service points to it.
 //!
-//! A cluster that names no `addresses` gets the Services at its birth, and has them from then on. One that was born without them keeps telling of pods:
-//! its clients may reach no Service. So does one that cannot get all of them.
+//! A cluster that does not set `addresses` gets the Services at bootstrap and keeps them. A cluster that was created
+//! without them keeps advertising pod addresses, because its clients may be unable to reach Services. So does a cluster
+//! that cannot create all of its Services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +20,18 @@ use crate::crd::ClientAddresses;
 use crate::names;
 use crate::observed::PlaceAddress;
 
-/// How old a Service has to be before clients are told of its address: the nodes need a moment to follow, and until then nobody answers there.
+/// How old a Service must be before it is advertised. Nodes need a moment to program its routes, and until then
+/// connections to it fail.
 const FOLLOWED_S: i64 = 10;
-/// For so long a new cluster waits for its addresses before it counts as ready without them. A quota may keep it from ever getting all.
+/// How long a new cluster waits for its addresses before it becomes ready without them. A quota may keep it from ever
+/// getting all of them.
 const AWAITED_S: i64 = 40;
 
-/// To whom the Service of each place is to lead.
+/// The member that each stable address's Service should point to.
 pub type Addresses = BTreeMap<(ShardId, Place), Behind>;
 
-/// The Services of a cluster that has no ring yet. They are made while its pods start, and lead where the first ring will have them lead.
+/// The Services of a cluster that has no ring yet. They are created while the pods start, with the targets that the
+/// first ring will assign.
 pub(super) fn at_birth(view: &View<'_>) -> Option<Addresses> {
     if !view.spec.cluster_mode || view.spec.addresses == Some(ClientAddresses::Pods) {
         return None;
@@ -43,13 +49,14 @@ pub(super) fn at_birth(view: &View<'_>) -> Option<Addresses> {
     Some(addresses)
 }
 
-/// The Services that there have to be. A retired member still redirects clients, so those of a dissolved shard stay until its members have gone.
-/// Where clients are told of pods again, some still know the Services, so those that are there stay until a person deletes them.
+/// The Services that should exist. Those of a dissolved shard stay until its members are gone, because retired members
+/// still redirect clients. If the cluster switches back to pod addresses, some clients still use the Services, so
+/// existing ones stay until the user deletes them.
 pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
     let of_members = ring.members.values().filter_map(|member| member.shard);
     let shards: BTreeSet<ShardId> = ring.shards.keys().copied().chain(of_members).collect();
     let places = shards.iter().flat_map(|&shard| {
-        // An address that clients are told of stays until they are told of it no more.
+        // An address is kept for as long as it is advertised.
         let told = u16::try_from(ring.places.of_shard(shard).len()).unwrap_or(0);
         let count = count(view, ring, shard).max(told);
         (0..count).map(move |place| (shard, Place(place)))
@@ -59,12 +66,13 @@ pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
     let still_known = present.filter(|(shard, _)| were_told && shards.contains(shard));
     let places: BTreeSet<(ShardId, Place)> = places.chain(still_known).collect();
     let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), leads_to(ring, shard, place)?)));
-    // The ring may be one of before: it never gives the number of a shard out twice, so a later shard is not one that was dissolved.
+    // The observed ring may be stale. Shard numbers are never reused, so a shard beyond the ring's last is a new one
+    // and not a dissolved one.
     let later = view.observed.addresses.iter().filter(|((shard, _), _)| *shard >= ring.next_shard());
     known.chain(later.filter_map(|(place, address)| Some((*place, address.leads_to?)))).collect()
 }
 
-/// Tells the ring of the addresses once all of them are known.
+/// Proposes the addresses to the ring once all of them are known.
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     if !ring.has(Feature::Places) {
         return;
@@ -90,7 +98,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     draft.step(Step::Propose(Command::NamePlaces { if_version: ring.places.version, addresses }), why);
 }
 
-/// Whether clients that are sent to a member by the address that they are told reach it there.
+/// Whether the address that is advertised for a member actually points to it.
 pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let Some((shard, place, host)) = ring.reached_at(id) else { return true };
     let leads_there = Some(Behind { member: id, stands_in: false });
@@ -98,12 +106,13 @@ pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     address.is_some_and(|address| address.host == host && address.leads_to == leads_there)
 }
 
-/// Whether a cluster that is not ready yet is about to tell of its Services. A client that came now would know pods, and some never ask again.
+/// Whether a cluster that is not ready yet is about to advertise its Services. A client that connected now would learn
+/// pod addresses, and some clients never refresh them.
 pub(super) fn are_awaited(view: &View<'_>, ring: &Ring) -> bool {
     have_addresses(view, ring) && !has_told(ring) && is_any_new(view) && !view.remembered.was_ready()
 }
 
-/// Whether clients were ever told of Services.
+/// Whether stable addresses were ever advertised to clients.
 fn has_told(ring: &Ring) -> bool {
     !ring.places.are_untouched()
 }
@@ -112,12 +121,12 @@ fn is_any_new(view: &View<'_>) -> bool {
     view.observed.addresses.values().any(|address| view.seconds_since(address.created_at) < AWAITED_S)
 }
 
-/// Clients without cluster support are told of no member.
+/// Whether the cluster uses stable addresses. Without cluster mode it does not, because no member is advertised.
 fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
     let are_wanted = match view.spec.addresses {
         Some(named) => named == ClientAddresses::Services,
         None if has_told(ring) => !view.observed.addresses.is_empty() || !ring.places.addresses.hosts.is_empty(),
-        // Nobody has asked for them: where some are refused, the others only take up the quota.
+        // The user did not ask for the Services. If some could not be created, the others only waste quota.
         None => {
             let has_all = |shard: &ShardId| {
                 (0..=view.spec.copies).all(|place| view.observed.addresses.contains_key(&(*shard, Place(place))))
@@ -128,7 +137,8 @@ fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
     are_wanted && view.spec.cluster_mode && ring.has(Feature::Places)
 }
 
-/// How many places of a shard have an address: one more than copies, and as many as its members need that are left of more copies.
+/// The number of stable addresses of a shard: one more than `copies`, or more if members left from a higher `copies`
+/// still use them.
 fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
     if !have_addresses(view, ring) {
         return 0;
@@ -139,7 +149,7 @@ fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
 }
 
 fn leads_to(ring: &Ring, shard: ShardId, place: Place) -> Option<Behind> {
-    // Before a shard begins, and after it was dissolved, each place leads to whoever was there last.
+    // Before a shard is founded and after it is dissolved, each address points to the last member that had it.
     let of_shard = || ring.members.iter().rev().filter(|(_, member)| member.shard == Some(shard));
     let was_there = || of_shard().find(|(_, member)| member.place == Some(place)).or_else(|| of_shard().next());
     ring.behind(shard, place).or_else(|| was_there().map(|(id, _)| Behind { member: *id, stands_in: false }))

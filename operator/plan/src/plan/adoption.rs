@@ -1,7 +1,7 @@
 //! Starts a cluster from the retained volumes of a deleted one (ADR 0037).
 //!
-//! The new cluster takes the old ring's identity. From then on it is a cluster whose pods have all been lost: its members
-//! restart from their volumes.
+//! The new cluster takes the old ring's identity. From then on it is a cluster whose pods have all been lost: its
+//! members restart from their volumes.
 
 use std::collections::BTreeSet;
 

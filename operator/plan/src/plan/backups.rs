@@ -1,4 +1,5 @@
-//! What backups mean to the cluster itself: it may begin with the data of one, and no slots move while one is taken or restored.
+//! How backups affect the cluster's plan: a new cluster may be restored from one, and no slots migrate during a backup
+//! or restore.
 
 use ringmaster_ring::{Feature, FeatureLevel, Generation, Ring};
 
@@ -7,30 +8,32 @@ use super::following;
 use super::view::View;
 use crate::backups::{RestoreOrigin, Schedule};
 
-/// Why a cluster is not ready that waits for the data of a backup.
+/// The `Ready` reason of a cluster that is waiting for a restore.
 pub(super) const RESTORING: &str = "Restoring";
 
-/// The condition that tells whether the restore has ended. It outlives the ring.
+/// The condition that reports whether the restore has finished. It outlives the ring.
 pub const RESTORED: &str = "Restored";
 
-/// What [`Settings::restoring`](ringmaster_ring::Settings::restoring) is when a generation is formed. A later one follows a loss, and takes over
-/// only a restore that had not ended: otherwise the data of the backup may be months old, and nobody has asked for them.
+/// The initial [`Settings::restoring`](ringmaster_ring::Settings::restoring) of a generation. A later generation
+/// follows a loss, and only resumes an unfinished restore. Otherwise it could load a backup that is months old, which
+/// the user did not ask for.
 pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<u32> {
     let is_due = generation == Generation(1) || view.remembered.was_restored() == Some(false);
     (view.observed.cluster.spec.restore_from.is_some() && is_due).then_some(0)
 }
 
-/// Whether the restore has ended, and why people should think so. None without `restoreFrom`, and where nobody can tell any more.
+/// The [`RESTORED`] condition: whether the restore has finished, with the reason. `None` without `restoreFrom`, or if
+/// that can no longer be determined.
 pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
     let url = &view.observed.cluster.spec.restore_from.as_ref()?.url;
     let (observed, before) = (view.observed, view.remembered.was_restored());
     let is_first = observed.identity.as_ref().is_none_or(|identity| identity.generation == Generation(1));
     let has_ended = match view.ring {
-        // A member that is behind may tell of a restore that has ended.
+        // The ring may come from a lagging member that still lists a finished restore.
         Some(ring) if ring.settings.restoring.is_some() => before == Some(true),
         Some(ring) => before.map(|_| true).or((ring.generation == Generation(1)).then_some(true))?,
         None if is_first && observed.birth.is_none() && observed.workloads.is_empty() => false,
-        // A later generation may be about to be formed, too, and that says nothing of the rings before it.
+        // No ring is known. A later generation may be about to form, which says nothing about the earlier rings.
         None => before.or((is_first && !view.remembered.ring_was_known()).then_some(false))?,
     };
     let (reason, message) = match has_ended {
@@ -40,7 +43,8 @@ pub(super) fn verdict(view: &View<'_>) -> Option<(bool, Blocker)> {
     Some((has_ended, Blocker { reason: reason.to_owned(), message }))
 }
 
-/// Keeps a ring from being formed that would not know that it has to wait for data, and so would serve without them. Returns whether it did.
+/// Blocks the bootstrap if the founders are too old to wait for the initial data, and would serve without it. Returns
+/// whether it blocked.
 pub(super) fn refuse_old_founders(
     view: &View<'_>,
     generation: Generation,
@@ -63,14 +67,14 @@ pub(super) fn refuse_old_founders(
     are_too_old
 }
 
-/// What a move of slots has to wait for, if anything.
+/// The operation that slot migrations must wait for, if any.
 pub(super) fn holding_slots(view: &View<'_>, ring: &Ring) -> Option<String> {
     let backup = view.observed.surroundings.running_backup.as_ref().map(|name| format!("the backup {name}"));
     let filling = if following::is_forwarding(ring) { "the cut-over" } else { "the restore" };
     ring.settings.restoring.map(|_| filling.to_owned()).or(backup)
 }
 
-/// What an import has left out. It stays in the status for as long as `restoreFrom` stays in the spec.
+/// The warnings about what an import skipped. They stay in the status as long as `restoreFrom` stays in the spec.
 pub(super) fn import_warnings(view: &View<'_>) -> Vec<String> {
     match (&view.observed.cluster.spec.restore_from, &view.observed.surroundings.bridge) {
         (None, _) => Vec::new(),

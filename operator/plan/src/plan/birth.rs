@@ -1,7 +1,7 @@
-//! How a cluster gets its ring, once: an identity, the founding members, a record of who may form it, and the forming.
-//! Each is written before the next is begun, and never overwritten.
+//! Bootstraps a cluster's ring in four steps: write its identity, create the founders (the initial members), record
+//! which of them may form the ring, and form it. Each step is persisted before the next starts, and never overwritten.
 //!
-//! A generation that was lost is followed by the next one only if it is proven that nobody can lead it again: see
+//! A lost generation is replaced by the next one only if it provably can never elect a leader again: see
 //! [`is_ring_lost`].
 
 use std::borrow::Cow;
@@ -19,8 +19,8 @@ use super::{NewMember, Step, adoption, backups, disks, following, loss, reasons,
 use crate::names::{self, PEER_PORT};
 use crate::observed::{Birth, Identity, Observed, Pod, Workload};
 
-/// Supplies the birth record of a ring that is known to have been formed, if its Secret is missing. It names no voter
-/// that could answer, so nobody forms that ring again.
+/// Synthesizes the bootstrap record of a ring that is known to have been formed, if its Secret is missing. The record
+/// names a voter that does not exist, so no member can form that ring again.
 pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
     let was_formed = |identity: &&Identity| {
         let status = observed.cluster.status.as_ref().filter(|status| status.ring_generation == identity.generation.0);
@@ -46,8 +46,8 @@ pub(super) fn give(view: &View<'_>, draft: &mut Draft) {
     }
 }
 
-/// The Secret of the ring's generation is not there, or only that of an earlier one. Without its token no member obeys,
-/// and none that is made can start.
+/// Whether the Secret of the ring's generation is missing, or only an earlier generation's exists. Without its token,
+/// members reject the operator's commands and new members cannot start.
 pub(super) fn misses_identity(view: &View<'_>, ring: &Ring) -> bool {
     view.observed.identity.as_ref().is_none_or(|identity| identity.generation < ring.generation)
 }
@@ -56,7 +56,7 @@ pub(super) fn say_identity_is_missing(view: &View<'_>, draft: &mut Draft) {
     let next = view.observed.identity.as_ref().map_or(Generation(1), |identity| identity.generation.next());
     let generation = view.ring.map_or(next, |ring| ring.generation);
     let secret = names::identity_secret(&view.spec.name, &view.spec.uid, generation);
-    // That of an earlier generation is there as long as nobody has recovered the cluster to the end.
+    // An earlier generation's Secret is still the newest one if a recovery was not completed.
     let hint = match view.observed.identity {
         Some(_) => "If `ringmaster recover` was interrupted, run it again. Otherwise restore",
         None => "Restore",
@@ -104,7 +104,7 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     let founders = founders(view, identity, birth.is_some());
     create_founders(view, identity, &founders, draft);
     let Some(answers) = answers_of_all(view, identity, &founders) else {
-        // Whoever finds no node has no disk, and nothing to say about the ring.
+        // An unscheduled founder has no disk, so its answer is not needed to decide whether the ring is lost.
         let is_past_forming = |birth| was_formed(view, identity) || !view.has_founder(birth);
         if birth.is_some_and(is_past_forming) && is_ring_lost(view) {
             succeed_lost_generation(view, identity, draft);
@@ -151,8 +151,8 @@ fn found(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     }
 }
 
-/// Whether the founder is there with its disk, and is not what is left of a ring that it formed. Asking it again is harmless
-/// as long as the other voters may come back, and in vain once they cannot.
+/// Whether the founder responds with its original disk, and is not a survivor of a ring that it already formed. Asking
+/// it again is harmless while the other voters may come back, and pointless once they cannot.
 fn may_form(view: &View<'_>, birth: Birth, answers: &BTreeMap<MemberId, &MemberStatus>) -> bool {
     // Data on a disk show that the ring was formed.
     let is_new = disks::with_data(view).next().is_none();
@@ -160,33 +160,33 @@ fn may_form(view: &View<'_>, birth: Birth, answers: &BTreeMap<MemberId, &MemberS
     founder.is_some_and(|founder| !has_votes(founder) || !is_ring_lost(view))
 }
 
-/// Whether the disk of a member tells of votes: then the ring of its generation was formed.
+/// Whether a member's disk records a set of voters, which proves that the ring of its generation was formed.
 fn has_votes(status: &MemberStatus) -> bool {
     status.electorates.as_ref().is_some_and(|sets| !sets.is_empty())
 }
 
-/// Whether a member that answers knows from its disk that the ring of this generation was formed.
+/// Whether the disk of any responding member proves that the ring of this generation was formed.
 fn was_formed(view: &View<'_>, identity: &Identity) -> bool {
     let of_generation = |status: &&MemberStatus| status.generation == identity.generation;
     view.observed.statuses.values().filter(of_generation).any(has_votes)
 }
 
-/// The places of the first members, and who has them. Before the birth is recorded nobody depends on a founder, so that
-/// one made from an older specification, or placed on a node that is lost, is simply made anew.
+/// The initial members that each shard and the witness should have. Until the bootstrap is recorded nothing depends on
+/// a founder, so one with an outdated spec or on a lost node is simply recreated.
 fn founders(view: &View<'_>, identity: &Identity, is_recorded: bool) -> Vec<Founder> {
     let mut next_serial = identity.first_serial;
     for (id, _) in of_generation(view, identity) {
         next_serial = next_serial.max(id.next());
     }
-    // A ring that was formed gives out the numbers of its members, also those that the specification has asked for since. Whoever is made beside it
-    // would have the number of a later member, and perhaps another shard.
+    // Once a ring is formed it assigns all member numbers, including those for later spec changes. A founder created
+    // outside the ring would take a later member's number, possibly with a different shard.
     let was_formed = was_formed(view, identity);
     let mut founders = Vec::new();
     for shard in view.places() {
         let present = of_generation(view, identity).filter(|(id, workload)| {
             let is_outdated = workload.set.as_ref().is_some_and(|set| set.template != view.spec.template.0);
             let is_lost = has_no_ground(view, *id, is_recorded);
-            // Of one that was dropped for its node's sake the pod may stay for as long as the node is silent.
+            // A founder that was deleted because of its node may keep its pod for as long as that node is unreachable.
             let is_wanted = if is_recorded { !is_lost || workload.set.is_some() } else { !is_lost && !is_outdated };
             workload.shard == shard && is_wanted
         });
@@ -201,7 +201,7 @@ fn founders(view: &View<'_>, identity: &Identity, is_recorded: bool) -> Vec<Foun
     founders
 }
 
-/// Its node is lost or, while nobody depends on it yet, about to go.
+/// Whether the founder's node is lost or, before the bootstrap is recorded, about to be removed.
 fn has_no_ground(view: &View<'_>, id: MemberId, is_recorded: bool) -> bool {
     view.stands_on_lost_node(id) || !is_recorded && reasons::stands_on_leaving_node(view, id)
 }
@@ -212,8 +212,9 @@ struct Founder {
     shard: Option<ShardId>,
 }
 
-/// The zone for each copy that has no node yet: one without another copy of its shard and, of those, the one with the fewest founders
-/// a node. The scheduler sees one pod after the other, and weighs zones against empty nodes.
+/// Picks a zone for each unscheduled copy: one without another copy of its shard and, among those, the one with the
+/// fewest founders per node. The scheduler cannot do this, because it sees one pod at a time and trades zones off
+/// against empty nodes.
 fn zones(view: &View<'_>, founders: &[Founder]) -> BTreeMap<MemberId, String> {
     let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
     for (_, node) in view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement)) {
@@ -241,14 +242,14 @@ fn of_generation<'a>(view: &View<'a>, identity: &'a Identity) -> impl Iterator<I
 }
 
 fn create_founders(view: &View<'_>, identity: &Identity, founders: &[Founder], draft: &mut Draft) {
-    // Somebody who runs and cannot be asked may know the ring: what is made beside it would be nobody's.
+    // A running but unreachable member may have the ring. Founders created outside that ring would be orphans.
     if view.remembered.ring_was_known() && view.observed.workloads.keys().any(|id| view.is_silent(*id)) {
         return;
     }
     let mut zones = zones(view, founders);
     for Founder { member, shard } in founders {
-        // A pod without its StatefulSet is on its way out: its name is free once it has gone.
-        // So is a volume without one, which may be of another class.
+        // A pod without its StatefulSet is being deleted, and its name is free only once it is gone. The same applies
+        // to a PVC, which may have a different StorageClass.
         if view.workload(*member).is_none() && !view.observed.volumes.contains_key(member) {
             let zone = zones.remove(member);
             let new = NewMember { zone, ..new_member(view, identity.generation, *member, *shard) };
@@ -257,12 +258,12 @@ fn create_founders(view: &View<'_>, identity: &Identity, founders: &[Founder], d
     }
 }
 
-/// What was lost comes back in no case, or there would be no next generation. Its members hold nothing but the room that
-/// the new ones need; but for those that take part in the next one.
+/// Deletes the members of lost generations, except those that were recovered into this one. A new generation exists
+/// only if the old one cannot come back, so they just occupy capacity that the new members need.
 fn drop_former_generations(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     let is_lost = |id: &MemberId, w: &Workload| w.generation < identity.generation && !identity.recovered.contains(id);
     for (id, workload) in view.observed.workloads.iter().filter(|(id, w)| is_lost(id, w)) {
-        // A member that knows the lost ring would wait for it to retire the member.
+        // A member that still has the lost ring would wait for that ring to retire it.
         let is_waiting =
             |pod: &&Pod| pod.grace_s > KILL_GRACE_S && view.status(*id).is_some() && !view.knows_no_ring(*id);
         if let Some(pod) = workload.pod.as_ref().filter(is_waiting) {
@@ -279,7 +280,7 @@ fn drop_former_generations(view: &View<'_>, identity: &Identity, draft: &mut Dra
 fn drop_outdated_founders(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     for (id, workload) in of_generation(view, identity) {
         let Some(set) = workload.set.as_ref().filter(|set| !set.deleting) else { continue };
-        // One that runs and cannot be asked may belong to a ring that nobody else can tell of now.
+        // A running but unreachable member may belong to a ring that no other member can report now.
         let why = if view.is_silent(id) && view.remembered.ring_was_known() {
             continue;
         } else if set.template != view.spec.template.0 {
@@ -296,7 +297,8 @@ fn drop_outdated_founders(view: &View<'_>, identity: &Identity, draft: &mut Draf
     }
 }
 
-/// What every founder says; none while one of them is silent or of another cluster.
+/// The statuses of all founders. `None` while any of them does not respond, is loading or terminating, or belongs to
+/// another ring.
 fn answers_of_all<'a>(
     view: &View<'a>,
     identity: &Identity,
@@ -344,7 +346,7 @@ fn say_who_is_missing(
     }
 }
 
-/// All founding members hold no data, and so all of them are in sync.
+/// The founders hold no data, so all of them start in sync.
 fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, &MemberStatus>) -> Formation {
     let spec = view.spec;
     let following = following::at_birth(view, identity.generation);
@@ -374,13 +376,13 @@ fn formation(view: &View<'_>, identity: &Identity, answers: &BTreeMap<MemberId, 
     }
 }
 
-/// For a ring that some members still know, although it has lost all data and its majority.
+/// Starts a new generation when some members still have the ring, but it has lost all data and its quorum.
 pub(super) fn start_over(view: &View<'_>, draft: &mut Draft) {
     view.observed.identity.iter().for_each(|identity| succeed_lost_generation(view, identity, draft));
 }
 
-/// Nobody can lead the ring again. Either it was formed and lost, or it was about to be formed: nobody can tell where the
-/// founder's disk is gone, so the next generation takes new serials.
+/// Starts the next generation after a ring that can never elect a leader again. With the founder's disk gone, it is
+/// unknown whether that ring was ever formed, so the next generation uses new serials.
 fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) {
     if let Some(member) = disks::with_data(view).next() {
         let (name, recover) = (view.name(member), recovery::way_to_recover(view));
@@ -407,7 +409,7 @@ fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) 
     let last = view.observed.workloads.keys().next_back().copied().unwrap_or(lost.first_serial);
     let identity = Identity {
         generation: Generation(lost.generation.0.saturating_add(1)),
-        // Room for members that the lost ring may have had beyond those that are left.
+        // Leave a gap for serials that the lost ring may have assigned beyond the surviving members.
         first_serial: MemberId(last.0.saturating_add(1_000)),
         recovered: BTreeSet::new(),
         ..lost.clone()
@@ -425,22 +427,22 @@ fn lease_wait_s(view: &View<'_>, identity: &Identity) -> i64 {
     let has_long_leases = |status: &MemberStatus| status.presence.feature_level.has(Feature::ReplicaLeases);
     let succeeds_a_ring = identity.generation.0 > 1 && view.remembered.ring_was_known();
     match succeeds_a_ring && view.spec.copies > 1 && view.observed.statuses.values().any(has_long_leases) {
-        // The status rounds times down.
+        // Add a second, because the status rounds times down.
         true => LONG_LEASE.as_secs().cast_signed() + 1,
         false => 0,
     }
 }
 
-/// How long members may know no ring before that means anything. Voters that hear each other elect a leader within
-/// seconds, and a kubelet reports a restart within as many.
+/// How long members may be without a ring before that indicates a problem. Connected voters elect a leader within
+/// seconds, and a kubelet reports a restart about as quickly.
 const UNKNOWN_FOR_S: i64 = 60;
 
 pub(super) fn has_known_no_ring_for_long(view: &View<'_>, id: MemberId) -> bool {
     view.without_ring_since(id).is_some_and(|since| view.seconds_since(since) >= UNKNOWN_FOR_S)
 }
 
-/// Says what helps where every member that answers has known no ring for long. None of these has data in memory to lose: those
-/// come with the ring.
+/// Reports how to proceed if every responding member has been without a ring for too long. None of them has data in
+/// memory to lose, because a member gets data only once it has a ring.
 fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
     if view.observed.statuses.keys().all(|id| has_known_no_ring_for_long(view, *id)) {
         let way_out = match disks::with_data(view).next().is_none() && loss::all_respond(view) {
@@ -457,18 +459,20 @@ fn say_ring_stays_unknown(view: &View<'_>, identity: &Identity, draft: &mut Draf
     }
 }
 
-/// Whether nobody can ever lead the ring again. Who wins an election has the votes of a majority of the voters that its own
-/// log names. So the ring is lost if every pod that exists answers, and by the log of each of them that majority is
-/// missing. Nobody else can come back, because a voter's disk lives as long as its pod, or is a volume that has been heard.
+/// Whether the ring can never elect a leader again. A candidate needs a majority of the voters listed in its own log.
+/// The ring is therefore lost if every existing pod responds, and none of them has that majority. No other voter can
+/// come back, because a voter's disk either lives as long as its pod, or is a volume whose member has already
+/// responded.
 ///
-/// How often a process was restarted proves nothing by itself: a kubelet reports it late.
+/// A restart count proves nothing by itself, because the kubelet reports it late.
 fn is_ring_lost(view: &View<'_>) -> bool {
     view.observed.workloads.iter().all(|(id, workload)| {
         let Some(pod) = workload.pod.as_ref().filter(|pod| pod.node.is_some()) else { return true };
         let Some(status) = view.status(*id).filter(|status| status.ring_epoch.is_none()) else { return false };
         let cannot_lead = match &status.electorates {
             Some(electorates) => !loss::could_win_election(view, electorates),
-            // An older member. It has never been a voter if it is the first process on its disk.
+            // An older version does not report its voters. Its first process on a disk has never been a voter if it
+            // never had a ring.
             None => pod.restarts == 0 && has_known_no_ring_for_long(view, *id),
         };
         cannot_lead && !pod.is_deleting()

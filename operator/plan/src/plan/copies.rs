@@ -1,5 +1,5 @@
-//! Keeps as many members for each shard as the resource says, and a witness where two members could not tell which of
-//! them is cut off.
+//! Maintains the number of copies of each shard, and adds a witness if the cluster has only two members, which cannot
+//! form a majority alone.
 
 use ringmaster_ring::{Command, Member, MemberId, ReserveMember, Ring, ShardId};
 
@@ -33,7 +33,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Says which members are out of sync and not being replaced: they start, receive their data, or cannot start.
+/// Reports members that are out of sync and not being replaced: they are starting, syncing or unable to start.
 fn say_who_is_missing(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draft: &mut Draft) {
     let missing = |id: MemberId| !view.is_in_sync(ring, id) && ring.spare_of(id).is_none();
     for (id, member) in view.seats(ring, place).filter(|(id, _)| missing(*id)) {
@@ -44,8 +44,8 @@ fn say_who_is_missing(view: &View<'_>, ring: &Ring, place: Option<ShardId>, draf
     }
 }
 
-/// The members of a shard that are more than wanted, once the ring wants fewer copies. A primary is never among them;
-/// those that are worth least come first.
+/// The members of a shard beyond the desired number, least valuable first. Empty until the ring has the lower `copies`.
+/// The primary is never included.
 pub(super) fn surplus<'r>(view: &View<'_>, ring: &'r Ring, place: Option<ShardId>) -> Vec<(MemberId, &'r Member)> {
     let mut seats: Vec<(MemberId, &Member)> = view.seats(ring, place).collect();
     let is_settled = ring.settings.copies == view.spec.copies;
@@ -86,7 +86,7 @@ fn remove(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &m
     draft.dismissed.insert(id);
     draft.doing.push(format!("retiring {name}, which is no longer needed"));
     if ring.spare_of(id).is_some() {
-        // `replace` takes its spare back first.
+        // `replace` cancels its spare first.
         return;
     }
     match replace::blocks_retirement(ring, id, member) {
@@ -95,7 +95,7 @@ fn remove(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &m
             Command::Retire { member: id, if_version: member.version },
             format!("Retiring {name}: it is no longer needed."),
         ),
-        // Its vote moves away from a member that leaves.
+        // Marking the member as leaving makes the ring move its vote away.
         Some(replace::RetirementBlocker::Votes) => {
             if let Some(process) = holder(id, member).filter(|_| !member.leaving) {
                 draft.propose_on(member.shard, Command::Leave(process), format!("Preparing to retire {name}."));

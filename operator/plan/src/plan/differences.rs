@@ -1,4 +1,5 @@
-//! Copies that the ring has marked as differing: which are replaced, and the condition that reports them.
+//! Handles copies that the ring has marked as differing from their primary: decides which are replaced, and builds the
+//! condition that reports them.
 
 use ringmaster_ring::{Member, MemberId, REPAIRS_MAX, ReplaceReason, Ring};
 
@@ -7,7 +8,8 @@ use super::view::{View, replaced_by};
 
 pub(super) const COPIES_DIFFER: &str = "CopiesDiffer";
 
-/// A marked primary is kept, because a spare would only copy its data. A repair in progress is finished.
+/// Whether a differing copy must be replaced. A primary is kept, because a spare would only copy its data. A repair in
+/// progress is completed.
 pub(super) fn needs_repair(ring: &Ring, id: MemberId, member: &Member) -> bool {
     let replacement = || ring.spare_of(id).and_then(|(_, spare)| spare.replaces.as_ref());
     let is_in_progress = || replacement().is_some_and(|replaces| replaces.reason == ReplaceReason::Differs);
@@ -25,7 +27,7 @@ pub(super) fn condition(view: &View<'_>) -> Option<(bool, Blocker)> {
     Some((true, Blocker { reason, message: messages.join("; ") }))
 }
 
-/// The names are those in the status. The most serious comes first.
+/// The variant names appear as reasons in the status. The most serious comes first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
     DifferingCopyServes,

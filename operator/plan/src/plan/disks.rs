@@ -1,5 +1,5 @@
-//! What members say of their disks: whether the data would outlive a power cut, who has to be replaced for its disk, and what a shard waits for
-//! that has lost every process.
+//! Evaluates the members' disk reports: whether the data would survive a power failure, which members need a new disk,
+//! and which volumes a shard is waiting for after it has lost every process.
 
 use ringmaster_ring::{
     Feature, Member, MemberId, MemberStatus, OnDataLoss, Position, Prospect, ReplaceReason, Ring, ShardId,
@@ -17,9 +17,9 @@ use crate::{Bytes, Timestamp};
 pub const PERSISTENT: &str = "Persistent";
 pub(super) const WAITING_FOR_VOLUMES: &str = "WaitingForVolumes";
 
-/// From this share on people are told that a volume fills up.
+/// The usage at which the operator warns that a volume is filling up.
 const ALMOST_FULL_PERCENT: u64 = 80;
-/// Pods that were merely deleted are back within this time.
+/// The time within which deleted pods normally come back.
 const BACK_WITHIN_S: i64 = 30;
 
 fn storage<'a>(view: &View<'a>, id: MemberId) -> Option<&'a StorageStatus> {
@@ -43,7 +43,7 @@ pub(super) fn is_loading(status: &MemberStatus) -> bool {
     status.storage.as_ref().is_some_and(|storage| storage.state == StorageState::Loading)
 }
 
-/// Whether a member reads its data from its disk or writes all of it there, and for that reason does not join the in-sync set yet.
+/// Whether a member is loading its data from disk or writing a full snapshot, and so cannot join the in-sync set yet.
 pub(super) fn is_at_work(status: &MemberStatus) -> bool {
     let has_data = status.sync.is_none() && status.position > Position::default();
     let writes_snapshot = status.storage.as_ref().is_some_and(|storage| storage.state == StorageState::Snapshotting);
@@ -59,7 +59,8 @@ pub(super) fn with_data<'a>(view: &View<'a>) -> impl Iterator<Item = MemberId> +
     view.observed.statuses.iter().filter(move |(_, status)| has_data(status)).map(|(id, _)| *id)
 }
 
-/// Whether a member needs another disk. Files of others, and those of a later version, are left to people: a replacement deletes the volume.
+/// Whether a member needs a new disk. Files of another member or a newer version are left for the user to handle,
+/// because a replacement deletes the volume.
 pub(super) fn is_lost(view: &View<'_>, id: MemberId) -> bool {
     let is_beyond_repair = |problem: &StorageProblem| match problem.cause {
         StorageCause::Damaged | StorageCause::ReadOnly | StorageCause::Failing => true,
@@ -69,15 +70,16 @@ pub(super) fn is_lost(view: &View<'_>, id: MemberId) -> bool {
     volumes::is_deleted(view, id) || problem(view, id).is_some_and(is_beyond_repair)
 }
 
-/// Whether a shard has no data but what this member's volume may bring back, and may not go on without. A spare would have nobody to copy from, and
-/// might take the only node on which the volume can be used.
+/// Whether this member's volume may hold its shard's only data, and the shard must wait for it. A spare would have no
+/// source to sync from, and might occupy the only node that can mount the volume.
 pub(super) fn is_awaited(ring: &Ring, id: MemberId) -> bool {
     let Some((shard, _)) = ring.shard_of_member(id) else { return false };
     ring.on_data_loss(shard) == OnDataLoss::Wait
         && matches!(ring.prospect(shard), Some(Prospect::AwaitsDisks { members, best: None }) if members.contains(&id))
 }
 
-/// What a replacement waits for whose spare is in sync, and would not outlive a power cut. A drain does not wait for a disk that has given up.
+/// What a replacement waits for if its spare is in sync but has not persisted the data yet. A drain does not wait for a
+/// disk that has stopped writing.
 pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<String> {
     let (member, spare) = (ring.members.get(&id)?, ring.members.get(&spare_id)?);
     let state = storage(view, spare_id).map(|storage| storage.state);
@@ -98,18 +100,20 @@ pub(super) fn holds_up_swap(view: &View<'_>, ring: &Ring, id: MemberId, spare_id
     }
 }
 
-/// A copy of the shard whose disk does not take what it is given. Slots change hands only once every disk of their new shard has them.
+/// An in-sync copy of the shard that has any disk problem. A slot migration commits only once every disk of the target
+/// shard has the data.
 pub(super) fn holds_up_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && problem(view, *id).is_some())
 }
 
-/// A copy of the shard that will not write to its disk again soon. Slots that move to the shard would be stopped again and again, and never taken.
+/// An in-sync copy of the shard whose disk will not resume writing soon. A migration to this shard would be interrupted
+/// repeatedly and never commit.
 pub(super) fn thwarts_move(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     let has_stopped = |id| problem(view, id).is_some_and(|problem| problem.cause != StorageCause::Slow);
     ring.members_of(shard).map(|(id, _)| id).find(|id| view.is_in_sync(ring, *id) && has_stopped(*id))
 }
 
-/// Whether a member's disk holds a whole copy, and follows its writes.
+/// Whether a member's disk holds a complete copy and receives every new write.
 pub(super) fn is_writing(view: &View<'_>, id: MemberId) -> bool {
     storage(view, id).is_some_and(|storage| storage.state == StorageState::Writing)
 }
@@ -133,7 +137,8 @@ fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mu
     let Some(Prospect::AwaitsDisks { members, best }) = ring.prospect(shard) else { return };
     let names = members.iter().map(|id| view.name(*id)).collect::<Vec<_>>().join(", ");
     let is_read = ring.shards.get(&shard).is_some_and(|shard| ring.loads_disk(shard));
-    // Each new process says that it reads its disk, and the shard's time for waiting does not run meanwhile.
+    // Each restarted process reports that it is loading, which pauses the shard's timeout. A crash loop would therefore
+    // block the shard forever.
     let crashes =
         |id: &&MemberId| image::problem(view, **id).is_some_and(|problem| problem.reason == image::CRASH_LOOP);
     for id in members.iter().filter(crashes).filter(|_| is_read) {
@@ -155,7 +160,8 @@ fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mu
     }
 }
 
-/// Whether the condition [`PERSISTENT`] holds, and why. None for a cluster that has no storage and nothing left of one.
+/// The [`PERSISTENT`] condition: whether it is true, and why. `None` for a cluster with neither storage nor leftover
+/// volumes.
 pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -> Option<(bool, Blocker)> {
     if view.spec.persistence.is_none() {
         let message = "storage.type is Memory, and some volumes have not been deleted yet";
@@ -173,14 +179,14 @@ pub(super) fn verdict(view: &View<'_>, without_ring: impl FnOnce() -> Blocker) -
     Some((true, together(almost_full(view, ring)).or_else(|| without_tier(view, ring)).unwrap_or_else(is_well)))
 }
 
-/// Why members do not all have the storage of the specification while they are replaced.
+/// The condition's reason while members are being replaced to match a changed `spec.storage`.
 const CHANGING: &str = "StorageChanging";
 
 fn said(reason: &str, message: impl Into<String>) -> Blocker {
     Blocker { reason: reason.to_owned(), message: message.into() }
 }
 
-/// The reason of the first, and the messages of all.
+/// Merges problems into one, with the reason of the first and the messages of all.
 fn together(problems: Vec<Blocker>) -> Option<Blocker> {
     problems
         .into_iter()
@@ -192,7 +198,7 @@ fn with_copies(ring: &Ring) -> impl Iterator<Item = (MemberId, &Member)> {
     active.map(|(id, member)| (*id, member))
 }
 
-/// What keeps members from writing that were told to.
+/// The problems that keep members with storage from writing to disk.
 fn stopped(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
     let is_deaf = |(id, member): &(MemberId, &Member)| {
         let was_told = || match view.is_outdated(member) {
@@ -212,7 +218,7 @@ fn stopped(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
     too_old.into_iter().chain(problems).collect()
 }
 
-/// Says so if a member was made for a disk tier and has none.
+/// Reports a member that was configured with a disk tier but runs without one.
 fn without_tier(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
     view.spec.tier()?;
     let is_deaf = |(id, member): &(MemberId, &Member)| {
@@ -271,7 +277,7 @@ fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
                 true => format!("raise {}.size", part.field()),
                 false => "free disk space on its node, or raise storage.limit if its pod has a limit".to_owned(),
             };
-            // The exact number changes all the time, and the status is written whenever it changes.
+            // Report the threshold and not the exact usage, which would cause constant status updates.
             let (name, part) = (view.name(id), part.word());
             let message = format!("the {part} volume of {name} is at least {ALMOST_FULL_PERCENT}% full: {help}");
             found.push(said("VolumeAlmostFull", message));
@@ -280,7 +286,7 @@ fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
     found
 }
 
-/// Why some data would not outlive a power cut, although no disk has a problem.
+/// Why some data would not survive a power failure, although no disk has a problem.
 fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
     let wants_volumes = view.spec.volumes().is_some();
     let lacks_disk = |(id, member): &(MemberId, &Member)| {
@@ -303,7 +309,7 @@ fn unwritten(view: &View<'_>, ring: &Ring) -> Option<Blocker> {
     })
 }
 
-/// What shards may have lost that came back from disks: a sentence for each.
+/// One message for each shard that recovered from disk and may have lost its latest writes.
 pub(super) fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
     const MOST_RECENTLY: &str = ", most recently those after";
     let with_loss = ring.shards.iter().filter(|(_, shard)| shard.disks.tails_lost > 0);
@@ -315,7 +321,8 @@ pub(super) fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
         });
         let loss =
             format!("shard {id} resumed {} from a disk that may have lacked its latest writes", counted(times, "time"));
-        // The ring forgets the time at a later recovery without loss. Another message would count as another loss.
+        // The ring forgets the time after a later lossless recovery. Reuse it from the last status, because a changed
+        // message would count as a new loss.
         let is_this_loss =
             |former: &&str| former.starts_with(&format!("shard {id} ")) && former.contains(&format!(" {times} time"));
         let former = view.remembered.data_loss().into_iter().flat_map(|former| former.message.split("; "));

@@ -1,4 +1,4 @@
-//! A plan while it is made: its steps, what it waits for, and what is wrong.
+//! A plan under construction: its steps, what it is waiting for, and the problems found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,40 +12,40 @@ use crate::observed::PodProblem;
 #[derive(Debug)]
 pub(super) struct Draft {
     pub(super) steps: Vec<Note>,
-    /// Shards about which a change is proposed; none stands for witnesses. A second change would name versions that the
-    /// first one raises, and is left to the next plan.
+    /// The shards for which a change is already proposed; `None` stands for witnesses. A second change would name
+    /// versions that the first one increments, so it is left to the next plan.
     touched: BTreeSet<Option<ShardId>>,
     next_serial: MemberId,
-    /// Members that go without a replacement: spares that are taken back, and copies beyond what is wanted.
+    /// Members that are removed without a replacement: cancelled spares and surplus copies.
     pub(super) dismissed: BTreeSet<MemberId>,
-    /// Members for which no better place was found.
+    /// Members for which no better node was found.
     pub(super) sought_in_vain: BTreeSet<MemberId>,
-    /// For a member whose spare did not start: what the spare was made from.
+    /// For each member whose spare did not start: the spare's template hash.
     pub(super) failed_templates: BTreeMap<MemberId, String>,
-    /// For a member whose spare was lost or did not start: the node of the spare.
+    /// For each member whose spare was lost or did not start: the spare's node.
     pub(super) lost_spares: BTreeMap<MemberId, String>,
     pub(super) replacing: Vec<Replacing>,
-    /// Members that get more memory instead of a spare.
+    /// Members that are resized in place instead of being replaced.
     pub(super) resizing: BTreeSet<MemberId>,
-    /// Since when that has been tried, also where it was given up.
+    /// When each resize started, including resizes that have timed out.
     pub(super) resizing_since: BTreeMap<MemberId, Timestamp>,
     pub(super) canary: Option<CanaryReport>,
-    /// Moves whose target is full, and those that were given up for that.
+    /// Slot migrations that are stalled or were aborted because their target is full.
     pub(super) stalls: Vec<StallReport>,
     /// Replacements that begin once the maintenance window opens.
     pub(super) postponed: Vec<Replacing>,
-    /// What keeps the plan from going on until time passes or a person acts.
+    /// Problems that block progress until time passes or the user acts.
     pub(super) blockers: Vec<Blocker>,
     not_starting: Vec<NotStarting>,
-    /// What is wrong, or soon will be, and keeps nothing from going on.
+    /// Current or upcoming problems that do not block progress.
     pub(super) warnings: Vec<Blocker>,
-    /// What is under way without being a replacement.
+    /// Descriptions of the work in progress, other than replacements.
     pub(super) doing: Vec<String>,
-    /// What is left over and goes by itself, or not at all: no reason to plan again soon.
+    /// Notes on leftovers that disappear on their own or not at all. They do not trigger an early reconciliation.
     pub(super) leftovers: Vec<String>,
 }
 
-/// A replacement that is under way or due.
+/// A replacement that is in progress or due.
 #[derive(Clone, Debug)]
 pub(super) struct Replacing {
     pub(super) member: MemberId,
@@ -54,16 +54,16 @@ pub(super) struct Replacing {
     pub(super) waiting_for: String,
 }
 
-/// Members that the same problem keeps from starting. People are told of it once.
+/// Members that cannot start because of the same problem, which is reported only once.
 #[derive(Debug)]
 struct NotStarting {
     problem: PodProblem,
     members: Vec<String>,
-    /// Where it stands among the blockers.
+    /// Its index in `Draft::blockers`.
     blocker: usize,
 }
 
-/// So many members are named, and the others counted.
+/// How many members a message lists by name. The rest are only counted.
 const NAMED_MAX: usize = 3;
 
 impl NotStarting {
@@ -78,10 +78,10 @@ impl NotStarting {
     }
 }
 
-/// What keeps a plan from going on.
+/// A problem that blocks progress, or a warning.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocker {
-    /// One CamelCase word, as conditions have it.
+    /// A CamelCase word, as in the `reason` of a condition.
     pub reason: String,
     pub message: String,
 }
@@ -121,7 +121,8 @@ impl Draft {
         }
     }
 
-    /// Proposes a change that concerns two shards, unless another change of one of them is proposed already. Says whether it did.
+    /// Proposes a change that concerns two shards, unless either already has a proposed change. Returns whether it was
+    /// proposed.
     pub(super) fn propose_on_both(
         &mut self,
         one: ShardId,
@@ -150,7 +151,7 @@ impl Draft {
         }
     }
 
-    /// Tells that a member cannot start. `who` names it.
+    /// Reports that the member described by `name` cannot start.
     pub(super) fn cannot_start(&mut self, who: String, problem: PodProblem) {
         let known = self.not_starting.iter().position(|it| it.problem == problem);
         let index = known.unwrap_or_else(|| {
@@ -170,7 +171,8 @@ impl Draft {
         self.warnings.push(Blocker { reason: reason.to_owned(), message: message.into() });
     }
 
-    /// Leaves everything as it is but the users: a password that has leaked cannot wait. What the next plan would be told of steps that are not taken is dropped with them.
+    /// Drops all steps except user changes, because rotating a leaked password cannot wait. It also drops what the
+    /// status would have recorded about the dropped steps.
     pub(super) fn pause(&mut self) {
         self.steps.retain(|note| matches!(note.step, Step::Propose(Command::Users(_))));
         self.doing.clear();

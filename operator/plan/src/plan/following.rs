@@ -1,5 +1,5 @@
-//! A cluster that follows a source. The planner passes the user's requests to the ring, where the bridge reads them. It
-//! never changes the stage: only the bridge can tell when a cut-over is safe.
+//! Plans for a cluster that follows a source. The planner passes the user's requests to the ring, where the bridge
+//! reads them. It never changes the migration's stage, because only the bridge can tell when a cut-over is safe.
 
 mod status;
 
@@ -34,7 +34,8 @@ pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
     }
 }
 
-/// What a new ring follows. A later generation follows only if no earlier one can have cut over.
+/// The initial `following` setting of a new ring. A later generation follows the source only if no earlier one can have
+/// cut over.
 pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<Following>> {
     let follow = view.observed.cluster.spec.follow.as_ref()?;
     let was_forwarding = |former: &FollowStatus| former.stage == Stage::Forwarding && !former.cut_over_pending;
@@ -44,8 +45,8 @@ pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<Fo
     is_due.then(|| Box::new(Following { url: follow.url.clone(), stage: FollowStage::Forwarding, wanted }))
 }
 
-/// Forms no ring if it is unknown whether the lost one had cut over. Forwarding could bring back outdated data, and
-/// serving would split the applications between two writers. Returns whether it refused.
+/// Blocks the bootstrap if it is unknown whether the lost ring had cut over. Forwarding could bring back outdated data,
+/// and serving would split the applications between two writers. Returns whether it blocked.
 pub(super) fn refuse_unknown_stage(view: &View<'_>, generation: Generation, draft: &mut Draft) -> bool {
     let has_followed = view.observed.cluster.spec.follow.is_some() || view.remembered.follow().is_some();
     let is_unknown = has_followed && at_birth(view, generation).is_none() && !view.remembered.has_cut_over();
@@ -72,7 +73,7 @@ pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Option<Box<Following>> {
     match (&view.observed.cluster.spec.follow, following.stage.is_serving()) {
         (None, true) => return None,
         (None, false) => following.wanted.cut_over = false,
-        // With another URL the bridge would fence a server that was never followed.
+        // Keep the URL after the cut-over, or the bridge would fence a server that was never followed.
         (Some(follow), true) => following.wanted.unfenced = follow.unfenced,
         (Some(follow), false) => (following.url, following.wanted) = (follow.url.clone(), requests(view, follow)),
     }

@@ -12,7 +12,8 @@ use crate::crd::CacheCluster;
 pub(crate) const RECONCILING: &str = "Reconciling";
 pub(crate) const STALLED: &str = "Stalled";
 
-/// Problems that never pass by themselves. Tools stop waiting at `Stalled`, so a missing Secret or node is not one.
+/// Problems that never resolve on their own. Tools stop waiting at `Stalled`, so a missing Secret or node is not
+/// listed.
 const PERMANENT: [&str; 8] = [
     "VolumesMissing",
     "InvalidSpec",
@@ -42,7 +43,7 @@ pub(super) fn of_cluster<'a>(
 ) -> Option<Condition> {
     let former = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
     let progressing = find(conditions, "Progressing")?;
-    // Old members stay unless an update is replacing them.
+    // Members that are too old are a permanent problem unless a rolling update is replacing them.
     let is_permanent =
         |reason: &str| PERMANENT.contains(&reason) || reason == "MembersTooOld" && progressing.reason == SETTLED;
     if is_permanent(&progressing.reason) {

@@ -1,7 +1,7 @@
-//! Whether members may be made from the image of the specification, and what they are made from otherwise.
+//! Decides whether members may be created from the spec's image, and which template to use otherwise.
 //!
-//! An image is proven once a member with data holds a seat with it. A canary is a spare until it has passed, so the ring and the StatefulSets
-//! tell this without the status.
+//! An image is proven once a data member that is not a spare has run it. A canary remains a spare until it has passed,
+//! so this can be derived from the ring and the StatefulSets, without the status.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::view::{View, replaced_by};
 use crate::crd::CanaryPhase;
 use crate::observed::PodProblem;
 
-/// What Kubernetes says of a container that its image keeps from starting.
+/// The Kubernetes reasons for a container that fails to start, possibly because of its image.
 const IMAGE_PROBLEMS: [&str; 9] = [
     "ErrImagePull",
     "ImagePullBackOff",
@@ -27,11 +27,11 @@ pub(super) const CRASH_LOOP: &str = "CrashLoopBackOff";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trust {
-    /// Also where no canary is wanted, or nothing is known that one could go back to.
+    /// The image has run, or the canary is disabled, or there is no known image to roll back to.
     Proven,
-    /// Only a canary is made from it.
+    /// Only a canary may be created from the image.
     Untried,
-    /// Its canary was aborted.
+    /// The image's canary was aborted.
     Refused,
 }
 
@@ -50,7 +50,7 @@ pub(super) fn trust(view: &View<'_>, ring: &Ring) -> Trust {
     }
 }
 
-/// The spare that tries an image. The specification may name another image by now.
+/// The spare that is testing an image. The spec may name a different image by now.
 pub(super) fn canary(view: &View<'_>, ring: &Ring) -> Option<MemberId> {
     let rolls = |spare: &Member| spare.replaces.as_ref().is_some_and(|it| it.reason == ReplaceReason::Outdated);
     let is_refused = |spare: &Member| view.trust == Trust::Refused && !view.is_outdated(spare);
@@ -59,7 +59,8 @@ pub(super) fn canary(view: &View<'_>, ring: &Ring) -> Option<MemberId> {
     spares.find(|(_, spare)| is_refused(spare) || needs_canary(view, ring, &spare.template)).map(|(id, _)| *id)
 }
 
-/// What a member is made from that is no canary: the present specification if its image is proven, else that of the newest member.
+/// The template hash for a member that is not a canary: the current spec's if its image is proven, otherwise the newest
+/// member's.
 pub(super) fn proven_template(view: &View<'_>, ring: &Ring) -> String {
     let mut former = seated(ring).rev().filter(|member| view.trust != Trust::Proven && view.is_outdated(member));
     let former = former.find(|member| view.spec_of(&member.template).is_some());
@@ -85,7 +86,7 @@ fn needs_canary(view: &View<'_>, ring: &Ring, template: &str) -> bool {
     !proven.is_empty() && image_of(template).is_some_and(|image| !proven.contains(&image))
 }
 
-/// The members with data that hold a seat and have run.
+/// The data members that have run and are not spares.
 fn seated(ring: &Ring) -> impl DoubleEndedIterator<Item = &Member> {
     let have_run = ring.members.values().filter(|m| m.is_active() && m.shard.is_some() && m.present.is_some());
     have_run.filter(|member| replaced_by(ring, member).is_none())

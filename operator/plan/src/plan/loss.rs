@@ -1,4 +1,4 @@
-//! Shards of which no copy is left, none that anybody hears of, or none that hears of the others, and what is waited for.
+//! Detects and reports shards whose copies are all lost, unreachable, or partitioned from the other members.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,11 @@ use super::view::View;
 use super::{disks, recovery, shards};
 use crate::names::PEER_PORT;
 
-/// Why a cluster waits that may not go on without its data.
+/// The reason reported while a cluster waits after a total loss, because `onDataLoss` is `Wait`.
 pub(super) const EVERY_COPY_LOST: &str = "EveryCopyLost";
 
-/// Every process that held the shard's data is proven to be no more, and has left no disk that counts. A shard without slots has nothing to lose.
+/// The shards whose data is lost: every process that held it is proven dead, and left no usable disk. A shard without
+/// slots has nothing to lose.
 pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
     shards::with_slots(ring).map(|(id, _)| id).filter(|id| ring.prospect(*id) == Some(Prospect::Lost))
 }
@@ -20,8 +21,8 @@ pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
 /// For this long, a ring without a leader may still be in an election.
 const LEADERLESS_S: i64 = 10;
 
-/// Whether a ring that members still know has lost all data, and can never have a leader again. Nothing is silent that
-/// could bring back a vote or a copy.
+/// Whether a ring that members still have has lost all data and can never elect a leader again. This requires that no
+/// unreachable member could bring back a vote or a copy.
 pub(super) fn has_nothing_left(view: &View<'_>, ring: &Ring) -> bool {
     let is_spent = |status: &MemberStatus| {
         // A leader that has lost its majority still calls itself the leader.
@@ -39,7 +40,8 @@ pub(super) fn has_nothing_left(view: &View<'_>, ring: &Ring) -> bool {
         && view.remembered.has_not_served_for(LEADERLESS_S)
 }
 
-/// Whether every in-sync copy of a shard is proven gone, and left no disk. A ring without a quorum cannot be told.
+/// Whether every in-sync copy of a shard is proven gone, and left no disk. A ring without a quorum cannot record this
+/// itself.
 pub(super) fn has_no_copy(view: &View<'_>, ring: &Ring, shard: ShardId) -> bool {
     let is_gone = |(id, boot): (&MemberId, &BootId)| match view.status(*id) {
         Some(status) => status.presence.boot != *boot && !recovery::holds_data(status),
@@ -71,7 +73,7 @@ pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     tell_out_of_touch(view, ring, draft);
 }
 
-/// Shards that would resume, but whose former copies may still run.
+/// Reports shards that could resume, but must wait because their former copies may still be running.
 fn tell_long_leases(ring: &Ring, draft: &mut Draft) {
     for (id, shard) in shards::with_slots(ring) {
         let would_resume = match ring.prospect(id) {
@@ -91,10 +93,11 @@ pub(super) fn await_long_lease(lost: &str, draft: &mut Draft) {
     ));
 }
 
-/// A primary that can reach the others has its lease, or a successor, within seconds.
+/// A primary that can reach the other members gets its lease, or a successor, within seconds.
 const SERVED_WITHIN_S: i64 = 30;
 
-/// Primaries that answer the operator and serve nobody: without the others they get no lease, and nobody else would say so.
+/// Reports primaries that respond to the operator but do not serve. They get no lease while partitioned from the other
+/// members, and no other check reports that.
 fn tell_out_of_touch(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     if !view.remembered.has_not_served_for(SERVED_WITHIN_S) {
         return;
@@ -114,7 +117,8 @@ fn tell_out_of_touch(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Copies that went silent with their nodes may come back with their data, and nobody but Kubernetes can tell that they will not.
+/// Reports shards whose copies are all on unreachable nodes. The copies may come back with their data, and only
+/// Kubernetes can confirm that they will not.
 fn tell_cut_off(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let lost: Vec<ShardId> = lost_shards(ring).collect();
     for (id, shard) in ring.shards.iter().filter(|(id, _)| !lost.contains(id)) {
@@ -133,7 +137,7 @@ fn tell_cut_off(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// No member comes back with what a lost shard held, so somebody has to decide.
+/// Reports lost shards that wait for the user's decision, because no member can bring back their data.
 fn tell_lost(ring: &Ring, draft: &mut Draft) {
     for shard in lost_shards(ring).filter(|_| ring.settings.on_data_loss == OnDataLoss::Wait) {
         draft.block(

@@ -14,7 +14,7 @@ const REPORTED_FOR_S: i64 = 900;
 /// A kill and a loss of data that are at most this far apart count as cause and effect.
 const CAUSE_WITHIN_S: i64 = 120;
 const REPORT_PREFIX: &str = "the container of ";
-/// It has no digits, so [`super::is_same_loss`] ignores it.
+/// The suffix for a loss that an OOM kill caused. It has no digits, so [`super::is_same_loss`] ignores it.
 const CAUSE: &str = " (members were OOMKilled at that time)";
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {

@@ -1,4 +1,4 @@
-//! Puts right the StatefulSets that somebody has scaled or orphaned.
+//! Repairs StatefulSets that were manually scaled, or deleted while orphaning their pod.
 
 use super::draft::Draft;
 use super::replace::new_member;

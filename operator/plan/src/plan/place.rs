@@ -1,5 +1,5 @@
-//! How near the copies of a shard are to each other, and the voters of the ring to each other; and whether another node
-//! would be better.
+//! Evaluates how well the copies of a shard and the ring's voters are spread over nodes and zones, and whether another
+//! node would be better.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,16 +11,16 @@ use super::view::{View, replaced_by};
 use crate::crd::OnCordon;
 use crate::observed::{Node, Taint};
 
-/// How near a copy is to others, from the worst to the best.
+/// How well a copy is separated from the other copies, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Standing {
     SharesNode,
-    /// The same zone: their nodes have the same value of the label by which copies are spread.
+    /// The nodes have the same value of the `placement.spread` label.
     SharesZone,
     Apart,
 }
 
-/// How near a copy is to these others; none before it has a node.
+/// How well a copy is separated from `others`. `None` before it is scheduled.
 pub(super) fn standing(view: &View<'_>, id: MemberId, others: &[MemberId]) -> Option<Standing> {
     let name = view.node_name(id)?;
     Some(standing_on(view, name, view.node(id), others))
@@ -38,31 +38,32 @@ fn standing_on(view: &View<'_>, name: &str, node: Option<&Node>, others: &[Membe
     }
 }
 
-/// How near a copy is to the older ones of its shard. Of two that are too near, the younger one moves.
+/// How well a copy is separated from the older copies of its shard. Of two copies that are too close, the younger one
+/// moves.
 pub(super) fn among_older(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Option<Standing> {
     let older: Vec<MemberId> =
         view.seats(ring, Some(member.shard?)).map(|(other, _)| other).filter(|other| *other < id).collect();
     standing(view, id, &older)
 }
 
-/// Whether another node would be better and may take the member. Only the scheduler knows whether that node has room.
+/// Whether a better node exists that admits the member. Only the scheduler knows whether that node has room.
 pub(super) fn is_misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
     stands_too_near(view, ring, id, member) || crowds_votes(view, ring, id)
 }
 
 fn stands_too_near(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
     let (Some(shard), Some(present)) = (member.shard, among_older(view, ring, id, member)) else { return false };
-    // Its own spare is on the better node by now, and is there for that.
+    // Ignore the member's own spare, which may already be on the better node for this very purpose.
     let is_own_spare = |other: &Member| other.replaces.as_ref().is_some_and(|replaces| replaces.member == id);
-    // Retired members count until they have gone, since their nodes may refuse another copy.
+    // Retired members count until they are gone, because their anti-affinity may repel another copy.
     let others = ring.members.iter().filter(|(other, m)| m.shard == Some(shard) && **other != id && !is_own_spare(m));
     let others: Vec<MemberId> = others.map(|(other, _)| *other).collect();
     let mut nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
     present != Standing::Apart && nodes.any(|(name, node)| standing_on(view, name, Some(node), &others) > present)
 }
 
-/// Whether the ring would lose its majority with the node of this member, another node has no member, and this is the
-/// member to move there. That happens when each of three nodes is drained in turn: the last one comes back empty.
+/// Whether this member should move to an empty node, because losing its current node would cost the ring its majority.
+/// That happens when each of three nodes is drained in turn: the last one comes back empty.
 pub(super) fn crowds_votes(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let Some(node) = view.node_name(id).filter(|node| holds_majority(view, ring, node)) else { return false };
     let seats = ring.members.iter().filter(|(other, member)| {
@@ -71,15 +72,15 @@ pub(super) fn crowds_votes(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
             && view.node_name(**other) == Some(node)
             && could_move(view, ring, **other)
     });
-    // A member that is being replaced already stays the one to move. Otherwise it is the one whose move costs least.
+    // Prefer a member that is already being replaced, and otherwise the one that is cheapest to move.
     let next = seats.min_by_key(|(other, member)| {
         (ring.spare_of(**other).is_none(), ring.is_primary(**other), member.shard.is_some(), Reverse(**other))
     });
     next.is_some_and(|(next, _)| *next == id)
 }
 
-/// Whether the ring has no majority without the voters on this node. The vote of a spare counts where its member is,
-/// because the vote moves before the member goes.
+/// Whether the ring would lose its majority without the voters on this node. A spare's vote is counted on the node of
+/// the member that it replaces, because the vote moves before that member is removed.
 fn holds_majority(view: &View<'_>, ring: &Ring, node: &str) -> bool {
     let stands_there = |voter: &&VoterId| {
         let found = ring.member_of_voter(**voter);
@@ -89,8 +90,8 @@ fn holds_majority(view: &View<'_>, ring: &Ring, node: &str) -> bool {
     all >= 3 && ring.voters.iter().filter(stands_there).count() * 2 >= all
 }
 
-/// The members that this one should be apart from: the other copies of its shard or, for a witness, every other member;
-/// its own spare is none of them.
+/// The members that this one should not share a node with: the other copies of its shard or, for a witness, every other
+/// member. Its own spare is excluded.
 fn kept_apart_from(ring: &Ring, id: MemberId) -> Vec<MemberId> {
     let shard = ring.members.get(&id).and_then(|member| member.shard);
     let others = ring.members.iter().filter(|(other, member)| {
@@ -102,7 +103,7 @@ fn kept_apart_from(ring: &Ring, id: MemberId) -> Vec<MemberId> {
     others.map(|(other, _)| *other).collect()
 }
 
-/// Whether another copy of its shard was made lately without a claim to a node of its own, because no other node had
+/// Whether another copy of the shard was recently created without requiring its own node, because no other node had
 /// room.
 pub(super) fn lacked_room_lately(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let has_data = ring.members.get(&id).is_some_and(|member| member.shard.is_some());
@@ -131,8 +132,8 @@ fn could_move(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     })
 }
 
-/// The nodes that members are to leave, and that would take new ones all the same because of their tolerations. A spare
-/// there would be replaced again at once, and for ever.
+/// The nodes that members must leave, but whose taints new members would tolerate. A spare there would be replaced
+/// again immediately, in an endless loop.
 pub(super) fn to_avoid(view: &View<'_>) -> Vec<String> {
     let leaving = view.observed.nodes.iter().filter(|(name, node)| {
         view.spec.on_cordon == OnCordon::Replace
@@ -142,8 +143,7 @@ pub(super) fn to_avoid(view: &View<'_>) -> Vec<String> {
     leaving.map(|(name, node)| node.hostname(name).to_owned()).collect()
 }
 
-/// The keys of the taints that say neither that a node is leaving nor that it is unwell. Empty unless there is a node
-/// [`to_avoid`].
+/// The keys of the taints that mark a node as neither leaving nor unhealthy. Empty unless there is a node [`to_avoid`].
 pub(super) fn ordinary_taints(view: &View<'_>) -> Vec<String> {
     if to_avoid(view).is_empty() {
         return Vec::new();
@@ -162,7 +162,7 @@ fn is_free(view: &View<'_>, ring: &Ring, node: &str, id: MemberId) -> bool {
     view.observed.workloads.keys().all(|other| view.node_name(*other) != Some(node) || is_its_spare(other))
 }
 
-/// Whether the place of a spare is better than that of its member; none before the spare has a node.
+/// Whether a spare is better placed than the member that it replaces. `None` before the spare is scheduled.
 pub(super) fn is_improved(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<bool> {
     let others = kept_apart_from(ring, id);
     let standing_of_spare = standing(view, spare_id, &others)?;
@@ -174,8 +174,9 @@ pub(super) fn is_improved(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: 
     })
 }
 
-/// The zone for the spare of a member that has its zone for itself. It should stay there, since the other zones have a copy each in
-/// most clusters. Where no other node there takes it, a zone without a copy comes next: anywhere else it would be replaced at once.
+/// The preferred zone for the spare of a member that is its shard's only copy in its zone. The spare should stay in
+/// that zone, because in most clusters every other zone already has a copy. If no other node there admits it, a zone
+/// without a copy is next best. Anywhere else the spare would be misplaced and replaced again.
 pub(super) fn zone_for_spare(view: &View<'_>, ring: &Ring, id: MemberId) -> Option<String> {
     ring.members.get(&id)?.shard?;
     let others = kept_apart_from(ring, id);

@@ -8,7 +8,7 @@ use super::view::View;
 use crate::names::SIDECAR_NOT_READY;
 use crate::observed::PodProblem;
 
-/// A sidecar that crashes soon after each start lets its pod be ready for moments.
+/// How long a pod must stay ready. A sidecar that crashes soon after each start makes its pod ready for moments.
 const STEADY_AFTER_S: i64 = 10;
 /// How long the sidecars of a new member may take to become ready before the status reports them.
 const READY_WITHIN_S: i64 = 30;

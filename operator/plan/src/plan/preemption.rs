@@ -1,7 +1,8 @@
 //! Keeps a new member from preempting the others while `pod.priorityClassName` changes.
 //!
-//! The scheduler preempts only for a pod that fits nowhere. So a trial pod with the lowest priority among the members
-//! first shows that there is room. Members go through this one at a time, or several would count on the same room.
+//! The scheduler preempts only for a pod that fits nowhere. A trial pod with the lowest priority among the members
+//! therefore first proves that there is room. Only one member is checked at a time, or several would count on the same
+//! room.
 
 use ringmaster_ring::{MemberId, Ring};
 
@@ -12,10 +13,10 @@ use crate::observed::PodProblem;
 
 /// The reason of a member's problem while its trial pod finds no node.
 pub(super) const WOULD_PREEMPT: &str = "WouldPreempt";
-/// A trial pod that finds room has ended within this time.
+/// A trial pod that finds room finishes within this time.
 const CHECKED_WITHIN_S: i64 = 30;
 
-/// Creates a member, or takes the step that has to come first.
+/// Creates a member, or first starts the trial pod that checks for room.
 pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: String, draft: &mut Draft) {
     let Some(priority_class) = outranked_class(view, ring, &new.spec(view.spec).pod.priority_class_name) else {
         return draft.step(Step::CreateMember(new), why);
@@ -23,7 +24,7 @@ pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: S
     let (checks, id) = (&view.observed.surroundings.room_checks, new.member);
     let is_active = |id: &MemberId| ring.members.get(id).is_some_and(|member| member.is_active());
     let seeks_room = |other: &MemberId| match view.has_set(*other) {
-        // A pod that found no node despite its priority takes nobody's room.
+        // A pod that is unschedulable despite its priority does not compete for room.
         true => view.pod(*other).is_some_and(|pod| pod.node.is_none() && pod.problem.is_none()),
         false => checks.contains_key(other),
     };
@@ -44,7 +45,8 @@ pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: S
     }
 }
 
-/// The class of the members with the lowest priority, unless that is `class`. Only pods tell what a class is worth.
+/// The PriorityClass of the members with the lowest priority, unless that is `class`. The operator knows a class's
+/// value only from pods that use it.
 fn outranked_class(view: &View<'_>, ring: &Ring, class: &str) -> Option<String> {
     let active = ring.members.iter().filter(|(_, member)| member.is_active());
     let placed = active.filter_map(|(id, _)| Some((*id, view.pod(*id).filter(|pod| pod.node.is_some())?.priority)));

@@ -1,4 +1,4 @@
-//! Why a member must be replaced. The first reason that holds counts.
+//! Decides why a member must be replaced. The first matching reason wins.
 
 use ringmaster_ring::{Member, MemberId, MemberStatus, ReplaceReason, Ring};
 
@@ -11,9 +11,10 @@ use crate::observed::{Node, Pod};
 /// How soon a replacement begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// Somebody waits for the node or the pod, or a copy is missing or wrong: the replacement begins at once.
+    /// A drain or deletion is waiting for the member, or a copy is missing or wrong. The replacement starts
+    /// immediately.
     AtOnce,
-    /// Only the operator wants it: one member after the other, and only while nothing else is wrong.
+    /// Only the operator wants the replacement. Members take turns, and only while nothing else is wrong.
     InTurn,
 }
 
@@ -28,7 +29,7 @@ pub(super) fn urgency(reason: ReplaceReason) -> Urgency {
 
 /// Why this member must be replaced, if it must.
 ///
-/// A node that is not ready is no reason by itself: its members may be in sync all the same, and the ring knows.
+/// A node that is not ready is not a reason by itself: its members may still be in sync, which the ring tracks.
 pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> Option<ReplaceReason> {
     if disks::is_awaited(ring, id) {
         None
@@ -41,7 +42,8 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
     } else if differences::needs_repair(ring, id, member) {
         Some(ReplaceReason::Differs)
     } else if let Some((_, next)) = replaced_by(ring, member).and_then(|_| ring.spare_of(id)) {
-        // A canary that has a spare of its own goes for the reason of its member.
+        // A canary that has its own spare inherits that spare's reason, which is the reason of the member that the
+        // canary was to replace.
         next.replaces.as_ref().map(|replaces| replaces.reason)
     } else if view.is_to_roll(member) || view.set(id).is_some_and(|set| set.restart_asked) {
         Some(ReplaceReason::Outdated)
@@ -52,15 +54,15 @@ pub(super) fn reason(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member
     }
 }
 
-/// Whether its process was asked to end: the ring says so, or its pod or its StatefulSet is being deleted.
+/// Whether the member is terminating: the ring says so, or its pod or StatefulSet is being deleted.
 pub(super) fn is_leaving(view: &View<'_>, id: MemberId, member: &Member) -> bool {
     let pod_goes = view.pod(id).is_some_and(Pod::is_deleting);
     let set_goes = view.set(id).is_some_and(|set| set.deleting);
     pod_goes || set_goes || (member.leaving && !is_marked_only(view, id, member))
 }
 
-/// Whether the ring has the member as leaving only because the operator wanted its vote to move away: its process says
-/// that nobody asked it to end.
+/// Whether the ring marks the member as leaving only because the operator wanted to move its vote. The process itself
+/// reports that it is not terminating.
 pub(super) fn is_marked_only(view: &View<'_>, id: MemberId, member: &Member) -> bool {
     let is_at_ease = |status: &MemberStatus| !status.terminating && Some(status.presence.boot) == member.boot();
     member.leaving && view.status(id).is_some_and(is_at_ease)
@@ -70,8 +72,8 @@ pub(super) fn stands_on_leaving_node(view: &View<'_>, id: MemberId) -> bool {
     view.spec.on_cordon == OnCordon::Replace && view.node(id).is_some_and(|node| node.leaving().is_some())
 }
 
-/// Whether a healthy member is replaced only because its node will be drained later. All members of all clusters may
-/// be in that state at once, so they go a few at a time, and wait for a node without another copy.
+/// Whether a healthy member is replaced only because its node will be drained later. All members of all clusters may be
+/// in that state at once, so only a few are replaced at a time, and their spares wait for a node without another copy.
 pub(super) fn is_drained_later(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     stands_on_leaving_node(view, id)
         && view.node(id).is_some_and(Node::is_drained_later)
@@ -79,7 +81,7 @@ pub(super) fn is_drained_later(view: &View<'_>, ring: &Ring, id: MemberId) -> bo
         && ring.members.get(&id).is_some_and(|member| !is_leaving(view, id, member))
 }
 
-/// Whether the member was out of sync and out of reach for `repairAfterSeconds`, or has been cut off from the other
+/// Whether the member has been out of sync and unreachable for `repairAfterSeconds`, or is partitioned from the other
 /// members while the operator can reach it.
 pub(super) fn is_lost(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     let allowed_s = i64::from(view.spec.repair_after_s);
@@ -87,10 +89,10 @@ pub(super) fn is_lost(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
         || is_stalled(view, ring, id, allowed_s.max(STALLED_S))
 }
 
-/// A replica that is not in sync receives something at least this often, unless it cannot reach its primary.
+/// An out-of-sync replica receives data at least this often, unless it cannot reach its primary.
 pub(super) const STALLED_S: i64 = 60;
 
-/// A disk that takes longer for all data of a member hangs.
+/// A disk that takes longer than this to load or write all of a member's data is considered hung.
 const DISK_DONE_WITHIN_S: i64 = 3_600;
 
 pub(super) fn is_stalled(view: &View<'_>, ring: &Ring, id: MemberId, for_s: i64) -> bool {
@@ -98,11 +100,11 @@ pub(super) fn is_stalled(view: &View<'_>, ring: &Ring, id: MemberId, for_s: i64)
     view.stalled_since(ring, id).is_some_and(|since| view.seconds_since(since) >= for_s)
 }
 
-/// How often a better place is sought. Only the scheduler knows whether a node has room, and the way to ask it is a
-/// spare.
+/// How often the operator retries to find a better node. Only the scheduler knows whether a node has room, and the only
+/// way to ask it is to create a spare.
 pub(super) const PLACE_SOUGHT_EVERY_S: i64 = 600;
 
-/// Whether a better place was sought in vain lately.
+/// Whether a search for a better node failed recently.
 pub(super) fn was_sought_lately(view: &View<'_>, id: MemberId) -> bool {
     view.remembered.placement_tried(id).is_some_and(|tried| view.seconds_since(tried) < PLACE_SOUGHT_EVERY_S)
 }

@@ -1,11 +1,13 @@
-//! What is left of a cluster whose ring lost the majority of its voters for good, and the next step towards going on with it.
+//! Plans the recovery of a cluster whose ring has permanently lost the majority of its voters.
 //!
-//! People ask for it, with `ringmaster recover`. The operator does nothing of this by itself: nobody but them knows that what is silent stays so. In:
-//! what is observed, and who may form which later generation. Out: the next step and what will come of it, or why there is none. Nothing is
-//! remembered between two steps, so that whoever takes them may be killed at any instruction, and anybody may go on.
+//! The user starts a recovery with `ringmaster recover`. The operator never does, because only the user knows that the
+//! unreachable members will not come back. In: the observed state, and the bootstrap records of later generations. Out:
+//! the next step and its expected outcome, or the reason why there is none. No state is kept between steps, so the
+//! command may be killed at any instruction and run again from anywhere.
 //!
-//! The order of the steps keeps an operator that looks meanwhile, of whatever version, from taking survivors for members of a lost generation: until the
-//! new ring is formed the survivors tell the former one, and the Secret of its generation comes last.
+//! The order of the steps keeps a concurrently running operator, of any version, from mistaking survivors for members
+//! of a lost generation. The survivors report the old ring until the new one is formed, and the new generation's Secret
+//! is written last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -21,39 +23,41 @@ use super::{following, image, image_in_force, volumes};
 use crate::observed::{Birth, Identity, OUT_OF_SERVICE};
 use crate::{Observed, Spec, Timestamp, names};
 
-/// What becomes of a shard of which no copy in sync is left, but one that was behind.
+/// What to do with a shard that has no in-sync copy left, only one that was behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StaleCopies {
-    /// It goes on with that copy. Acknowledged writes may be missing.
+    /// Resume from that copy. Acknowledged writes may be missing.
     Keep,
-    /// It has lost its data, and does what `consistency.onDataLoss` says.
+    /// Treat the shard's data as lost, and apply `consistency.onDataLoss`.
     Drop,
 }
 
-/// A recovery that can go on.
+/// The next step of a recovery, and its expected outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recovery {
     pub next: RecoveryStep,
-    /// What will be kept and what is lost, for people: a line each.
+    /// A description for the user of what will be kept and what is lost, one item per line.
     pub outcome: String,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum RecoveryStep {
-    /// Have these processes begin anew, with their data, as members of this generation.
+    /// Restart these processes, with their data, as members of this generation.
     BeginAnew { generation: Generation, members: Vec<MemberId> },
-    /// Create the birth Secret of the generation. Never overwrite one.
+    /// Create the bootstrap Secret of the generation. Never overwrite one.
     RecordBirth(Birth),
     /// Wait for [`Succession::lease_wait`], then ask the founder to form the generation.
     Succeed { founder: MemberId, succession: Box<Succession> },
-    /// Create the Secret of the generation, with the token of the one before: members know no other. Nothing is left to do after it.
+    /// Create the generation's identity Secret. It reuses the previous token, which is the only one that the members
+    /// know. This is the last step.
     CreateIdentity(Identity),
 }
 
-/// Finds out what can be recovered. `births` are those of the generations after that of the ring's Secret, in order.
+/// Plans the next recovery step. `records` are the bootstrap records, in order, of the generations after that of the
+/// identity Secret.
 ///
 /// # Errors
-/// Why nothing is to be done, or must not be: a sentence for people.
+/// A message for the user that explains why recovery is unnecessary or unsafe.
 pub fn recover(
     observed: &Observed,
     births: &[Birth],
@@ -93,7 +97,7 @@ pub fn recover(
     refuse_while_data_is_held_by_older_versions(&view, ring)?;
     let survivors: BTreeMap<MemberId, &MemberStatus> = survivors(&view, ring).collect();
     let generation = generation_after(&view, identity, births);
-    // Data that was written under a later ring may lack slots which this one still gives to its shard.
+    // Data that was written under a newer ring may lack slots that this ring still assigns to its shard.
     let of_data = survivors.values().filter_map(|status| status.ring_epoch_of_data).max();
     let newest = view.remembered.newest_ring(ring.generation).max(of_data.filter(|epoch| *epoch > ring.epoch));
     let succession = succession(&view, ring, newest, generation, &survivors, stale);
@@ -118,7 +122,7 @@ pub fn recover(
     Ok(Recovery { next, outcome })
 }
 
-/// The ring is formed, and its Secret is not written yet.
+/// The last step: the new ring is formed, but its identity Secret is not written yet.
 fn finish(view: &View<'_>, ring: &Ring, former: &Identity) -> Recovery {
     let made_before =
         |id: &&MemberId| view.workload(**id).is_some_and(|workload| workload.generation < ring.generation);
@@ -128,12 +132,13 @@ fn finish(view: &View<'_>, ring: &Ring, former: &Identity) -> Recovery {
     Recovery { next: RecoveryStep::CreateIdentity(identity), outcome }
 }
 
-/// Those that answer, know the ring and can form another one. One that was started since has no data, and a place in the ring all the same.
+/// The members that respond, have the ring and can form a new one. A member that has restarted since has no data, but
+/// still belongs to the ring.
 fn survivors<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberId, &'a MemberStatus)> {
     those_left(view, ring).filter(|(_, status)| can_succeed(ring, &status.presence))
 }
 
-/// Whether the version of a member knows how to begin anew, and what the former ring used.
+/// Whether a member's version supports recovery, and all features that the old ring used.
 fn can_succeed(ring: &Ring, presence: &Presence) -> bool {
     presence.feature_level >= ring.feature_level.max(Feature::Succession.level())
 }
@@ -142,7 +147,7 @@ pub(super) fn holds_data(status: &MemberStatus) -> bool {
     status.position > Position::default()
 }
 
-/// The end of a sentence.
+/// The end of a message that tells the user how to recover the cluster.
 pub(super) fn way_to_recover(view: &View<'_>) -> String {
     let (name, namespace) = (&view.spec.name, &view.spec.namespace);
     format!(
@@ -150,7 +155,7 @@ pub(super) fn way_to_recover(view: &View<'_>) -> String {
     )
 }
 
-/// The end of a sentence.
+/// The end of a message that tells the user how to discard all data and start again.
 pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
     let (namespace, label, uid) = (&view.spec.namespace, names::LABEL_CLUSTER, &view.spec.uid);
     let kinds = if view.observed.volumes.is_empty() { "pods" } else { "pvc,pods" };
@@ -159,7 +164,7 @@ pub(super) fn way_to_start_empty(view: &View<'_>) -> String {
     )
 }
 
-/// What a member holds is not known before it has read its disk.
+/// Fails while a member is loading from disk, because its data is unknown until then.
 fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
     let loads = |status: &MemberStatus| status.storage.as_ref().is_some_and(|disk| disk.state == StorageState::Loading);
     match view.observed.statuses.iter().find(|(_, status)| loads(status)) {
@@ -171,7 +176,8 @@ fn refuse_while_disks_are_read(view: &View<'_>) -> Result<(), String> {
     }
 }
 
-/// A member of feature level 1 cannot begin anew, and would refuse after others have done so for good. One that holds no data is not needed.
+/// Fails if a member that is too old to recover holds data. At feature level 1 it would refuse the restart after other
+/// members have irreversibly restarted. A member without data is not needed.
 fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> Result<(), String> {
     let too_old: Vec<MemberId> = those_left(view, ring)
         .filter(|(_, status)| !can_succeed(ring, &status.presence) && holds_data(status))
@@ -197,7 +203,7 @@ fn refuse_while_data_is_held_by_older_versions(view: &View<'_>, ring: &Ring) -> 
     ))
 }
 
-/// Members of the ring that answer and know it.
+/// The active members that respond and have the ring.
 fn those_left<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberId, &'a MemberStatus)> {
     let is_member = |id: &MemberId| ring.members.get(id).is_some_and(Member::is_active);
     let knows_ring = |status: &MemberStatus| status.ring_epoch.is_some() && status.generation >= ring.generation;
@@ -208,7 +214,8 @@ fn those_left<'a>(view: &View<'a>, ring: &Ring) -> impl Iterator<Item = (MemberI
         .map(|(id, s)| (*id, s))
 }
 
-/// A founder that was lost before it formed its generation leaves that to nobody.
+/// The generation to form. If a founder was lost before it formed its generation, no other member may form that one, so
+/// it is skipped.
 fn generation_after(view: &View<'_>, identity: &Identity, births: &[Birth]) -> Generation {
     match births.last() {
         Some(birth) if view.has_founder(*birth) => birth.generation,
@@ -244,19 +251,20 @@ fn succession(
     }
 }
 
-/// The beginning of a sentence.
+/// The start of a message about survivors with an outdated ring.
 const MISSED_CHANGES: &str =
     "the remaining members missed the latest changes of the ring, which may have removed them from the in-sync set: ";
 
-/// Whoever is silent and may come back may vote, know a newer ring, or hold what the others lack. One is gone for good whose pod is gone, whose node
-/// is gone or out of service, or in whose place a process on another disk answers.
+/// Fails if an unreachable member may come back: it could vote, have a newer ring, or hold data that the others lack. A
+/// member is permanently gone if its pod is gone, its node is gone or out of service, or a process with a different
+/// disk responds in its place.
 fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
     let mut doubts = String::new();
     for id in view.observed.workloads.keys().filter(|id| view.status(**id).is_none()) {
         let Some(pod) = view.pod(*id).filter(|pod| !view.has_never_run(*id, pod)) else { continue };
         let Some(name) = pod.node.as_deref() else { continue };
         let Some(node) = view.observed.nodes.get(name) else { continue };
-        // Nothing has run in a pod whose container is not made yet, as far as a node can tell that answers.
+        // If a ready node reports that the container is not created yet, nothing has run in the pod.
         let is_new = node.ready && pod.starting_since.is_some() && !view.has_announced(*id, pod);
         if is_new || node.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE) {
             continue;
@@ -267,10 +275,10 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
             false => format!("kubectl delete node {name}"),
         };
         let state = if node.ready { "" } else { ", which is not ready" };
-        // Writing to a text does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(doubts, "\n  {member} on {name}{state}: `{hint}`");
     }
-    // A volume brings back a vote and data whatever has become of its pod.
+    // A volume can bring back a vote and data even if its pod is gone.
     for id in view.observed.volumes.keys().filter(|id| view.status(**id).is_none()) {
         for claim in volumes::kept(view, *id).filter(|claim| claim.capacity.is_some()) {
             let (member, namespace) = (view.name(*id), &view.spec.namespace);
@@ -285,7 +293,7 @@ fn refuse_while_others_may_live(view: &View<'_>) -> Result<(), String> {
     ))
 }
 
-/// What will come of it. `newest` is the newest ring that was ever seen.
+/// Describes the outcome of the recovery for the user. `newest` is the newest ring epoch that was ever seen.
 fn outcome(
     view: &View<'_>,
     succession: &Succession,
@@ -297,7 +305,7 @@ fn outcome(
         let position = survivors.get(id).map_or_else(String::new, |survivor| format!(" ({})", survivor.position));
         format!("{}{position}", view.name(*id))
     };
-    // Some survivors may have begun anew already, with another vote.
+    // Some survivors may have restarted already, with a new voter ID.
     let is_left = |voter: &&VoterId| {
         let member = ring.member_of_voter(**voter);
         member.is_some_and(|(id, member)| {

@@ -1,5 +1,5 @@
-//! Keeps the ring and Kubernetes in step about members: on which node each runs, whose process is gone, and which
-//! objects are left of members that were retired.
+//! Keeps the ring and Kubernetes consistent: reports each member's node and any dead process to the ring, and deletes
+//! the objects of retired members.
 
 use std::cmp::Ordering;
 
@@ -11,8 +11,8 @@ use super::{Note, Step, reasons, replace};
 use crate::observed::Pod;
 use crate::{Observed, names, parse_uid};
 
-/// Comes before other changes of a shard, of which a plan has only one. They would count on a copy that is no more, and one that the ring
-/// refuses each time would keep this news from it for ever.
+/// Reports dead processes to the ring. This must run first, because a plan has only one change per shard. Other changes
+/// would count on a dead copy, and a change that the ring keeps rejecting would block this report forever.
 pub(super) fn tell_who_is_gone(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
         prove_gone(view, ring, *id, member, draft);
@@ -32,10 +32,10 @@ pub(super) fn clear(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     delete_forgotten(view, ring, draft);
 }
 
-/// A member was to be dismissed, and is wanted after all: votes may move to it again.
+/// Clears the leaving mark of a member that is needed after all, so that it can receive a vote again.
 fn withdraw_mark(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let Some(process) = holder(id, member) else { return };
-    // An answer that is older than the ring may be from before the process was asked to end.
+    // A status that is older than the ring may predate the request to terminate.
     let answers_to_this_ring = view.status(id).is_some_and(|status| status.ring_epoch >= Some(ring.epoch));
     if answers_to_this_ring && reasons::is_marked_only(view, id, member) && !draft.dismissed.contains(&id) {
         let why = format!("Keeping {}: it no longer has to leave.", view.name(id));
@@ -43,7 +43,7 @@ fn withdraw_mark(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     }
 }
 
-/// Tells the ring where a member runs, because it spreads votes over zones.
+/// Reports a member's node and zone to the ring, which spreads votes across zones.
 fn place(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
     let Some(name) = view.pod(id).and_then(|pod| pod.node.clone()) else { return };
     let Some(node) = view.observed.nodes.get(&name) else { return };
@@ -54,7 +54,8 @@ fn place(view: &View<'_>, id: MemberId, member: &Member, draft: &mut Draft) {
     }
 }
 
-/// How late a kubelet may report, while a member is silent, before its word is put to the test.
+/// How long an unreachable member's kubelet may report that it never started, before the operator deletes the member to
+/// make sure.
 const REPORTED_WITHIN_S: i64 = 60;
 
 /// The steps that declare processes gone while nothing else is done, because the cluster is paused or its spec is
@@ -77,20 +78,22 @@ pub(super) fn only_who_is_gone(observed: &Observed) -> Vec<Note> {
 
 /// What became of a process that the ring lists and that does not respond.
 enum Fate<'a> {
-    /// Its pod no longer exists, which the sentence says.
+    /// Its pod no longer exists. The string is the step's explanation.
     Gone(Holder, String),
     SilentIn(&'a Pod),
 }
 
-/// None while the process responds, and once the ring knows that it is gone. Unreachable is not gone.
+/// Returns `None` while the process responds, and once the ring knows that it is gone. An unreachable process is not
+/// necessarily gone.
 ///
-/// The proof must be newer than the announcement of the process. Objects are listed after the ring was read, so it is newer that
-/// there is no pod, or another one than that of the process. What a kubelet says of a container may be older.
+/// The proof must be newer than the process's registration in the ring. Pods are listed after the ring is read, so a
+/// missing or different pod is valid proof. A container status from the kubelet may be older, so it is not.
 fn fate<'a>(observed: &'a Observed, ring: &Ring, id: MemberId, member: &Member) -> Option<Fate<'a>> {
     let present = member.present.as_ref().filter(|present| member.gone != Some(present.boot))?;
     let pod = observed.workloads.get(&id).and_then(|workload| workload.pod.as_ref());
     let is_another = |pod: &Pod| present.pod.as_ref().is_some_and(|of_process| *of_process != pod.uid);
-    // A process that answers announces itself, unless one in a deleted pod has superseded it: then it waits for this proof, and restarts.
+    // A responding process registers itself, unless a process in a deleted pod has superseded it. In that case it waits
+    // for this proof, and then restarts.
     let may_be_displaced = |status: &MemberStatus| {
         status.presence.pod != present.pod && status.ring_epoch >= Some(ring.epoch) && pod.is_some_and(is_another)
     };
@@ -101,11 +104,11 @@ fn fate<'a>(observed: &'a Observed, ring: &Ring, id: MemberId, member: &Member) 
         let name = names::member(observed.cluster.metadata.name.as_deref().unwrap_or_default(), id);
         Fate::Gone(Holder { member: id, boot: present.boot }, format!("The pod of {name} no longer exists."))
     };
-    // A pod without a node is another one, too: a pod never leaves its node.
+    // An unscheduled pod must also be a different pod, because a pod never leaves its node.
     Some(pod.filter(|pod| pod.node.is_some() && !is_another(pod)).map_or_else(gone, Fate::SilentIn))
 }
 
-/// Tells the ring that the process of a member is gone, and what it had in memory, once that is proven.
+/// Reports to the ring that a member's process and its in-memory data are gone, once that is proven.
 fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let pod = match fate(view.observed, ring, id, member) {
         None => return,
@@ -113,8 +116,9 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
         Some(Fate::SilentIn(pod)) => pod,
     };
     let name = view.name(id);
-    // Below feature level 2 the ring does not know in which pod the process ran. A deletion settles it: the pod goes once its
-    // kubelet has answered, and a process that runs in it after all has its grace period and so its replacement.
+    // Below feature level 2, the ring does not know which pod the process ran in. Deleting the member settles it: the
+    // pod disappears once its kubelet responds, and a process that does run there gets its grace period, and so a
+    // replacement.
     let is_silent_for_long =
         || view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= REPORTED_WITHIN_S);
     if let Some(set) = view.set(id).filter(|set| !set.deleting)
@@ -129,13 +133,15 @@ fn prove_gone(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft
     }
 }
 
-/// Deletes a member whose process was started for another place than the ring has for it, and so can never join.
+/// Deletes a member that can never join, because it was started for a different generation or shard than the ring has
+/// for it.
 fn drop_misfit(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, draft: &mut Draft) {
     let (Some(status), Some(set)) = (view.status(id), view.set(id).filter(|set| !set.deleting)) else { return };
     let started_for = match status.generation.cmp(&ring.generation) {
-        // Its pod was made before a recovery, and made anew after it.
+        // Its pod was first created before a recovery, and recreated after it.
         Ordering::Less => "an earlier generation of the ring",
-        // It was made as a founder, when nobody could tell that the ring was formed already. It holds nothing of either shard.
+        // It was created as a founder while the operator could not see that the ring was already formed. It holds no
+        // data of either shard.
         Ordering::Equal if status.shard != member.shard => "a different shard than the ring assigns to it",
         Ordering::Equal | Ordering::Greater => return,
     };
@@ -155,14 +161,15 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
         draft.propose_on(member.shard, command, format!("Removing {name} from the ring: its pod is gone."));
         return;
     };
-    // It was given a vote while its retirement was on the way. Deleted with it, it may take the ring's majority along.
+    // It may have received a vote while its retirement was in flight. Deleting it with that vote could cost the ring
+    // its majority.
     let votes = member.voter().is_some_and(|voter| ring.voters.contains(&voter));
     match &workload.set {
         Some(set) if set.deleting => {}
-        // The deletion would leave the pod behind.
+        // Deleting the StatefulSet now would leave its orphaned pod behind.
         Some(_) if workload.pod.as_ref().is_some_and(|pod| pod.is_orphan && !pod.is_deleting()) => {}
         Some(_) if votes => draft.doing.push(format!("{name} is retired and is handing over its vote")),
-        // A member that never announced itself has no clients.
+        // A member that never joined the ring has no clients.
         Some(set) if member.present.is_none() => {
             let why = format!("Deleting {name}: it was retired before it joined the ring.");
             draft.step(Step::DeleteMember { member: id, uid: set.uid.clone() }, why);
@@ -193,7 +200,8 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
     }
 }
 
-/// A member lingers for the full time if its image cannot tell whether clients need it, or while a Service leads to it.
+/// Whether a retired member has lingered long enough. It lingers for the full time if its image cannot tell whether
+/// clients need it, or while a Service points to it.
 fn has_lingered(view: &View<'_>, ring: &Ring, status: &MemberStatus) -> bool {
     let mut behind = view.observed.addresses.values().filter_map(|address| address.leads_to);
     let is_reached = view.is_ready(status.member) || behind.any(|behind| behind.member == status.member);
@@ -208,8 +216,8 @@ fn may_be_deleted(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
         return true;
     }
     match view.status(id) {
-        // The member redirects clients once it has heard that it is retired. A member that is cut off from the others
-        // never hears it.
+        // A member starts redirecting clients once it learns that it is retired. A member that is partitioned from the
+        // others never learns it.
         Some(status) if !matches!(status.role, Role::Retired | Role::Idle) => {
             reasons::is_stalled(view, ring, id, reasons::STALLED_S)
         }
@@ -222,8 +230,8 @@ fn may_be_deleted(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
     }
 }
 
-/// Deletes the objects of members that the ring has forgotten. The ring never gives a serial out twice, so that an old
-/// copy of the ring leads to the same answer.
+/// Deletes the objects of members that the ring has forgotten. Serials are never reused, so a stale copy of the ring
+/// gives the same result.
 fn delete_forgotten(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, workload) in &view.observed.workloads {
         let is_forgotten = *id < ring.next_serial && !ring.members.contains_key(id);

@@ -1,7 +1,7 @@
-//! What the operator wrote into the status with an earlier plan and reads again: the only thing that it remembers.
+//! Reads back the status that an earlier plan wrote. This is the only state that the operator keeps between plans.
 //!
-//! The status may be lost at any time, as where somebody restores a `CacheCluster` from a backup. Each function says what
-//! that costs: mostly time, and neither a copy nor the end of what is under way.
+//! The status may be lost at any time, for example when a `CacheCluster` is restored from a backup. Each method states
+//! what that costs: usually time, and never a copy or an operation in progress.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use ringmaster_ring::{FeatureLevel, Generation, MemberId, RingEpoch};
@@ -14,7 +14,7 @@ use crate::{Timestamp, names};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Remembered<'a> {
     cluster: &'a CacheCluster,
-    /// Whether it is written down, outside of the status, who may form a ring.
+    /// Whether the bootstrap record exists, which is stored outside the status.
     is_birth_recorded: bool,
     now: Timestamp,
 }
@@ -24,69 +24,77 @@ impl<'a> Remembered<'a> {
         Self { cluster, is_birth_recorded, now }
     }
 
-    /// Since when a member has been absent. Lost: it has `repairAfterSeconds` once more to come back.
+    /// Since when a member has been absent. If the status is lost, the member gets another `repairAfterSeconds` to come
+    /// back.
     pub(super) fn absent_since(&self, id: MemberId) -> Option<Timestamp> {
         self.past(self.report(id)?.absent_since.as_ref())
     }
 
-    /// Since when a member has received nothing beyond `received`. Lost: it has a minute once more to receive something.
+    /// Since when a member's progress has been stuck at `received`. If the status is lost, the member gets another
+    /// minute.
     pub(super) fn stalled_since(&self, id: MemberId, received: i64) -> Option<Timestamp> {
         let report = self.report(id).filter(|report| report.received == Some(received))?;
         self.past(report.stalled_since.as_ref())
     }
 
-    /// Since when a member has not answered. Lost: people are told half a minute later.
+    /// Since when a member has not responded. If the status is lost, this is reported half a minute later.
     pub(super) fn silent_since(&self, id: MemberId) -> Option<Timestamp> {
         self.past(self.report(id)?.silent_since.as_ref())
     }
 
-    /// When a better place was last sought for a member in vain. Lost: it is sought once more, by a spare that is taken back.
+    /// When the last search for a better node for a member failed. If the status is lost, one more spare is created and
+    /// cancelled.
     pub(super) fn placement_tried(&self, id: MemberId) -> Option<Timestamp> {
         self.past(self.report(id)?.placement_tried.as_ref())
     }
 
-    /// What the last spare for a member was made from, if that did not start. Lost: the next spare is made from it as well,
-    /// and taken back after two minutes.
+    /// The template hash of a member's last spare, if that spare did not start. If the status is lost, the next spare
+    /// uses the same template, and is cancelled after two minutes.
     pub(super) fn failed_template(&self, id: MemberId) -> Option<&'a str> {
         self.report(id).map(|report| report.failed_template.as_str()).filter(|template| !template.is_empty())
     }
 
-    /// The node on which the last spare for a member was lost. Lost: the next spare may go there as well, and is lost again.
+    /// The node on which a member's last spare was lost. If the status is lost, the next spare may be scheduled and
+    /// lost there too.
     pub(super) fn spare_lost_on(&self, id: MemberId) -> Option<&'a str> {
         self.report(id).map(|report| report.spare_lost_on.as_str()).filter(|node| !node.is_empty())
     }
 
-    /// Since when the pod of a member is to be resized. Lost: it has half a minute once more.
+    /// When the resize of a member's pod was requested. If the status is lost, the resize gets another half minute.
     pub(super) fn resizing_since(&self, id: MemberId) -> Option<Timestamp> {
         self.past(self.report(id)?.resizing_since.as_ref())
     }
 
-    /// How far a canary has come, or why it was aborted. Lost: its trial begins anew, and an image that was refused gets one more canary.
+    /// The canary's progress, or why it was aborted. If the status is lost, its trial restarts, and a rejected image
+    /// gets one more canary.
     pub(super) fn canary(&self) -> Option<&'a CanaryReport> {
         self.cluster.status.as_ref()?.canary.as_ref()
     }
 
-    /// The moves that found their target full under the present specification. Lost: each is tried once more.
+    /// The slot migrations that found their target full under the current spec. If the status is lost, each is retried
+    /// once.
     pub(super) fn stalls(&self) -> &'a [StallReport] {
         let generation = self.cluster.metadata.generation.unwrap_or_default();
         let status = self.cluster.status.as_ref().filter(|status| status.observed_generation == generation);
         status.map(|status| status.stalls.as_slice()).unwrap_or_default()
     }
 
-    /// Whether some shard has not been served for so long. Lost: people are told so much later.
+    /// Whether some shard has been unavailable for `seconds`. If the status is lost, the report is delayed by that
+    /// long.
     pub(super) fn has_not_served_for(&self, seconds: i64) -> bool {
         let ready = self.condition("Ready").filter(|ready| ready.reason == NOT_SERVING);
         let since = ready.and_then(|ready| self.past(Some(&ready.last_transition_time)));
         since.is_some_and(|since| self.now.as_second().saturating_sub(since.as_second()) >= seconds)
     }
 
-    /// Whether clients could use the cluster. Lost: one whose Services were made a moment ago is not ready until clients are told of these.
+    /// Whether the cluster was ready. If the status is lost, a cluster with newly created Services is not ready until
+    /// they are advertised.
     pub(super) fn was_ready(&self) -> bool {
         self.condition("Ready").is_some_and(|ready| ready.status == "True")
     }
 
-    /// Whether this cluster had a ring before: then it exists, whoever can be asked now. Lost: the record of who may form a
-    /// ring counts instead, so that a ring that was about to be formed is taken for one that was.
+    /// Whether this cluster had a ring before, which then exists even if no member responds now. If the status is lost,
+    /// the bootstrap record is used instead, so a ring that was only about to be formed counts as formed.
     pub(super) fn ring_was_known(&self) -> bool {
         match self.condition("Ready") {
             Some(ready) => ready.reason != NOT_FORMED,
@@ -94,54 +102,56 @@ impl<'a> Remembered<'a> {
         }
     }
 
-    /// What was said of lost data while the ring could be asked, which counts the losses. Lost: nothing is said of them until
-    /// it can be asked again.
+    /// The `DataLost` condition from when the ring, which counts the losses, was last reachable. If the status is lost,
+    /// no loss is reported until the ring is reachable again.
     pub(super) fn data_loss(&self) -> Option<&'a Condition> {
         self.condition("DataLost").filter(|condition| condition.status == "True")
     }
 
-    /// Whether the restore of a backup had ended. Lost: the first ring tells it again. If that is lost as well, the next one begins empty and
-    /// says `DataLost`.
+    /// Whether the restore had finished. If the status is lost, the first generation's ring reports it again. If that
+    /// ring is lost too, the next one starts empty and reports `DataLost`.
     pub(super) fn was_restored(&self) -> Option<bool> {
         self.condition(RESTORED).map(|condition| condition.status == "True")
     }
 
-    /// What an import left out. Lost: only the log of its Job says so.
+    /// The warnings about what an import skipped. If the status is lost, they remain only in the Job's log.
     pub(super) fn import_warnings(&self) -> &'a [String] {
         self.cluster.status.as_ref().map(|status| status.import_warnings.as_slice()).unwrap_or_default()
     }
 
-    /// How far a migration was. Lost: the ring tells it again. If that is lost as well, no other ring is formed.
+    /// The state of the migration from a source. If the status is lost, the ring reports it again. If the ring is lost
+    /// too, no new ring is formed.
     pub(super) fn follow(&self) -> Option<&'a FollowStatus> {
         self.cluster.status.as_ref()?.follow.as_ref()
     }
 
-    /// Whether a cluster that has followed a source is known to have cut over. Lost: as for [`Self::follow`].
+    /// Whether a cluster that followed a source is known to have cut over. If the status is lost, see [`Self::follow`].
     pub(super) fn has_cut_over(&self) -> bool {
         let has_seen_ring = self.cluster.status.as_ref().is_some_and(|status| status.ring_epoch.is_some());
         let has_ended = has_seen_ring && self.cluster.spec.follow.is_none();
         self.follow().map_or(has_ended, |follow| follow.stage == Stage::Serving)
     }
 
-    /// The newest ring of a generation that was seen. Lost: it is learnt anew from a majority of the voters. Without one, a recovery says
-    /// that it cannot tell whether a copy that is left was taken out of the in-sync set.
+    /// The newest ring epoch seen in a generation. If the status is lost, it is read again from a majority of the
+    /// voters. Without a majority, a recovery warns that it cannot tell whether a surviving copy was removed from the
+    /// in-sync set.
     pub(super) fn newest_ring(&self, generation: Generation) -> Option<RingEpoch> {
         let status = self.cluster.status.as_ref().filter(|status| status.ring_generation == generation.0)?;
         u64::try_from(status.ring_epoch?).ok().map(RingEpoch)
     }
 
-    /// The feature level of a generation's ring. Lost: it is read from the ring again.
+    /// The feature level of a generation's ring. If the status is lost, it is read from the ring again.
     pub(super) fn feature_level(&self, generation: Generation) -> Option<FeatureLevel> {
         self.cluster.status.as_ref()?.level_of(generation)
     }
 
-    /// What members were made from that name no image, where the Secret that says so is gone. Lost: members seem outdated, and
-    /// stay, since nothing is changed without the Secret.
+    /// The members' default image, for when the identity Secret that records it is missing. If the status is lost too,
+    /// members appear outdated, but are kept because nothing is changed without that Secret.
     pub(super) fn image(&self) -> Option<&'a str> {
         self.cluster.status.as_ref().map(|status| status.image.as_str()).filter(|image| !image.is_empty())
     }
 
-    /// Since when a condition has had this status. Lost: it seems younger than it is.
+    /// Since when a condition has had this value. If the status is lost, the condition appears newer than it is.
     pub(super) fn condition_since(&self, kind: &str, status: &str) -> Option<Timestamp> {
         let condition = self.condition(kind).filter(|condition| condition.status == status)?;
         self.past(Some(&condition.last_transition_time))
@@ -156,7 +166,7 @@ impl<'a> Remembered<'a> {
         self.cluster.status.as_ref()?.members.iter().find(|report| report.name == name)
     }
 
-    /// Another operator may have written the time, by a clock that is ahead of this one: what has begun has begun by now.
+    /// Caps a timestamp at the current time, because another operator may have written it with a clock that is ahead.
     fn past(&self, written: Option<&Time>) -> Option<Timestamp> {
         written.map(|time| time.0.min(self.now))
     }

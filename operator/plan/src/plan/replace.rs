@@ -1,7 +1,9 @@
-//! Replaces members, one step at a time: reserve a serial, create the spare, wait until it is in sync, hand its shard over if
-//! the member is the primary, wait for the member's vote to move, retire the member. `remains` clears away what is left.
+//! Replaces members, one step at a time: reserve a serial, create the spare, wait until it is in sync, hand the shard
+//! over if the member is the primary, wait for the member's vote to move, and retire the member. `cleanup` then deletes
+//! its objects.
 //!
-//! Nothing keeps a list of what was done: the ring says how far each replacement has come, and each plan takes the next step.
+//! The operator keeps no record of completed steps. The ring shows how far each replacement is, and each plan takes the
+//! next step.
 
 mod budget;
 mod canary;
@@ -32,7 +34,7 @@ pub use room::KILL_GRACE_S;
 pub(super) use room::make_room;
 use swap::Swap;
 
-/// Takes the next step of each replacement under way, and creates the members that the ring expects.
+/// Takes the next step of each replacement in progress, and creates the members that the ring expects.
 pub(super) fn go_on(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     create_members(view, ring, draft);
     tell_who_does_not_start(view, ring, draft);
@@ -49,7 +51,7 @@ pub(super) fn go_on(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Says which members do not start, or are not let into the ring. For a spare, its replacement says so.
+/// Reports members that cannot start or that the ring rejects. A spare is reported by its replacement instead.
 fn tell_who_does_not_start(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, member)| member.is_active()) {
         let has_joined = view.status(*id).is_some() && view.refused_level(*id).is_none();
@@ -62,14 +64,14 @@ fn tell_who_does_not_start(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Creates the StatefulSet of each member that the ring has and Kubernetes has not. The serial of a member is reserved in the
-/// ring first, so that an operator that dies between the two steps leaves nothing behind that nobody knows. The same rule
-/// brings back a StatefulSet that somebody deleted by hand.
+/// Creates the StatefulSet of each member that exists in the ring but not in Kubernetes. A member's serial is reserved
+/// in the ring first, so that an operator that dies between the two steps leaves no untracked objects. The same rule
+/// restores a StatefulSet that was deleted by hand.
 fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for (id, member) in ring.members.iter().filter(|(_, m)| m.is_active()) {
-        // A pod without a StatefulSet is on its way out, or `ownership` gives it one.
+        // A pod without a StatefulSet is either being deleted, or gets a new one from `ownership`.
         let is_there = view.has_set(*id) || view.pod(*id).is_some();
-        // Only a pod brings back what is on its volume, whatever that pod is made from.
+        // If the shard needs the data on this member's volume, the member needs a pod, even one with an outdated spec.
         let is_missed = disks::is_awaited(ring, *id);
         if is_there || !is_missed && (member.leaving || ring.spare_of(*id).is_some()) {
             continue;
@@ -97,8 +99,8 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         };
         let zone = replaced.and_then(|replaced| place::zone_for_spare(view, ring, replaced));
         let was_sought = replaced.is_some_and(|replaced| reasons::was_sought_lately(view, replaced));
-        // A spare that needs a node of its own may still go to a copy that was made without this rule, but not to the member that
-        // it replaces.
+        // A spare that requires its own node can still share one with a copy that lacks this requirement, but not with
+        // the member that it replaces.
         let shares = was_sought || replaced.is_some_and(|replaced| place::lacked_room_lately(view, ring, replaced));
         let can_wait = member.shard.is_some() && replaced.is_some_and(|id| reasons::is_drained_later(view, ring, id));
         let shares = shares && !can_wait;
@@ -108,12 +110,13 @@ fn create_members(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             .map(str::to_owned)
             .into_iter()
             .collect();
-        // The rule that keeps it from other copies knows those of its generation alone.
+        // The anti-affinity rule matches only copies of the same generation, so avoid the nodes of older copies
+        // explicitly.
         let outlived = |id: &MemberId| view.workload(*id).is_some_and(|workload| workload.generation < ring.generation);
         let copies = member.shard.into_iter().flat_map(|shard| ring.members_of(shard)).map(|(id, _)| id);
         shuns.extend(copies.filter(outlived).filter_map(|id| view.node_name(id)).map(str::to_owned));
         if shares && let Some(replaced) = replaced {
-            // The spare has to share a node: rather with the member that is to go than with one that stays.
+            // The spare has to share a node. Prefer the node of the departing member to that of a copy that stays.
             shuns.extend(place::nodes_of_others(view, ring, replaced));
         }
         let shuns = shuns.iter().map(|node| view.hostname(node)).collect();
@@ -144,17 +147,17 @@ pub(super) fn new_member(
     }
 }
 
-/// Whether somebody waits for the member to go that this spare was made for.
+/// Whether this spare was created for an urgent replacement.
 fn is_awaited(spare: &Member) -> bool {
     spare.replaces.as_ref().is_some_and(|replaces| reasons::urgency(replaces.reason) == Urgency::AtOnce)
 }
 
-/// What the next spare of a member is made from: the present specification as a rule. If the last spare did not start from
-/// that, and somebody waits for the member to go, it is what the member itself was made from: a specification that starts
-/// nowhere keeps no node from being drained.
+/// The template hash for a member's next spare, normally that of the current spec. If the last spare failed to start
+/// with it and the replacement is urgent, the member's own template is used instead, so that a broken spec cannot block
+/// a node drain.
 ///
-/// While the present image is not proven it is the other way round: the present specification is for the canary, and for a member
-/// whose own does not start any more. Nothing is made from one that was refused.
+/// While the current image is unproven, the default is reversed. The current spec is used only for the canary, and for
+/// a member whose own template no longer starts. A spec whose canary was aborted is never used.
 fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, reason: ReplaceReason) -> String {
     let present = &view.spec.template.0;
     let is_canary = view.trust == Trust::Untried && reasons::urgency(reason) == Urgency::InTurn;
@@ -177,7 +180,7 @@ fn template_for(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, rea
 /// Begins the replacements that are due, by reserving a serial for each spare.
 pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let mut due = Vec::new();
-    // `shards` makes members anew whose shard is not founded yet.
+    // Members of a shard that is not founded yet are recreated by `shards` instead of being replaced.
     let is_founded = |place: &Option<ShardId>| place.is_none_or(|shard| ring.shards.contains_key(&shard));
     for place in view.places().filter(is_founded) {
         let surplus: Vec<MemberId> = copies::surplus(view, ring, place).iter().map(|(id, _)| *id).collect();
@@ -190,8 +193,8 @@ pub(super) fn begin(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             }
         }
     }
-    // Replicas go before primaries: if the new specification is bad, a roll stops before the first handover. A better place
-    // comes last: nobody waits for it.
+    // Replicas go before primaries, so that with a bad spec the rolling update stops before the first handover.
+    // Misplaced members go last, because nothing waits for them.
     due.sort_by_key(|(id, _, reason)| (*reason == ReplaceReason::Misplaced, ring.is_primary(*id), *id));
     let mut budget = Budget::of(view, ring);
     let mut has_canary = image::canary(view, ring).is_some();

@@ -1,7 +1,9 @@
-//! More `memory.max` for members that run: the pod is resized, the member says that it has room, and its StatefulSet is rewritten for the next
-//! pod. The ring lets the data grow once every member has come that far. A member whose pod does not grow in time is replaced.
+//! Raises `memory.max` of running members in place. The pod is resized, the member confirms the new capacity, and its
+//! StatefulSet is updated for the next pod. The ring allows more data once every member is resized. A member whose pod
+//! is not resized in time is replaced.
 //!
-//! Larger volumes come the same way: the claims ask for more, and the StatefulSet gets its new template once they have it.
+//! Volumes are expanded in the same way: the PVCs request more, and the StatefulSet gets its new template hash once
+//! they have grown.
 
 use std::borrow::Cow;
 
@@ -13,12 +15,13 @@ use super::{Step, reasons, volumes};
 use crate::build::{MemberMemory, has_grace_for};
 use crate::{Bytes, Observed};
 
-/// Within this time a kubelet has resized a pod. If not, its node lacks room, a quota refuses it, or Kubernetes is too old.
+/// A kubelet resizes a pod within this time, unless the node lacks room, a quota forbids it, or Kubernetes is too old.
 const RESIZED_WITHIN_S: i64 = 30;
-/// Within this time a volume has the size that its claim asks for. If not, it cannot grow while it is in use.
+/// A volume reaches its requested size within this time, unless it cannot be expanded while in use.
 const VOLUME_GROWN_WITHIN_S: i64 = 600;
 
-/// The ring names the template that a member was made from, and its StatefulSet the one that it has been resized to. The latter counts.
+/// Replaces the template hashes in the observed ring with those of the StatefulSets. The ring has the template that a
+/// member was created with, and its StatefulSet has the one that it was resized to.
 pub(super) fn in_force(observed: &Observed) -> Cow<'_, Observed> {
     let mut in_force = Cow::Borrowed(observed);
     for (id, member) in observed.ring.iter().flat_map(|ring| &ring.members) {
@@ -68,7 +71,8 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// The `memory.max` that the ring should have. It does not rise while a member is made for less: a replica has to hold whatever its primary does.
+/// The `memory.max` that the ring should have. It is not raised while any member is sized for less, because a replica
+/// must hold everything that its primary holds.
 pub(super) fn allowed(view: &View<'_>, ring: &Ring) -> u64 {
     let wanted = view.spec.memory_max;
     let is_smaller = |(id, member): (&MemberId, &Member)| {
@@ -79,7 +83,8 @@ pub(super) fn allowed(view: &View<'_>, ring: &Ring) -> u64 {
     present.filter(|present| *present < wanted.0 && ring.members.iter().any(is_smaller)).unwrap_or(wanted.0)
 }
 
-/// The `memory.max` of a member that lacks nothing but room, and whose process would notice more of it. None for any other.
+/// The old `memory.max` of a member that can be resized in place: it is outdated only in its memory or volume sizes,
+/// and its process detects a raised limit. `None` for any other member.
 fn memory_before_growth(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, limit: Bytes) -> Option<Bytes> {
     let may_stay = member.is_active()
         && view.is_outdated(member)

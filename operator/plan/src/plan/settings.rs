@@ -1,5 +1,5 @@
-//! The ring's settings follow the resource. More copies are wanted by the ring only once every shard has them, and fewer
-//! before any is taken away, so that no plan ever counts on copies that are not there.
+//! Reconciles the ring's settings with the spec. The ring's `copies` is raised only once every shard has the new
+//! copies, and lowered before any is removed, so that no plan counts on copies that do not exist.
 
 use ringmaster_ring::{Author, Command, ConfigChange, Feature, Ring, Settings};
 
@@ -8,7 +8,7 @@ use super::view::View;
 use super::{following, resize, tls, users};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    // Members forget a setting that they do not know: wanting it would change the ring for ever.
+    // Members drop settings above their feature level, so proposing one would update the ring in an endless loop.
     let wanted = wanted(view, ring).at(ring.feature_level);
     if wanted != ring.settings {
         let why = format!("Applying the settings in the spec of {}.", view.spec.name);
@@ -20,7 +20,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     follow_config(view, ring, draft);
 }
 
-/// What the resource sets by the names of `CONFIG SET`. What clients have set beside it stays.
+/// Applies `spec.config`. Other settings that clients have changed with `CONFIG SET` are kept.
 fn follow_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     let settings = &view.spec.config;
     if !ring.has(Feature::SharedConfig) {

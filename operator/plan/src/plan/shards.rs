@@ -1,8 +1,8 @@
-//! Keeps as many shards as the resource says. A new shard is born with all its copies before it gets slots. One that is too many gives its
-//! slots to the others, and is dissolved once it has none.
+//! Reconciles the number of shards. A new shard is founded with all of its copies before it gets slots. A surplus shard
+//! migrates its slots to the others, and is dissolved once it has none.
 //!
-//! The members move the data (`docs/internals/protocol.md`). Here is decided which slots move where, anew in each plan: a number that is changed
-//! back in the middle needs no case of its own.
+//! The members transfer the data (`docs/internals/protocol.md`). This module decides which slots migrate where. It
+//! decides from scratch in each plan, so reverting `shards` midway needs no special case.
 
 mod balance;
 mod buckets;
@@ -25,23 +25,23 @@ use balance::Balance;
 pub(super) use balance::Move;
 use room::{Evicts, Room, Shortage, room_without_eviction};
 
-/// The shards of the ring, and those whose first members are being made.
+/// The shards of the ring, and those whose first members are being created.
 pub(super) fn all(ring: &Ring) -> BTreeSet<ShardId> {
     let of_members = ring.members.values().filter(|member| member.is_active()).filter_map(|member| member.shard);
     ring.shards.keys().copied().chain(of_members).collect()
 }
 
-/// Those that the resource asks for: the ones with the lowest numbers.
+/// The shards to keep: the `spec.shards` shards with the lowest numbers.
 pub(super) fn staying(view: &View<'_>, ring: &Ring) -> BTreeSet<ShardId> {
     all(ring).into_iter().take(usize::from(view.spec.shards)).collect()
 }
 
-/// Whether a shard is being made that is not wanted any more. It has no data.
+/// Whether a shard that is still being created is no longer wanted. It has no data.
 pub(super) fn is_abandoned(view: &View<'_>, ring: &Ring, shard: ShardId) -> bool {
     !ring.shards.contains_key(&shard) && !staying(view, ring).contains(&shard)
 }
 
-/// The shards that clients use.
+/// The shards that own slots, and so serve clients.
 pub(super) fn with_slots(ring: &Ring) -> impl Iterator<Item = (ShardId, &Shard)> {
     ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty()).map(|(id, shard)| (*id, shard))
 }
@@ -86,7 +86,7 @@ fn say_who_cannot_move_slots(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     );
 }
 
-/// Begins the shards that are missing, with one member each. `copies` adds the others.
+/// Reserves the first member of each missing shard. `copies` adds the others.
 fn add(view: &View<'_>, ring: &Ring, all: &BTreeSet<ShardId>, draft: &mut Draft) {
     let missing = usize::from(view.spec.shards).saturating_sub(all.len());
     let mut next = ring.next_shard();
@@ -104,8 +104,8 @@ fn add(view: &View<'_>, ring: &Ring, all: &BTreeSet<ShardId>, draft: &mut Draft)
     }
 }
 
-/// Founds shards whose members have all started. Before that none of them holds anything: one that cannot stay is made anew, and not
-/// replaced.
+/// Founds each new shard once all of its members have started. Until then they hold no data, so a member that cannot
+/// stay is recreated instead of replaced.
 fn found(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: &mut Draft) {
     for shard in staying.iter().copied().filter(|shard| !ring.shards.contains_key(shard)) {
         for (id, member) in view.seats(ring, Some(shard)) {
@@ -138,7 +138,7 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
     let mut moving: Vec<Move> =
         ring.moves.iter().map(|&SlotMove { slots, from, to, .. }| Move { slots, from, to }).collect();
     let room = Room::of(view, ring);
-    // Slots are shared out once, among all shards that stay.
+    // Balance only once all remaining shards are founded, so that slots are distributed just once.
     let are_founded = staying.iter().all(|shard| ring.shards.contains_key(shard));
     let balance = (staying.len() == usize::from(view.spec.shards) && are_founded).then(|| Balance::of(ring, staying));
     for moved in balance.iter().flat_map(Balance::to_abort) {
@@ -148,7 +148,7 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
         );
         draft.propose_on_both(moved.from, moved.to, Command::AbortMove { slots: moved.slots }, why);
     }
-    // A move that is stuck harms its target, and new shards may never start: it does not wait for them.
+    // A stuck migration harms its target, and new shards may never start, so abort it without waiting for them.
     for &Move { slots, from, to } in &moving {
         let Some(member) = super::disks::thwarts_move(view, ring, to) else { continue };
         let (first, last, name) = (slots.first, slots.last, view.name(member));
@@ -170,7 +170,7 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
     }
 }
 
-/// Begins the moves that are due, as far as there is room for what is in the slots.
+/// Starts the slot migrations that are due, as far as their targets have room for the data.
 fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room, draft: &mut Draft) -> Vec<Move> {
     let next = balance.next();
     if next.is_empty() {
@@ -228,12 +228,12 @@ fn begin_moves(view: &View<'_>, ring: &Ring, balance: &Balance<'_>, room: &Room,
 }
 
 fn say_what_is_short(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
-    // No replacement helps a shard whose memory is full of what does not move to its tier.
+    // Replacing members does not help a shard whose memory is full of data that cannot move to its disk tier.
     let of_shard = view.observed.statuses.values().filter(|status| status.shard == Some(shortage.shard));
     let is_exhausted = shortage.is_tier_exhausted || of_shard.filter_map(disks::tier).any(|tier| tier.is_exhausted);
     let max = if is_exhausted { view.spec.memory_max } else { view.spec.data_max() };
     let (wanted, room) = (view.spec.shards, room_without_eviction(max));
-    // Some members may still be as they were before the specification allowed more.
+    // Some members may still have an older spec with less capacity or a stricter eviction policy.
     if shortage.expected <= room || Evicts::from(view.spec.policy) > shortage.evicts {
         draft.doing.push(format!("waiting for members to be replaced, because {shortage}"));
         return;
@@ -256,7 +256,7 @@ fn dissolve(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, draft: &mu
         draft.dismissed.insert(member_id);
         if member.voter().is_some_and(|voter| ring.voters.contains(&voter)) {
             votes = true;
-            // Its vote moves away from a member that leaves.
+            // Marking the member as leaving makes the ring move its vote away.
             if let Some(process) = holder(member_id, member).filter(|_| !member.leaving) {
                 let why = format!("Preparing to retire {} with shard {id}.", view.name(member_id));
                 draft.propose_on(Some(id), Command::Leave(process), why);

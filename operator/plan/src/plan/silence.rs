@@ -1,13 +1,13 @@
-//! Tells of members that run and do not answer the operator. Something lies between the two, and nobody else would
-//! notice.
+//! Reports running members that do not respond to the operator. Something on the network blocks them, and no other
+//! check would notice.
 
 use super::draft::Draft;
 use super::view::View;
 use crate::names::HTTP_PORT;
 
-/// Within this time a process answers after its start, and a lost connection is made anew.
+/// Within this time a new process starts responding, and a lost connection is reestablished.
 const ANSWERS_WITHIN_S: i64 = 30;
-/// So many members are named, and the others counted.
+/// How many members the message lists by name. The rest are only counted.
 const NAMED_MAX: usize = 3;
 
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {

@@ -1,4 +1,4 @@
-//! What the operator says about a cluster: numbers, members, replacements, and conditions that a person can act on.
+//! Builds the status of a cluster: counts, members, replacements, and conditions that the user can act on.
 
 pub(super) mod moves;
 
@@ -74,24 +74,26 @@ pub(super) fn report(view: &View<'_>, draft: &Draft) -> CacheClusterStatus {
     }
 }
 
-/// Those that are left of a lost majority may not know the newest ring: theirs does not become the first that is remembered.
+/// The ring epoch to record. The survivors of a lost majority may have an outdated ring, so their epoch is never the
+/// first one recorded.
 fn newest_ring(view: &View<'_>, generation: Generation) -> Option<i64> {
     let known = view.remembered.newest_ring(generation);
     let ring = view.ring.filter(|ring| known.is_some() || !view.hears_no_majority(ring));
     known.max(ring.map(|ring| ring.epoch)).and_then(|epoch| i64::try_from(epoch.0).ok())
 }
 
-/// It never falls, whatever answers at a member's address: the operator decides by it whether the ring's token may travel in plain.
+/// The feature level to record. It never decreases, whatever responds at a member's address, because the operator uses
+/// it to decide whether the ring's token may be sent in plaintext.
 fn feature_level(view: &View<'_>, generation: Generation) -> Option<i64> {
     let level = view.remembered.feature_level(generation).max(view.ring.map(|ring| ring.feature_level));
     level.map(|level| level.0.into())
 }
 
-/// The largest `memory.max` of the members in sync; none where that is not known of all.
+/// The largest `memory.max` of the in-sync members. `None` unless it is known for all of them.
 fn most_memory(view: &View<'_>, ring: &Ring) -> Option<Bytes> {
     let in_sync =
         ring.members.iter().filter(|(id, m)| m.is_active() && m.shard.is_some() && view.is_in_sync(ring, **id));
-    // Few differ, so that few recipes have to be read.
+    // Deduplicate by template hash, so that only a few specs have to be parsed.
     let kinds: BTreeMap<&str, MemberId> = in_sync.map(|(id, member)| (member.template.as_str(), *id)).collect();
     let of_kind = |(template, id): (&str, MemberId)| match template == view.spec.template.0 {
         true => Some(view.spec.memory_max),
@@ -104,14 +106,15 @@ fn fewest_copies(view: &View<'_>, ring: &Ring) -> usize {
     shards::with_slots(ring).map(|(_, shard)| view.copies_in_sync(ring, shard)).min().unwrap_or(0)
 }
 
-/// Selects the pods of the primaries. An autoscaler multiplies by the number of pods that it finds, and a shard has several.
+/// Selects the pods of the primaries. An autoscaler multiplies by the number of pods that it finds, so it must find
+/// only one per shard.
 fn one_pod_a_shard(view: &View<'_>, ring: &Ring) -> String {
     let primaries: Vec<String> = shards::with_slots(ring).map(|(_, shard)| shard.primary.member.to_string()).collect();
     let (cluster, member) = (names::LABEL_CLUSTER, names::LABEL_MEMBER);
     format!("{cluster}={},{member} in ({})", view.spec.uid, primaries.join(","))
 }
 
-/// Reason and message of the condition that people should read first.
+/// The reason and message of the most important condition.
 fn in_short(conditions: &[Condition]) -> (String, String) {
     let has = |kind: &str, status: &str| conditions.iter().find(|c| c.type_ == kind && c.status == status);
     let first = has("Degraded", "True")
@@ -121,14 +124,14 @@ fn in_short(conditions: &[Condition]) -> (String, String) {
     first.map(|condition| (condition.reason.clone(), condition.message.clone())).unwrap_or_default()
 }
 
-/// A resource that cannot be read.
+/// The status of a resource with an invalid spec.
 pub(super) fn refusal(cluster: &CacheCluster, problems: &[SpecProblem], now: Timestamp) -> CacheClusterStatus {
     let message: Vec<String> = problems.iter().map(ToString::to_string).collect();
     standstill(cluster, "InvalidSpec", message.join("; "), now)
 }
 
-/// The status where the operator can do nothing about a cluster. `reason` is one CamelCase word. Everything that was
-/// said before still holds.
+/// The status of a cluster that the operator cannot act on. `reason` is one CamelCase word. The rest of the previous
+/// status is kept.
 #[must_use]
 pub fn standstill(cluster: &CacheCluster, reason: &str, message: String, now: Timestamp) -> CacheClusterStatus {
     let mut status = cluster.status.clone().unwrap_or_default();
@@ -195,14 +198,14 @@ fn of_member(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: 
     }
 }
 
-/// Kept until the member has gone, or is as wanted.
+/// The template hash with which the member's spare failed. It is kept until the member is retired or up to date.
 fn failed_template(view: &View<'_>, draft: &Draft, id: MemberId, member: &Member) -> String {
     let is_settled = !member.is_active() || !view.is_outdated(member);
     let failed = draft.failed_templates.get(&id).map(String::as_str).or_else(|| view.remembered.failed_template(id));
     failed.filter(|_| !is_settled).unwrap_or_default().to_owned()
 }
 
-/// Kept until the member has gone.
+/// The node on which the member's spare was lost. It is kept until the member is retired.
 fn spare_lost_on(view: &View<'_>, draft: &Draft, id: MemberId, member: &Member) -> String {
     let node = draft.lost_spares.get(&id).map(String::as_str).or_else(|| view.remembered.spare_lost_on(id));
     node.filter(|_| member.is_active()).unwrap_or_default().to_owned()
@@ -212,7 +215,8 @@ fn silent_since(view: &View<'_>, id: MemberId) -> Option<Time> {
     view.is_silent(id).then(|| whole_seconds(view.silent_since(id).unwrap_or(view.now)))
 }
 
-/// Kept while the member stays at a bad place, so that a better one is not sought again at once.
+/// When the search for a better node failed. It is kept while the member is still badly placed, so that the search is
+/// not retried immediately.
 fn placement_tried(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, member: &Member) -> Option<Time> {
     let is_new = draft.sought_in_vain.contains(&id) && !reasons::was_sought_lately(view, id);
     match view.remembered.placement_tried(id) {
@@ -223,7 +227,8 @@ fn placement_tried(view: &View<'_>, draft: &Draft, ring: &Ring, id: MemberId, me
 }
 
 fn is_unsettled(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> bool {
-    // A canary has no reason of its own to go between two of its spares, and the next one must know why the last one failed.
+    // Between two of its spares, a canary has no replacement reason of its own, but the next spare must still know why
+    // the last one failed.
     replaced_by(ring, member).is_some()
         || place::is_misplaced(view, ring, id, member)
         || reasons::reason(view, ring, id, member).is_some()
@@ -251,8 +256,8 @@ fn of_founder(view: &View<'_>, id: MemberId, shard: Option<ringmaster_ring::Shar
     }
 }
 
-/// What is wrong with the place of a member: it shares its node with an older copy of its shard, or its zone although
-/// the cluster has enough zones.
+/// Describes what is wrong with a member's placement, for example that it shares its node with an older copy of its
+/// shard, or its zone although there are enough zones.
 fn misplaced(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member) -> String {
     let standing = place::among_older(view, ring, id, member).filter(|_| member.is_active());
     let nodes = view.observed.nodes.iter().filter(|(name, node)| node.admits(name, &view.spec.placement));
@@ -281,7 +286,7 @@ impl ConditionDraft {
         Self { holds, reason: reason.to_owned(), message: message.into() }
     }
 
-    /// As a condition. The time of its last change is kept while it does not change.
+    /// Converts the draft to a condition. The transition time is kept while the condition's status is unchanged.
     fn condition(self, kind: &str, generation: i64, remembered: Remembered<'_>, now: Timestamp) -> Condition {
         let status = if self.holds { "True" } else { "False" };
         Condition {
@@ -302,7 +307,7 @@ pub(super) fn truncate(message: String) -> String {
     }
 }
 
-/// As the API server keeps times: what is read back equals what was written.
+/// Truncates a time to seconds, as the API server does, so that the value read back equals the value written.
 pub(crate) fn whole_seconds(time: Timestamp) -> Time {
     Time(Timestamp::from_second(time.as_second()).unwrap_or(time))
 }
@@ -348,7 +353,8 @@ fn conditions(view: &View<'_>, draft: &Draft, fewest: usize, serving: usize) -> 
         .collect()
 }
 
-/// A ring that was known before was formed: nobody who knows it can be asked at present, which is another problem.
+/// The condition while no ring is visible. If one was seen before, it is formed and its members are unreachable, which
+/// is a different problem.
 fn no_ring(view: &View<'_>) -> ConditionDraft {
     match view.remembered.ring_was_known() {
         true => ConditionDraft::new(false, "RingUnknown", "no member that has the ring responds"),
@@ -373,7 +379,7 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
         true if ring.settings.restoring.is_some() && !following::is_forwarding(ring) => {
             ConditionDraft::new(false, backups::RESTORING, "clients get LOADING until the restore has finished")
         }
-        // The Service leads nowhere before a kubelet has probed a member.
+        // The Service has no endpoints until a kubelet has probed a member.
         true if !can_connect() => ConditionDraft::new(
             false,
             "NoPodReady",
@@ -392,7 +398,8 @@ fn ready(view: &View<'_>, serving: usize) -> ConditionDraft {
     }
 }
 
-/// True while steps are being taken, False once there is nothing to do or something keeps the next step from being taken.
+/// The `Progressing` condition: true while steps are being taken, and false when there is nothing to do or the next
+/// step is blocked.
 fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     let postponed = draft.postponed.len();
     if view.spec.paused {
@@ -437,13 +444,13 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
 }
 
 const ALL_IS_WELL: &str = "the cluster matches its spec";
-/// Why nothing progresses where there is nothing to do.
+/// The `Progressing` reason when there is nothing to do.
 pub const SETTLED: &str = "Settled";
-/// Why members stay as they are after their canary has failed.
+/// The reason reported when a rolling update has stopped because its canary failed.
 pub const ROLL_ABORTED: &str = "RollAborted";
 const PAUSED: &str = "Paused";
 const POSTPONED: &str = "WaitingForWindow";
-/// Why nothing progresses where nothing is wrong.
+/// The `Progressing` reasons that do not indicate a problem.
 pub const RESTING: [&str; 3] = [SETTLED, PAUSED, POSTPONED];
 
 const WITHOUT_QUORUM: &str = "RingWithoutQuorum";
@@ -452,8 +459,8 @@ fn awaits_quorum(view: &View<'_>, ring: &Ring) -> bool {
     view.lacks_quorum(ring) && !loss::has_nothing_left(view, ring)
 }
 
-/// What helps against a ring without a quorum: its voters or, if Kubernetes has lost them as well, `recover`, which
-/// discards nothing without saying so.
+/// The message for a ring without a quorum. It advises waiting for the voters or, if Kubernetes has lost them too,
+/// running `recover`, which discards nothing silently.
 fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
     let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
     let message = format!(
@@ -485,7 +492,7 @@ fn redundant(view: &View<'_>, fewest: usize) -> ConditionDraft {
     )
 }
 
-/// For so long a spare may be out of reach before people are told.
+/// How long a spare may be unreachable before the status reports it.
 const SPARE_MISSED_S: i64 = 10;
 
 fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
@@ -494,7 +501,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         if awaits_quorum(view, ring) {
             problems.push((WITHOUT_QUORUM, without_quorum(view, ring)));
         } else if !view.lacks_quorum(ring) {
-            // A voter that is silent for a moment is no problem; one whose disk is gone stays silent for ever.
+            // A briefly unreachable voter is not a problem, but one whose disk is gone never comes back.
             let is_lost = |voter: &&VoterId| ring.member_of_voter(**voter).is_none();
             let (lost, all) = (ring.voters.iter().filter(is_lost).count(), ring.voters.len());
             if lost > 0 {
@@ -504,7 +511,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
                 problems.push(("VotersLost", message));
             }
         }
-        // On a cluster of one node there is nothing to be done about it.
+        // Do not report shared nodes if Kubernetes has only one node, because the user cannot fix that.
         let crowded = ring.members.iter().filter(|(id, member)| {
             view.observed.nodes.len() > 1
                 && member.is_active()
@@ -517,7 +524,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
             );
             problems.push(("CopiesShareNode", message));
         }
-        // A spare may join the ring before Kubernetes has told its address.
+        // A spare may join the ring before Kubernetes has published its pod's address.
         let is_missed = |id: MemberId, member: &Member| match member.replaces {
             Some(_) => view.absent_since(ring, id).is_some_and(|since| view.seconds_since(since) >= SPARE_MISSED_S),
             None => view.is_absent(ring, id),
@@ -552,7 +559,7 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
     }
 }
 
-/// Why data are lost where a generation of the ring was lost as a whole.
+/// The `DataLost` reason when a whole generation of the ring was lost.
 const RING_LOST: &str = "RingLost";
 
 fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
@@ -560,13 +567,13 @@ fn data_lost(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         if draft.blockers.iter().any(|blocker| blocker.reason == loss::EVERY_COPY_LOST) {
             return ConditionDraft::new(true, RING_LOST, "all members were lost");
         }
-        // Whom nobody can ask may have lost something before: that stays true.
+        // The ring is unreachable, so keep reporting any earlier loss.
         return match view.remembered.data_loss() {
             Some(lost) => ConditionDraft::new(true, &lost.reason, lost.message.as_str()),
             None => ConditionDraft::new(false, "NothingLost", "no loss of acknowledged writes is known"),
         };
     };
-    // A generation without its Secret is being recovered.
+    // A ring that is newer than the identity Secret is in the middle of a recovery.
     let identity = view.observed.identity.as_ref();
     let is_recovered = identity.is_some_and(|it| it.generation < ring.generation || !it.recovered.is_empty());
     let was_lost = view.remembered.data_loss().filter(|former| is_recovered && former.reason == RING_LOST);

@@ -1,4 +1,5 @@
-//! TLS comes to a cluster and goes with its members: what holds while some have a certificate and others have none, and while clients still use it.
+//! Enables and disables TLS through a rolling update. Decides which settings apply while only some members have a
+//! certificate, and while clients still use TLS.
 
 use std::borrow::Cow;
 
@@ -10,11 +11,11 @@ use super::view::View;
 use crate::crd::{CacheCluster, CacheClusterSpec, Tls, TlsMode};
 use crate::observed::Observed;
 
-/// DNS has a member's name about when its pod is ready, and CoreDNS keeps an earlier "no such name" for 30 s.
+/// A member's DNS record appears at about the time its pod is ready, and CoreDNS caches an earlier NXDOMAIN for 30 s.
 const NAME_FOUND_AFTER_S: i64 = 35;
 
-/// The resource as it is in force. TLS that was taken out of it stays until no client uses it. Once members without a certificate are made, it goes,
-/// whoever comes.
+/// The resource with its effective TLS settings. TLS that was removed from the spec stays on until no client uses it.
+/// Once members are being created without a certificate, the removal continues even if new TLS clients connect.
 pub(super) fn in_force(observed: &Observed) -> Cow<'_, CacheCluster> {
     let instead = observed.ring.as_ref().and_then(|ring| match &observed.cluster.spec.tls {
         Some(wanted) => deferred(observed, ring, wanted),
@@ -38,8 +39,8 @@ fn kept(observed: &Observed, ring: &Ring) -> Option<Tls> {
     Some(tls)
 }
 
-/// A member that requires certificates takes forwarded requests only over TLS, from members that show the ring's key.
-/// Until all members forward like that, client certificates stay as they are.
+/// Defers a change of `clientCertificates`. A member that requires certificates accepts forwarded requests only over
+/// TLS, from members that present the ring's key. The old setting stays until all members forward that way.
 fn deferred(observed: &Observed, ring: &Ring, wanted: &Tls) -> Option<Tls> {
     let is_too_old = wanted.client_certificates.is_some() && !ring.has(Feature::ClientCertificates);
     let is_early = wanted.requires_client_certificates()
@@ -53,7 +54,8 @@ fn some_require_certificates(observed: &Observed) -> bool {
     of_members(observed).any(|tls| tls.requires_client_certificates())
 }
 
-/// Whether clients may use TLS. They do at retired members, too, and perhaps at one that did not answer this time.
+/// Whether clients may still be using TLS. This includes clients of retired members, and of members that did not
+/// respond this time.
 fn may_be_used(observed: &Observed) -> bool {
     let Some(ring) = &observed.ring else { return false };
     let holder = |id: MemberId, member: &Member| member.boot().map(|boot| Holder { member: id, boot });
@@ -64,13 +66,14 @@ fn may_be_used(observed: &Observed) -> bool {
     })
 }
 
-/// What members were made with, the newest first.
+/// The TLS settings that the members were created with, newest first.
 fn of_members(observed: &Observed) -> impl Iterator<Item = Tls> {
     let recipes = observed.workloads.values().rev().filter_map(|workload| workload.set.as_ref()?.recipe.as_ref());
     recipes.filter_map(|recipe| serde_json::from_str::<CacheClusterSpec>(recipe).ok()?.tls)
 }
 
-/// Who may use TLS, by the ring's word: nobody before every member has a certificate, because clients are told of all of them.
+/// The TLS mode that the ring may have now. It stays off until every member has a certificate, because all members are
+/// advertised to clients.
 pub(super) fn allowed(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
     let offers = |id: &MemberId, member: &Member| match view.is_outdated(member) {
         false => true,
@@ -83,19 +86,20 @@ pub(super) fn allowed(view: &View<'_>, ring: &Ring, wanted: TlsUse) -> TlsUse {
     match ring.settings.tls {
         TlsUse::Off if !active.all(|(id, member)| offers(id, member)) => TlsUse::Off,
         TlsUse::Off | TlsUse::Optional if is_early => TlsUse::Optional,
-        // Such a member would reject requests that are forwarded in plaintext.
+        // A member that requires client certificates would reject requests that are forwarded in plaintext.
         TlsUse::Required if wanted != TlsUse::Required && some_require_certificates(view.observed) => TlsUse::Required,
         _ => wanted,
     }
 }
 
-/// Whether clients would refuse what a new member finds in the Secret. Members that run may hold the last good certificate, which is nowhere else:
-/// they stay until the Secret is mended.
+/// Whether clients would reject the certificate that a new member would load from the Secret. Running members may hold
+/// the only copy of the last good certificate, so they are kept until the Secret is fixed.
 pub(super) fn is_unusable(view: &View<'_>) -> bool {
     view.certificate_problem().is_some_and(|problem| !problem.is_tolerable)
 }
 
-/// Whether clients over TLS may fail to find a member by its name. They may have asked for it before DNS had it.
+/// Whether TLS clients may fail to resolve a member's hostname, because they may have queried it before the DNS record
+/// existed.
 pub(super) fn is_name_in_doubt(view: &View<'_>, member: MemberId) -> bool {
     let are_names_told = view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.tls != TlsUse::Off);
     let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
@@ -104,7 +108,7 @@ pub(super) fn is_name_in_doubt(view: &View<'_>, member: MemberId) -> bool {
         && ready_since.is_none_or(|since| view.seconds_since(since) < NAME_FOUND_AFTER_S)
 }
 
-/// Says what keeps TLS as it is.
+/// Reports why a change of the TLS settings is not applied yet.
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     let wanted = &view.observed.cluster.spec.tls;
     if let Some(ring) = view.ring.filter(|_| wanted.is_some() && *wanted != view.spec.tls) {

@@ -1,4 +1,5 @@
-//! The ring's users follow the resource and its Secrets. What clients have made of other users stays.
+//! Reconciles the ring's ACL users with the spec and its Secrets. Users that clients have created or changed, and that
+//! the spec does not list, are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +12,15 @@ use crate::buckets::needs_no_password;
 use crate::crd::{CacheClusterSpec, PASSWORDS_MAX, SecretKey, User};
 use crate::observed::{Observed, PasswordDigests, PasswordProblem};
 
-/// As whom clients come who give no name.
+/// The user that clients without a username log in as.
 const DEFAULT: &str = "default";
 
-/// What the Secrets hold, by the user's name.
+/// The passwords from the Secrets, by username.
 type Passwords = BTreeMap<String, Result<PasswordDigests, PasswordProblem>>;
 
-/// The specification as it is in force. While the resource moves `default` from `auth.passwordSecret` into its list, members are made with the file of
-/// the password until the ring has the user: without either, they would ask nobody for one. They are also made with it while the
-/// ring has buckets.
+/// The spec with its effective password. When `default` moves from `auth.passwordSecret` to `auth.users`, new members
+/// keep the password file until the ring has the user, because with neither they would require no password. They also
+/// keep the file while the ring has buckets.
 pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
     let has_default = |ring: &Ring| of_resource(ring, DEFAULT).is_some();
     let is_needed = !spec.users.is_empty() || observed.ring.as_ref().is_some_and(|ring| !ring.buckets.is_empty());
@@ -38,20 +39,21 @@ fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
     ring.users.users.get(name).filter(|user| user.author == Author::Resource)
 }
 
-/// Whether `default` stays closed against the resource: whoever came in could watch and flush all buckets.
+/// Whether `default` keeps its password although the spec removes it. Otherwise any client could monitor and flush all
+/// buckets.
 fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
     let auth = &view.observed.cluster.spec.auth;
     let listed = auth.users.iter().find(|user| user.name == DEFAULT);
     let opens = view.observed.cluster.default_password().is_none()
         && listed.is_none_or(|user| needs_no_password(&format!("on {}", user.rules)));
     let has_password = |user: &RingUser| !needs_no_password(&user.rules.0);
-    // A user that the resource lists takes the place of what a client has made of it.
+    // A user that the spec lists overrides a client's changes to that user.
     let by_client = listed.is_some() && ring.users.users.get(DEFAULT).is_some_and(has_password);
     let is_closed = of_resource(ring, DEFAULT).map_or(view.spec.password.is_some() || by_client, has_password);
     !ring.buckets.is_empty() && opens && is_closed
 }
 
-/// Says what keeps the password of `default`.
+/// Reports if buckets prevent the removal of the password of `default`.
 pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if view.ring.is_some_and(|ring| is_kept_for_buckets(view, ring)) {
         draft.block(
@@ -92,7 +94,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
 }
 
-/// Says that a part of the resource does not hold yet, because members are of a version that does not know this.
+/// Reports that a field of the spec is not applied yet, because the ring does not have the required feature.
 pub(super) fn say_that_it_waits(ring: &Ring, feature: Feature, field: &str, draft: &mut Draft) {
     let knows = |level| level >= feature.level();
     let mut members = ring.members.values().filter(|member| member.is_active());
@@ -104,7 +106,7 @@ pub(super) fn say_that_it_waits(ring: &Ring, feature: Feature, field: &str, draf
     draft.warn("MembersTooOld", why);
 }
 
-/// None where the Secret could not be read.
+/// A user's passwords. `None` if the Secret could not be read.
 fn of(name: &str, passwords: &Passwords) -> Option<Result<PasswordDigests, PasswordProblem>> {
     match passwords.get(name)? {
         Ok(digests) if digests.count() > PASSWORDS_MAX => Some(Err(PasswordProblem::TooMany)),
@@ -125,33 +127,35 @@ pub(super) fn first(view: &View<'_>) -> BTreeMap<String, UserRules> {
     rules.collect()
 }
 
-/// None while the user's passwords are not known.
+/// A user's ACL rules, including the password digests. `None` while the passwords are unknown.
 fn rules_of(User { name, rules, password_secret }: &User, passwords: &Passwords) -> Option<UserRules> {
     let digests: String = match password_secret {
         None => String::new(),
         Some(_) => of(name, passwords)?.ok()?.iter().map(|digest| format!(" #{digest}")).collect(),
     };
-    // The passwords come last, so that no rule takes them away.
+    // The passwords come last, so that no rule can reset them.
     Some(UserRules(format!("on {rules}{digests}")))
 }
 
-/// What keeps a user out. Only `default` can come in where the ring does not have it.
+/// Rules that disable a user whose passwords are unknown. Only `default` needs them, because no other user can log in
+/// unless the ring lists it.
 fn shut_out(user: &User) -> Option<UserRules> {
     (user.name == DEFAULT).then(|| UserRules("off".to_owned()))
 }
 
 fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<String, UserRules> {
-    // Nobody has come to a new cluster yet whom it could cut off.
+    // A new cluster has no clients yet that disabling `default` could lock out.
     let is_new = view.spec.observed_generation <= 1;
     let rules = view.spec.users.iter().filter_map(|user| {
-        // A Secret that is deleted, late or misspelt locks nobody out.
+        // Keep the previous rules, so that a deleted, late or misspelled Secret locks no client out.
         let former = || of_resource(ring, &user.name).map(|user| user.rules.clone());
         let rules = rules_of(user, passwords).or_else(former).or_else(|| shut_out(user).filter(|_| is_new))?;
         Some((user.name.clone(), rules))
     });
-    // The ring would refuse the whole change.
+    // Skip users that have a bucket's name, or the ring would reject the whole change.
     let mut wanted: BTreeMap<_, _> = rules.filter(|(name, _)| !ring.buckets.buckets.contains_key(name)).collect();
-    // A member that was made without the file of `auth.passwordSecret` would ask for no password at all. A retired one still takes clients in.
+    // A member that was created without the `auth.passwordSecret` file would require no password at all, so the ring
+    // keeps `default` until such members are gone. Retired members count, because they still accept clients.
     let may_run = |id: MemberId| view.status(id).is_some() || view.pod(id).is_some() && !view.stands_on_lost_node(id);
     let lacks_file =
         |(id, member): (&MemberId, &Member)| view.is_outdated(member) && (member.is_active() || may_run(*id));
@@ -165,7 +169,8 @@ fn wanted(view: &View<'_>, ring: &Ring, passwords: &Passwords) -> BTreeMap<Strin
     wanted
 }
 
-/// What is wrong with a Secret that holds passwords, and what to do. `field` is the one that names it.
+/// Describes the problem with a password Secret, and how to fix it. `field` is the spec field that references the
+/// Secret.
 pub(super) fn what_is_missing(problem: &PasswordProblem, wanted: &SecretKey, namespace: &str, field: &str) -> String {
     let SecretKey { name, key } = wanted;
     match problem {

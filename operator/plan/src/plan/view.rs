@@ -1,4 +1,4 @@
-//! What an [`Observed`] means: the questions that the parts of a plan ask of it.
+//! [`View`]: the queries on an [`Observed`] that all parts of the planner share.
 
 use ringmaster_ring::{
     BootId, FeatureLevel, Holder, Member, MemberId, MemberStatus, Ring, Role, Shard, ShardId, VoterId,
@@ -11,14 +11,14 @@ use crate::crd::OnNoRoom;
 use crate::observed::{Birth, CertificateProblem, Node, Pod, StatefulSet, Workload};
 use crate::{Observed, Spec, Timestamp, names};
 
-/// Why a cluster is not ready that never had a ring.
+/// The `Ready` reason of a cluster that has never had a ring.
 pub(super) const NOT_FORMED: &str = "NotFormed";
-/// Why one is not ready that has a ring.
+/// The `Ready` reason of a cluster that has a ring, but an unavailable shard.
 pub(super) const NOT_SERVING: &str = "ShardsNotServing";
 
-/// What a member has received that answers and knows no ring: less than any that knows one.
+/// The `received` value of a member that responds but has no ring. It is lower than that of any member with a ring.
 pub(super) const NO_RING: i64 = -1;
-/// What one has received that is busy with its disk: whatever it says afterwards is news.
+/// The `received` value of a member that is loading or writing its data. Any later value counts as progress.
 const AT_DISK: i64 = -2;
 
 #[derive(Clone, Copy, Debug)]
@@ -29,13 +29,13 @@ pub(super) struct View<'a> {
     pub(super) ring: Option<&'a Ring>,
     pub(super) remembered: Remembered<'a>,
     pub(super) now: Timestamp,
-    /// Whether members may be made from the image of the specification.
+    /// Whether members may be created from the spec's image.
     pub(super) trust: Trust,
 }
 
 impl<'a> View<'a> {
     pub(super) fn new(observed: &'a Observed, spec: &'a Spec, remembered: Remembered<'a>, now: Timestamp) -> Self {
-        // What members of a namesake or of a lost generation know is not this cluster's ring.
+        // Ignore a ring that belongs to an earlier cluster with the same name, or to a lost generation.
         let ring = observed.ring.as_ref().filter(|ring| {
             let generation = observed.identity.as_ref().map(|identity| identity.generation);
             ring.cluster == spec.uuid && generation.is_none_or(|generation| ring.generation >= generation)
@@ -78,7 +78,7 @@ impl<'a> View<'a> {
         self.observed.nodes.get(self.node_name(member)?)
     }
 
-    /// Whether Services lead to its pod.
+    /// Whether the member's pod is ready, so that Services route to it.
     pub(super) fn is_ready(&self, member: MemberId) -> bool {
         self.pod(member).is_some_and(|pod| pod.ready_since.is_some())
     }
@@ -93,8 +93,8 @@ impl<'a> View<'a> {
         is_placed && self.node(member).is_none_or(|node| !node.ready)
     }
 
-    /// Whether a member that was there is out of sync and does not answer, or its node was lost before it came. One
-    /// that has not started yet is not absent, however long that takes: its problem says what keeps it.
+    /// Whether a member is out of sync and unreachable, after it had joined or after its node was lost. A member that
+    /// has not started yet is not absent, however long that takes; it is reported through its pod's problem.
     pub(super) fn is_absent(&self, ring: &Ring, id: MemberId) -> bool {
         let Some(member) = ring.members.get(&id) else { return false };
         let was_there = member.present.is_some() || self.stands_on_lost_node(id);
@@ -107,7 +107,7 @@ impl<'a> View<'a> {
         self.observed.statuses.get(&member)
     }
 
-    /// What is wrong with the certificate that members are to have.
+    /// The problem with the members' TLS certificate, if any.
     pub(super) fn certificate_problem(&self) -> Option<&'a CertificateProblem> {
         self.observed.surroundings.certificate.as_ref().filter(|_| self.spec.tls.is_some())
     }
@@ -116,18 +116,18 @@ impl<'a> View<'a> {
         member.template != self.spec.template.0
     }
 
-    /// Whether members are still made like this outdated one, because the image of the specification is not proven.
+    /// Whether new members still use this outdated member's template, because the spec's image is not proven.
     pub(super) fn is_still_made(&self, member: &Member) -> bool {
         self.trust != Trust::Proven && self.is_outdated(member) && self.with_recipe(&member.template).is_some()
     }
 
-    /// Whether a member has to go for what it was made from. After an aborted roll it stays.
+    /// Whether a rolling update must replace this member. After an aborted update it stays.
     pub(super) fn is_to_roll(&self, member: &Member) -> bool {
         self.is_outdated(member) && !(self.trust == Trust::Refused && self.is_still_made(member))
     }
 
-    /// Whether the ring has the member's process in sync, and nobody has proven that it is gone. A witness has no data:
-    /// it counts while it answers.
+    /// Whether the ring lists the member's process as in sync, and the process is not proven gone. A witness has no
+    /// data, so it counts as in sync while it responds.
     pub(super) fn is_in_sync(&self, ring: &Ring, id: MemberId) -> bool {
         let Some(member) = ring.members.get(&id) else { return false };
         let Some(holder) = holder(id, member).filter(|holder| !ring.is_superseded(*holder)) else { return false };
@@ -141,9 +141,9 @@ impl<'a> View<'a> {
         self.copies_left(ring, shard).count()
     }
 
-    /// The copies of a shard that are in sync, as far as anybody can tell. The ring may not know of a loss, as when it
-    /// has no quorum. So a copy does not count if its process is proven gone, if another process answers in its place,
-    /// or if it is silent on a lost node.
+    /// The copies of a shard that are in sync, as far as the operator can tell. The ring may not know of a loss, for
+    /// example when it has no quorum. A copy therefore does not count if its process is proven gone, if another process
+    /// responds in its place, or if it is unreachable on a lost node.
     pub(super) fn copies_left(&self, ring: &Ring, shard: &Shard) -> impl Iterator<Item = MemberId> {
         let is_no_more = move |id: MemberId, boot: BootId| {
             ring.is_superseded(Holder { member: id, boot })
@@ -155,7 +155,7 @@ impl<'a> View<'a> {
         shard.in_sync.iter().filter(move |(id, boot)| !is_no_more(**id, **boot)).map(|(id, _)| *id)
     }
 
-    /// The voters of the ring that do not answer under the id by which they vote.
+    /// The ring's voters that do not respond with their voter ID.
     pub(super) fn silent_voters(&self, ring: &Ring) -> Vec<VoterId> {
         let answers = |voter: &VoterId| {
             ring.member_of_voter(*voter)
@@ -165,8 +165,8 @@ impl<'a> View<'a> {
         ring.voters.iter().copied().filter(|voter| !answers(voter)).collect()
     }
 
-    /// Whether nothing can be changed: half of the voters or more are silent, and no shard is served. While one is,
-    /// either its lease has not expired yet, or it is only the operator that cannot hear the others.
+    /// Whether the ring cannot commit changes: at least half of the voters are unreachable, and no shard is serving. If
+    /// a shard is serving, either its lease has not expired yet, or only the operator is cut off from the voters.
     pub(super) fn lacks_quorum(&self, ring: &Ring) -> bool {
         self.hears_no_majority(ring) && !ring.shards.keys().any(|shard| self.is_serving(ring, *shard))
     }
@@ -175,8 +175,8 @@ impl<'a> View<'a> {
         !ring.voters.is_empty() && self.silent_voters(ring).len() * 2 >= ring.voters.len()
     }
 
-    /// Whether half of the voters or more are silent, and Kubernetes does not have them running either: their pods have
-    /// gone or are on lost nodes, or another process answers from a new disk.
+    /// Whether at least half of the voters are unreachable and not running according to Kubernetes: their pods are gone
+    /// or on lost nodes, or another process responds from a new disk.
     pub(super) fn lost_its_quorum(&self, ring: &Ring) -> bool {
         let is_lost = |voter: &VoterId| {
             ring.member_of_voter(*voter).is_none_or(|(id, _)| {
@@ -187,8 +187,8 @@ impl<'a> View<'a> {
         self.silent_voters(ring).iter().filter(|voter| is_lost(voter)).count() * 2 >= ring.voters.len()
     }
 
-    /// The members that hold a seat of a shard or, for none, of the witness. A spare has no seat while its member is
-    /// active.
+    /// The active members of a shard, or the witnesses for `None`, without spares. A spare counts only once the member
+    /// that it replaces is retired.
     pub(super) fn seats<'r>(
         &self,
         ring: &'r Ring,
@@ -208,34 +208,34 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The witness comes before other members go, and goes after others have come.
+    /// Whether the cluster needs a witness. It is added before scaling down to two members, and removed only after
+    /// scaling up.
     fn wants_witness(&self) -> bool {
         let has_two = |ring: &Ring| shards::with_slots(ring).count() * usize::from(self.spec.copies) == 2;
         self.spec.wants_witness() || self.ring.is_some_and(has_two)
     }
 
-    /// Every shard that there is or is to be founded, and the witness.
+    /// Every shard that exists or is being founded, followed by `None` for the witness.
     pub(super) fn places(&self) -> impl Iterator<Item = Option<ShardId>> + use<> {
         let shards = self.ring.map_or_else(|| self.spec.shard_ids().collect(), shards::all);
         shards.into_iter().map(Some).chain([None])
     }
 
-    /// Whether the shard's primary says that it serves, or that it is about to after a handover, for which requests
-    /// wait.
+    /// Whether the shard's primary reports that it is serving, or is completing a handover, during which requests wait.
     pub(super) fn is_serving(&self, ring: &Ring, shard: ShardId) -> bool {
         let Some(shard) = ring.shards.get(&shard) else { return false };
         let Some(status) = self.status(shard.primary.member) else { return false };
         status.presence.boot == shard.primary.boot
             && match status.role {
                 Role::Primary => status.serves,
-                // A handover ends by a commit of the ring.
+                // A handover completes only when the ring commits it, which needs a majority.
                 Role::Handover => shard.pending_from.is_some() && !self.hears_no_majority(ring),
                 Role::Replica | Role::Witness | Role::Idle | Role::Retired => false,
             }
     }
 
-    /// Whether more nodes may take a member than a shard has copies. Then each copy can have a node of its own, and so
-    /// can a spare.
+    /// Whether more nodes admit members than a shard has copies. Each copy can then have its own node, and so can a
+    /// spare.
     pub(super) fn has_nodes_to_spare(&self) -> bool {
         let nodes = self.observed.nodes.iter().filter(|(name, node)| node.admits(name, &self.spec.placement));
         nodes.count() > usize::from(self.spec.copies)
@@ -246,20 +246,20 @@ impl<'a> View<'a> {
         self.now.as_second().saturating_sub(then.as_second())
     }
 
-    /// Since when a member has been absent; none in the first plan that finds it so.
+    /// Since when a member has been absent. `None` in the first plan that detects it.
     pub(super) fn absent_since(&self, ring: &Ring, id: MemberId) -> Option<Timestamp> {
         self.remembered.absent_since(id).filter(|_| self.is_absent(ring, id))
     }
 
-    /// The feature level of a member's process, if the ring has reached a higher one: it does not let the process in.
+    /// The feature level of a member's process, if it is below the ring's, so that the ring rejects the process.
     pub(super) fn refused_level(&self, id: MemberId) -> Option<FeatureLevel> {
         let ring = self.ring.filter(|ring| ring.members.get(&id).is_some_and(Member::is_active))?;
         self.status(id).map(|status| status.presence.feature_level).filter(|level| *level < ring.feature_level)
     }
 
-    /// How much a member has received that should be receiving something. For a replica out of sync whose primary
-    /// serves, that is its position and the MiB of its sync. For a witness out of touch, and for a retired member that
-    /// has not heard of it, it is the version of its ring.
+    /// A progress counter for a member that should be receiving data. For an out-of-sync replica whose primary is
+    /// serving, it is the replica's position plus the MiB synced. For a witness that lags behind the ring, or a retired
+    /// member that does not know of its retirement yet, it is the member's ring epoch.
     pub(super) fn received(&self, ring: &Ring, id: MemberId) -> Option<i64> {
         let (member, status) = (ring.members.get(&id)?, self.status(id)?);
         let ring_epoch = || status.ring_epoch.map_or(0, |epoch| i64::try_from(epoch.0).unwrap_or(i64::MAX));
@@ -272,7 +272,8 @@ impl<'a> View<'a> {
             let is_out_of_touch = status.ring_epoch < Some(ring.epoch) || (is_led && status.ring_leader.is_none());
             return (is_out_of_touch && self.refused_level(id).is_none()).then(ring_epoch);
         };
-        // With `sync: always` its disk keeps it out of the set. Whether it is replaced depends on what is wrong there.
+        // With `sync: always`, a disk problem keeps the member out of the in-sync set. That is not a stall: the kind of
+        // disk problem decides whether it is replaced.
         if status.storage.as_ref().is_some_and(|storage| storage.problem.is_some()) {
             return None;
         }
@@ -284,12 +285,12 @@ impl<'a> View<'a> {
         is_sent_to.then(|| i64::try_from(status.position.seq.0.saturating_add(synced_mib)).unwrap_or(i64::MAX))
     }
 
-    /// Since when a member has received nothing more; none in the first plan that finds it so.
+    /// Since when a member has made no progress. `None` in the first plan that detects it.
     pub(super) fn stalled_since(&self, ring: &Ring, id: MemberId) -> Option<Timestamp> {
         self.remembered.stalled_since(id, self.received(ring, id)?)
     }
 
-    /// Since when a member has answered that it knows no ring; none in the first plan that finds it so.
+    /// Since when a member has reported that it has no ring. `None` in the first plan that detects it.
     pub(super) fn without_ring_since(&self, id: MemberId) -> Option<Timestamp> {
         self.remembered.stalled_since(id, NO_RING).filter(|_| self.knows_no_ring(id))
     }
@@ -298,8 +299,8 @@ impl<'a> View<'a> {
         self.status(id).is_some_and(|status| status.ring_epoch.is_none())
     }
 
-    /// Whether nothing ever ran in the pod of a member. Its kubelet says so, and the ring does not know better: a process may
-    /// announce itself long before the kubelet reports that it runs.
+    /// Whether nothing has ever run in a member's pod. The kubelet must report so, and the ring must not list a process
+    /// in that pod: a process may join long before the kubelet reports it as running.
     pub(super) fn has_never_run(&self, id: MemberId, pod: &Pod) -> bool {
         pod.never_ran && !self.has_announced(id, pod)
     }
@@ -319,12 +320,12 @@ impl<'a> View<'a> {
         self.status(id).is_none() && self.pod(id).is_some_and(Pod::runs) && !self.stands_on_lost_node(id)
     }
 
-    /// Since when a member has been silent; none in the first plan that finds it so.
+    /// Since when a member has not responded. `None` in the first plan that detects it.
     pub(super) fn silent_since(&self, id: MemberId) -> Option<Timestamp> {
         self.remembered.silent_since(id).filter(|_| self.is_silent(id))
     }
 
-    /// The image that a member was made from, where its StatefulSet tells.
+    /// The image that a member was created with, if its StatefulSet records it.
     pub(super) fn image(&self, id: MemberId) -> Option<String> {
         let template = &self.set(id)?.template;
         match *template == self.spec.template.0 {
@@ -333,7 +334,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The specification with this template, if any member was made from it.
+    /// The spec with this template hash, if any member was created from it.
     pub(super) fn spec_of(&self, template: &str) -> Option<Spec> {
         self.made_from(self.with_recipe(template)?, template)
     }
@@ -343,14 +344,14 @@ impl<'a> View<'a> {
         self.observed.workloads.keys().copied().find(has_it)
     }
 
-    /// The specification that a member was made from, if it is the one with this template.
+    /// The spec that a member was created from, if it has this template hash.
     pub(super) fn made_from(&self, id: MemberId, template: &str) -> Option<Spec> {
         let set = self.set(id).filter(|set| set.template == template)?;
         Spec::from_recipe(&self.observed.cluster, set.recipe.as_ref()?).filter(|spec| spec.template.0 == template)
     }
 }
 
-/// The member that a spare was made to replace, while that member is active.
+/// The member that a spare replaces, as long as that member is active.
 pub(super) fn replaced_by(ring: &Ring, spare: &Member) -> Option<MemberId> {
     let replaced = spare.replaces.as_ref()?.member;
     ring.members.get(&replaced).filter(|m| m.is_active()).map(|_| replaced)

@@ -1,6 +1,8 @@
-//! The life of members' volumes: they grow, go with their cluster or stay, and are deleted once nobody needs what is on them.
+//! The lifecycle of members' PVCs: expands them, sets whether they are deleted with the cluster, and deletes them once
+//! their data is no longer needed.
 //!
-//! A volume is deleted for the ring's word alone, or because no ring ever knew its member. That a pod or a StatefulSet is gone proves nothing.
+//! A PVC is deleted only if the ring no longer needs its member, or no ring ever had that member. A missing pod or
+//! StatefulSet proves nothing.
 
 use ringmaster_ring::{Generation, MemberId};
 
@@ -14,10 +16,10 @@ use crate::observed::{Identity, PodProblem, VolumeClaim};
 use crate::persistence::VolumePart;
 use crate::{Bytes, Spec};
 
-/// Within this time a volume is made, or somebody should look.
+/// How long provisioning a volume may take before the operator reports a problem.
 const BOUND_WITHIN_S: i64 = 60;
 
-/// A change of one claim, if it still has this UID.
+/// A change of one PVC, applied only if it still has this UID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeStep {
     pub member: MemberId,
@@ -28,13 +30,13 @@ pub struct VolumeStep {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeChange {
-    /// Ask for this size. The class may refuse that.
+    /// Request this size. The StorageClass may reject the expansion.
     Grow(Bytes),
-    /// Have Kubernetes delete it with the cluster, or not.
+    /// Set whether the cluster owns the PVC, so that Kubernetes deletes them together.
     GoWithCluster(bool),
     /// Keep Argo CD from deleting it.
     Protect,
-    /// Label a retained claim as this cluster's.
+    /// Label a retained PVC as this cluster's.
     Adopt,
     Delete,
 }
@@ -51,7 +53,7 @@ pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
                 None => follow_on_delete(view, id, claim, draft),
             }
         }
-        // A StatefulSet makes a deleted claim anew with the size that it was created with.
+        // A StatefulSet recreates a deleted PVC with its original size, which may be too small by now.
         if view.set(id).is_some_and(|set| set.template == view.spec.template.0) {
             grow(view, id, draft);
         }
@@ -59,12 +61,12 @@ pub(super) fn follow(view: &View<'_>, draft: &mut Draft) {
     draft.leftovers.extend(adoption::retained(view));
 }
 
-/// The volumes of a member that nobody has deleted.
+/// The PVCs of a member that are not being deleted.
 pub(super) fn kept<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = &'a VolumeClaim> + use<'a> {
     view.observed.volumes.get(&id).into_iter().flatten().filter(|claim| !claim.deleting)
 }
 
-/// Whether somebody has deleted a volume of a member. Kubernetes keeps it until the pod ends, and no longer.
+/// Whether any PVC of a member is being deleted. Kubernetes keeps it only until the pod exits.
 pub(super) fn is_deleted(view: &View<'_>, id: MemberId) -> bool {
     view.observed.volumes.get(&id).is_some_and(|claims| claims.iter().any(|claim| claim.deleting))
 }
@@ -73,9 +75,9 @@ fn step(draft: &mut Draft, member: MemberId, claim: &VolumeClaim, change: Volume
     draft.step(Step::Volume(VolumeStep { member, name: claim.name.clone(), uid: claim.uid.clone(), change }), why);
 }
 
-/// Why nobody needs the volumes of a member any more: the end of a sentence that begins with its name.
+/// Why a member's volumes are no longer needed, as the end of a message that starts with its name.
 fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
-    // Its StatefulSet would make them anew.
+    // The member's StatefulSet would recreate them.
     if view.has_set(id) {
         return None;
     }
@@ -89,7 +91,7 @@ fn why_unneeded(view: &View<'_>, id: MemberId) -> Option<&'static str> {
             }
         };
     };
-    // Neither is ever undone, so an old copy of the ring leads to the same answer.
+    // Retirement and removal are never undone, so a stale copy of the ring gives the same result.
     match ring.members.get(&id) {
         Some(member) => (!member.is_active()).then_some("was retired"),
         None => (id < ring.next_serial).then_some("is no longer in the ring"),
@@ -121,7 +123,7 @@ fn follow_on_delete(view: &View<'_>, id: MemberId, claim: &VolumeClaim, draft: &
     }
 }
 
-/// The volumes of a member with data that are smaller than the specification wants, each with the size that it should have.
+/// The PVCs of a data member that are smaller than the spec requires, each with its desired size.
 pub(super) fn too_small<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item = (&'a VolumeClaim, Bytes)> + use<'a> {
     let volumes = view.spec.volumes();
     kept(view, id).filter(|claim| claim.shard.is_some()).filter_map(move |claim| {
@@ -130,7 +132,7 @@ pub(super) fn too_small<'a>(view: &View<'a>, id: MemberId) -> impl Iterator<Item
     })
 }
 
-/// Asks for the room that the volumes of a member lack. A claim that is not bound takes no other size.
+/// Requests the expansion of a member's undersized PVCs. An unbound PVC cannot be resized.
 pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
     for (claim, size) in too_small(view, id).filter(|(claim, size)| claim.capacity.is_some() && claim.requested < *size)
     {
@@ -139,8 +141,9 @@ pub(super) fn grow(view: &View<'_>, id: MemberId, draft: &mut Draft) {
     }
 }
 
-/// Where no ring is known although one may have been formed: whether a volume has not told yet what is on it. It may hold a vote, and data. So no
-/// member is made beside it, and the ring is not given up.
+/// Used when no ring is visible although one may have been formed. Returns whether any member with a volume has yet to
+/// report its contents. The volume may hold a vote and data, so until then no founder is created and the ring is not
+/// declared lost.
 pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Draft) -> bool {
     let mut awaited = Vec::new();
     for &id in view.observed.volumes.keys().filter(|id| belongs_to(view, **id, identity)) {
@@ -174,7 +177,8 @@ pub(super) fn await_answers(view: &View<'_>, identity: &Identity, draft: &mut Dr
     true
 }
 
-/// What a member is made from again whose volumes are not those of the present specification. With other volumes it would miss its files.
+/// The spec to recreate a member with if its volumes do not match the current spec. With a different volume layout it
+/// would not find its files.
 pub(super) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
     let is_witness = kept(view, id).next()?.shard.is_none();
     let has_log = kept(view, id).any(|claim| claim.part == VolumePart::Log);
@@ -182,7 +186,7 @@ pub(super) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
     view.spec.with_volumes(has_log).filter(|_| !fits).map(Box::new)
 }
 
-/// Why a volume of a member is not there. The scheduler says no more than that a claim is unbound.
+/// Why a member's PVC is not bound. The scheduler reports only that it is unbound.
 pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let (pod, set) = (view.pod(id).filter(|pod| pod.node.is_none())?, view.set(id)?);
     let claims = kept(view, id).filter(|claim| claim.capacity.is_none());
@@ -191,7 +195,8 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let lacks_class = |words: &str| {
         words.contains("no storage class is set") || words.contains("storageclass") && words.contains("not found")
     };
-    // A class that binds once the pod has a node waits for the scheduler, which then tells the cause.
+    // A StorageClass with `WaitForFirstConsumer` binds only after scheduling, so the scheduler's message has the real
+    // cause.
     let waits_for_a_node = pod.problem.as_ref().is_some_and(|problem| !problem.message.contains("unbound"));
     let (reason, message) = match claim.complaint.as_deref() {
         Some(words) if lacks_class(words) => (

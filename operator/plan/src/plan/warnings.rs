@@ -1,4 +1,4 @@
-//! Tells of what keeps nothing from going on today, and will cost a drain its order or a spare its start.
+//! Warns about problems that block nothing now, but will later disrupt a drain or keep a spare from starting.
 
 use super::draft::Draft;
 use super::replace;
@@ -39,7 +39,7 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
     if let Some(Err(problem)) = &view.observed.surroundings.connection_secret {
         draft.warnings.push(problem.clone());
     }
-    // Members that run have read it. The next one could not.
+    // Running members have already read the password, but a new member could not.
     if let Some(problem) = replace::password_problem(view)
         && draft.blockers.iter().all(|blocker| blocker.reason != problem.reason)
     {

@@ -4,10 +4,11 @@ use serde::de::DeserializeOwned;
 
 use crate::crd::Embedded;
 
-/// The most JSON in one field. Pod settings are copied into every member's objects, which the operator lists.
+/// The maximum JSON size of one field. Pod settings are copied into every member's objects, which the operator lists.
 const FIELD_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the entries that decode, and reports the first one that does not decode or for which `problem` gives a reason.
+/// Returns the entries that decode, and reports the first one that does not decode or for which `problem` gives a
+/// reason.
 pub(super) fn decode<T: DeserializeOwned>(
     field: &'static str,
     entries: &[Embedded],

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use super::embedded::decode;
 use crate::crd::{NetworkPolicySettings, ServiceSettings};
 
-/// A large cluster copies them to hundreds of Services.
+/// The size limit for Service annotations. A large cluster copies them to hundreds of Services.
 const ANNOTATIONS_BYTES_MAX: usize = 8 << 10;
 
 /// The peers of [`NetworkPolicySettings`], decoded. An empty list admits nobody.
@@ -44,7 +44,8 @@ fn is_cidr(range: &str) -> bool {
     )
 }
 
-/// The API server would reject the whole Service, and so keep its address from following a replacement.
+/// Validates Service annotations. With an invalid one the API server would reject the whole Service, and its address
+/// could not follow a replacement.
 pub(super) fn check_annotations(service: &ServiceSettings, no: &mut impl FnMut(&'static str, &str)) {
     let ServiceSettings { annotations, member_annotations } = service;
     for (field, all) in

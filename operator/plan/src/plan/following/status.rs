@@ -1,6 +1,6 @@
-//! `status.follow` and the condition `CaughtUp`, from the ring and the bridge's report.
+//! Builds `status.follow` and the condition `CaughtUp` from the ring and the bridge's report.
 //!
-//! The report changes every second. Its figures are rounded here, so that the status does not.
+//! The report changes every second. Its numbers are rounded here, so that the status changes less often.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ const CAUGHT_UP_LAG_MS_MAX: i64 = 1_000;
 const LAG_MS_MIN: u64 = 100;
 const CLIENTS_MAX: usize = 20;
 
-/// None for a cluster that does not follow, and if its stage is unknown.
+/// Builds `status.follow`. `None` if the cluster does not follow a source, or its stage is unknown.
 pub(in crate::plan) fn report(view: &View<'_>) -> Option<FollowStatus> {
     let (follow, former) = (view.observed.cluster.spec.follow.as_ref(), view.remembered.follow());
     let Some(ring) = view.ring else {
@@ -88,7 +88,7 @@ fn of_verification(verification: &Verification) -> VerificationStatus {
     }
 }
 
-/// How far a full copy is, in steps of 5% or of the key count's first digit.
+/// The progress of a full copy, in steps of 5%, or as a key count rounded to its first digit.
 #[must_use]
 pub fn progress(report: &BridgeReport) -> String {
     let percent = |done: u64, total| done.saturating_mul(20).checked_div(total).map(|steps| steps.min(20) * 5);
@@ -98,7 +98,8 @@ pub fn progress(report: &BridgeReport) -> String {
     }
 }
 
-/// Whether applications can move to the cluster, and why. `unready` is why the cluster is not ready.
+/// The [`CAUGHT_UP`] condition: whether applications can move to the cluster, and why. `unready` is the reason why the
+/// cluster is not ready, if any.
 pub(in crate::plan) fn verdict(view: &View<'_>, unready: Option<Blocker>) -> Option<(bool, Blocker)> {
     let status = report(view)?;
     let say = |holds, reason: &str, message: &str| (holds, Blocker { reason: reason.into(), message: message.into() });
@@ -122,7 +123,8 @@ pub(in crate::plan) fn verdict(view: &View<'_>, unready: Option<Blocker>) -> Opt
     })
 }
 
-/// Such a member may be unable to forward, although the bridge can copy.
+/// Whether any member still has an older `follow.secretName`. It may be unable to forward, although the bridge can
+/// copy.
 fn has_outdated_secret(view: &View<'_>, ring: &Ring) -> bool {
     let outdated = ring.members.iter().filter(|(_, it)| it.is_active() && it.shard.is_some() && view.is_outdated(it));
     let mut specs = outdated.filter_map(|(id, member)| view.made_from(*id, &member.template));

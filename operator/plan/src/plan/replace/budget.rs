@@ -1,4 +1,4 @@
-//! How many replacements may be under way at a time.
+//! Limits how many replacements may be in progress at a time.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use ringmaster_ring::{Member, MemberId, ReplaceReason, Ring, ShardId};
 use crate::plan::reasons::{self, Urgency};
 use crate::plan::view::{View, replaced_by};
 
-/// How long the first member of a roll has to be ready before the next one is replaced.
+/// How long the first updated member must be ready before a rolling update replaces the next one.
 const FIRST_READY_S: i64 = 10;
-/// How many replacements that somebody waits for may be under way in one cluster.
+/// How many urgent replacements may be in progress in one cluster.
 pub const AT_ONCE_MAX: usize = 16;
 /// Without `maxSurge`, one in this many members is replaced at a time, as in a Deployment.
 const SURGE_ONE_IN: usize = 4;
@@ -17,7 +17,8 @@ const SURGE_ONE_IN: usize = 4;
 /// How many replacements may begin now.
 pub(super) struct Budget {
     at_once: usize,
-    /// For members whose nodes are drained later. It is separate, so that a stuck rolling update delays no drain.
+    /// The budget for members whose nodes are drained later. It is separate, so that a stuck rolling update delays no
+    /// drain.
     ahead_of_drain: usize,
     in_turn: Result<usize, String>,
     /// The shards that have a spare.
@@ -44,7 +45,7 @@ impl Budget {
         budget
     }
 
-    /// Takes one replacement from the budget, or says what has to happen first.
+    /// Takes one replacement from the budget, or returns what it must wait for.
     pub(super) fn take(
         &mut self,
         view: &View<'_>,
@@ -53,7 +54,7 @@ impl Budget {
         reason: ReplaceReason,
     ) -> Result<(), String> {
         let is_in_turn = reasons::urgency(reason) == Urgency::InTurn;
-        // A member that is out of sync costs no copy.
+        // Replacing a member that is out of sync puts no copy at risk.
         let is_in_sync = view.is_in_sync(ring, id);
         if is_in_turn
             && is_in_sync
@@ -105,9 +106,9 @@ fn short_shard(view: &View<'_>, ring: &Ring, member: &Member) -> Option<ShardId>
     })
 }
 
-/// The first member of a new specification shows whether the others may follow.
+/// The state of the first member with a new spec, which shows whether the others can follow.
 enum First {
-    /// No member has this specification yet: one may be made.
+    /// No member has this spec yet, so one may be created.
     None,
     Waiting(String),
     Passed,
@@ -116,7 +117,7 @@ enum First {
 fn first(view: &View<'_>, ring: &Ring) -> First {
     let mut waiting = None;
     for (id, member) in ring.members.iter().filter(|(_, m)| m.is_active() && !view.is_outdated(m)) {
-        // A witness holds no data, and so shows nothing of how the others will do.
+        // A witness holds no data, so it proves nothing about the new spec.
         if member.shard.is_none() {
             continue;
         }

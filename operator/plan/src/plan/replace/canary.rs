@@ -1,8 +1,8 @@
-//! The replacement whose spare is the first member of another image. Its member stays in sync beside it until it has passed, so that going back
-//! takes one handover and no sync.
+//! Drives the replacement whose spare is the canary, the first member with a new image. The old member stays in sync
+//! until the canary has passed, so that a rollback needs one handover and no sync.
 //!
-//! `trial` says how far the canary has come; this file takes the steps. A step follows from the phase that the last status named: an operator
-//! that dies before it has written a verdict has not acted on it either.
+//! `trial` judges the canary; this module takes the steps. Each step follows from the phase in the last written status,
+//! so an operator that dies before it has written a verdict has not acted on it either.
 
 mod comparison;
 mod trial;
@@ -19,7 +19,7 @@ use crate::plan::reasons::{self, Urgency};
 use crate::plan::status::ROLL_ABORTED;
 use crate::plan::view::View;
 
-/// Plans the next step, and says what the replacement waits for.
+/// Plans the next step, and returns what the replacement waits for.
 pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     let Swap { view, ring, spare_id, spare, .. } = *swap;
     let Some((id, shard)) = ring.shard_of_member(spare_id) else { return swap.step(draft) };
@@ -63,14 +63,15 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
     }
 }
 
-/// What an outdated member of this shard waits for while the image is untried; none if its spare may be the canary.
+/// What an outdated member of this shard waits for while the image is untried. `None` if its spare may become the
+/// canary.
 pub(super) fn holds_up(view: &View<'_>, ring: &Ring, shard: Option<ShardId>, has_canary: bool) -> Option<String> {
-    // A witness serves nobody, and so shows nothing.
+    // A witness serves no clients, so it cannot be a canary.
     let may_begin = !has_canary && shard.is_some_and(|shard| awaited_in(view, ring, shard).is_none());
     (!may_begin).then(|| format!("a canary of {} to pass", view.spec.image))
 }
 
-/// Keeps what was known of a canary where this plan cannot judge it, and tells of an aborted roll.
+/// Preserves the last canary report if this plan cannot judge the canary, and warns about an aborted rolling update.
 pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
     if view.trust == Trust::Refused || view.ring.is_none() || view.spec.paused {
         draft.canary = view.remembered.canary().filter(|canary| canary.template == view.spec.template.0).cloned();
@@ -83,11 +84,11 @@ pub(in crate::plan) fn tell(view: &View<'_>, draft: &mut Draft) {
     }
 }
 
-/// Whether the shard needs the canary as a copy, because the former image does not start any more.
+/// Whether the shard needs the canary as a copy, because the old image no longer starts.
 fn has_no_way_back(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, member_id, spare_id, .. } = *swap;
     let had_its_time = |id| view.set(id).is_some_and(|set| view.seconds_since(set.created_at) >= STARTED_WITHIN_S);
-    // One that has joined the ring did start, and may have ended over what the canary sent it.
+    // A member that has joined the ring did start, and may have crashed on data that the canary sent it.
     let never_started = |(id, next): (MemberId, &Member)| {
         next.present.is_none() && image::problem(view, id).is_some() && had_its_time(id)
     };
@@ -95,13 +96,13 @@ fn has_no_way_back(swap: &Swap<'_>) -> bool {
         || ring.spare_of(spare_id).is_some_and(never_started)
 }
 
-/// Why the canary goes without a verdict. Another one is made later.
+/// The reason to cancel the canary without a verdict, if any. Another canary is created later.
 fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<String> {
     let Swap { view, ring, spare_id, .. } = *swap;
     if let Some((next, _)) = ring.spare_of(spare_id) {
         return Some(format!("{} is replacing it", view.name(next)));
     }
-    // The canary has the address, and perhaps the node, that the spare of such a member needs.
+    // The canary occupies the stable address, and perhaps the node, that an urgent replacement in its shard needs.
     if let Some(member) = awaited_in(view, ring, shard) {
         return Some(format!("{} has to be replaced first", view.name(member)));
     }
@@ -110,7 +111,8 @@ fn gives_way(swap: &Swap<'_>, shard: ShardId, draft: &mut Draft) -> Option<Strin
     Some(cancellation.why(swap))
 }
 
-/// A member of the shard that is drained, deleted or lost. One that has made room for the canary waits for nothing.
+/// A member of the shard that needs an urgent replacement because it is drained, deleted or lost. A member that was
+/// deleted to make room for the canary does not count.
 fn awaited_in(view: &View<'_>, ring: &Ring, shard: ShardId) -> Option<MemberId> {
     let has_canary = |id| ring.spare_of(id).is_some_and(|(spare, _)| image::canary(view, ring) == Some(spare));
     let mut seats = view.seats(ring, Some(shard)).filter(|(id, _)| !(view.has_made_room(*id) && has_canary(*id)));
@@ -128,7 +130,8 @@ fn take_back(swap: &Swap<'_>, shard: (ShardId, &Shard), why: &str, draft: &mut D
     if let Some((next, _)) = ring.spare_of(spare_id) {
         return format!("{} to replace {name}", view.name(next));
     }
-    // The member gets no other spare while it has this one. If it cannot take back its data or its vote, a third member has to.
+    // The member gets no second spare while it has the canary. If it cannot take its data or vote back from the canary,
+    // a third member must.
     let reason = reasons::reason(view, ring, member_id, member).filter(|it| reasons::urgency(*it) == Urgency::AtOnce);
     let is_needed = match blocks_retirement(ring, spare_id, spare) {
         None | Some(RetirementBlocker::Handover) => false,
@@ -163,7 +166,7 @@ fn hand_back(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), draft: &mut Draft)
     }
 }
 
-/// Who takes the shard back from the canary: a copy that may stay, if there is one.
+/// The copy that takes the shard back from the canary, preferably one that is not about to be replaced.
 fn heir(swap: &Swap<'_>, shard: &Shard) -> Option<MemberId> {
     let Swap { view, ring, member_id, spare_id, member, .. } = *swap;
     let left: Vec<MemberId> = view.copies_left(ring, shard).filter(|id| !ring.differs(*id)).collect();

@@ -1,4 +1,4 @@
-//! Why a spare is taken back before it has taken the place of its member, and what the next one is to do otherwise.
+//! Decides when a spare is cancelled before it has replaced its member, and what the next spare must do differently.
 
 use ringmaster_ring::{Member, ReplaceReason};
 
@@ -8,37 +8,36 @@ use crate::plan::draft::Draft;
 use crate::plan::reasons::{self, Urgency};
 use crate::plan::{copies, disks, image, place, pods};
 
-/// How long a spare may seek a better place than that of its member, or a node without another copy.
+/// How long a spare may wait for a better node than its member's, or for a node without another copy.
 const PLACE_FOUND_WITHIN_S: i64 = 120;
-/// The same where an autoscaler has said that it starts a node: that takes three to five minutes.
+/// The longer timeout that applies if an autoscaler is adding a node, which takes three to five minutes.
 const NODE_STARTED_WITHIN_S: i64 = 420;
-/// How long a spare that somebody waits for may take to start before another one is made otherwise.
+/// How long the spare of an urgent replacement may take to start before the operator tries a different one.
 pub(super) const STARTED_WITHIN_S: i64 = 120;
 /// How long a spare with a broken disk is kept. The next one may fare no better, and each costs a full sync.
 const BROKEN_DISK_KEPT_S: i64 = 600;
-/// What Kubernetes calls a pod that no node takes.
+/// The Kubernetes reason for a pod that fits on no node.
 pub(super) const UNSCHEDULABLE: &str = "Unschedulable";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cancellation {
-    /// The member is replaced for the sake of its place alone, and the spare stands no better.
+    /// The member is being replaced only because it is misplaced, and the spare is placed no better.
     StandsNoBetter,
-    /// The member is replaced for the sake of its place alone, and no node takes the spare.
+    /// The member is being replaced only because it is misplaced, and the spare is unschedulable.
     FindsNoNode,
-    /// The spare was made for a node without another copy, and none takes it. The next one may share a node, if need be with
-    /// its member.
+    /// The spare requires a node without another copy, and none is available. The next spare may share a node, if
+    /// necessary with the member that it replaces.
     FindsNoOwnNode,
-    /// What the spare was made from does not start. The next one is made from the other specification, the member's own or the
-    /// present one.
+    /// The spare's spec does not start. The next spare uses the other spec: the member's own, or the current one.
     DoesNotStart,
     /// The spare does not start on this node, and Kubernetes never moves a pod. The next one prefers another node.
     DoesNotStartOn(String),
-    /// The cluster wants fewer copies by now: the member goes without a replacement.
+    /// `copies` has been lowered, so the member is removed without a replacement.
     MemberIsSurplus,
     /// Nothing is wrong with the member any more, as after `kubectl uncordon`.
     MemberMayStay,
     AskedToEnd,
-    /// The spare was made from a former specification.
+    /// The spare was created from an outdated spec.
     Outdated,
     NodeIsLeaving,
     /// The spare was lost before it was in sync. The next one prefers another node.
@@ -50,7 +49,7 @@ pub(super) enum Cancellation {
 }
 
 impl Cancellation {
-    /// The first reason that holds. A spare that serves already has none.
+    /// The first reason that applies. A spare that is already primary is never cancelled.
     pub(super) fn of(swap: &Swap<'_>) -> Option<Self> {
         if swap.is_spare_primary() {
             return None;
@@ -65,7 +64,7 @@ impl Cancellation {
         about_the_place().or_else(about_the_start).or_else(|| is_not_wanted(swap)).or_else(about_the_spare)
     }
 
-    /// The first reason that holds for a canary, in sync or not, and says nothing about its image.
+    /// The first reason to cancel a canary, in sync or not, that is unrelated to its image.
     pub(super) fn of_canary(swap: &Swap<'_>) -> Option<Self> {
         let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
         if has_no_own_node(swap) {
@@ -81,7 +80,7 @@ impl Cancellation {
         }
     }
 
-    /// Has the status remember what the next spare for this member must know.
+    /// Records in the status what the member's next spare must do differently.
     pub(super) fn remember(&self, swap: &Swap<'_>, draft: &mut Draft) {
         let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
         match self {
@@ -111,7 +110,7 @@ impl Cancellation {
         }
     }
 
-    /// For people: the end of a sentence that begins with "because".
+    /// The reason for messages, worded to follow "because".
     pub(super) fn why(&self, swap: &Swap<'_>) -> String {
         let (member, spare) = (swap.view.name(swap.member_id), swap.view.name(swap.spare_id));
         match self {
@@ -132,7 +131,8 @@ impl Cancellation {
     }
 }
 
-/// Two copies that share a node would otherwise be replaced for ever, and a spare that no node takes would hold up a roll.
+/// Cancels a spare that does not improve a misplaced member's placement. Otherwise two copies on one node would be
+/// replaced forever, and an unschedulable spare would block a rolling update.
 fn no_better_place(swap: &Swap<'_>) -> Option<Cancellation> {
     let Swap { view, ring, member_id, member, spare_id, .. } = *swap;
     if reasons::reason(view, ring, member_id, member) != Some(ReplaceReason::Misplaced) {
@@ -159,14 +159,15 @@ fn has_no_own_node(swap: &Swap<'_>) -> bool {
     waits && set.own_node_required && has_sought_for_long(swap) && !reasons::is_drained_later(view, ring, member_id)
 }
 
-/// Somebody waits for the member to go, and a spare that is made from another specification starts, or may.
+/// Whether the spare of an urgent replacement fails to start, and a spare with a different spec might succeed.
 fn cannot_start(swap: &Swap<'_>) -> bool {
     let Swap { view, member_id, member, spare_id, spare, .. } = *swap;
     let Some(set) = view.set(spare_id) else { return false };
     let Some(problem) = problem(view, spare_id) else { return false };
-    // That is about the place: see `has_no_own_node`.
+    // This is a placement problem: see `has_no_own_node`.
     let seeks_a_node = set.own_node_required && problem.reason == UNSCHEDULABLE;
-    // An image that is not proven finds no more room than the former one.
+    // If the specs differ only in the image, switching to the unproven one would not help with a problem such as lack
+    // of room.
     let would_fare_alike = || {
         view.is_still_made(spare)
             && image::problem(view, spare_id).is_none()
@@ -182,8 +183,8 @@ fn cannot_start(swap: &Swap<'_>) -> bool {
         && (view.is_outdated(spare) || view.made_from(member_id, &member.template).is_some())
 }
 
-/// Somebody waits for the member to go, its spare does not start where it was placed, and that may be the node's fault. One
-/// other node is tried.
+/// The spare's node, if the replacement is urgent, the spare does not start there, and the node may be at fault. Only
+/// one other node is tried.
 fn node_to_leave<'a>(swap: &Swap<'a>) -> Option<&'a str> {
     let Swap { view, ring, member_id, spare_id, .. } = *swap;
     let (node, set) = (view.node_name(spare_id)?, view.set(spare_id)?);
@@ -199,7 +200,7 @@ fn node_to_leave<'a>(swap: &Swap<'a>) -> Option<&'a str> {
     leaves.then_some(node)
 }
 
-/// Reasons for which even a spare that is in sync is taken back.
+/// The reasons to cancel even a spare that is in sync.
 fn is_not_wanted(swap: &Swap<'_>) -> Option<Cancellation> {
     let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
     if copies::surplus(view, ring, member.shard).iter().any(|(id, _)| *id == member_id) {
@@ -214,14 +215,14 @@ fn is_not_wanted(swap: &Swap<'_>) -> Option<Cancellation> {
     if swap.is_spare_worse() && member.check.may_repair() {
         return Some(Cancellation::Differs);
     }
-    // Both wait to go, and no vote moves to a member that leaves: a third one has to come. A spare that has the vote already
-    // takes over first, and is replaced then.
+    // Both members are leaving, and a vote never moves to a leaving member, so a third member is needed. A spare that
+    // already has the vote takes over first, and is replaced afterwards.
     let may_go = blocks_retirement(ring, spare_id, spare).is_none();
     (reasons::is_leaving(view, spare_id, spare) && may_go).then_some(Cancellation::AskedToEnd)
 }
 
-/// Reasons for which a spare is taken back that is not in sync. One that is in sync is worth having wherever it stands and
-/// whatever it was made from, unless the specification is all that the replacement is about.
+/// The reasons to cancel a spare that is not in sync. An in-sync spare is worth keeping regardless of its node and
+/// spec, unless the replacement is routine and the spare is itself outdated.
 fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
     let Swap { view, ring, member_id, member, spare_id, spare } = *swap;
     let reason = reasons::reason(view, ring, member_id, member);
@@ -230,7 +231,7 @@ fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
     if view.is_in_sync(ring, spare_id) && !(is_in_turn && is_outdated) {
         return None;
     }
-    // The next spare would meet the same problem, unless it is the node's.
+    // The next spare would have the same problem, unless the node is the cause.
     let is_kept_from_starting = || problem(view, spare_id).is_some() && !view.stands_on_lost_node(spare_id);
     if is_outdated && (is_in_turn || !may_come(swap, spare)) {
         Some(Cancellation::Outdated)
@@ -245,7 +246,8 @@ fn is_of_no_use(swap: &Swap<'_>) -> Option<Cancellation> {
     }
 }
 
-/// A spare that is in sync in the place of a member that is not is worth having without a disk.
+/// Whether to cancel a spare because of its disk. An in-sync spare of an out-of-sync member is worth keeping even
+/// without a disk.
 fn has_broken_disk(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, member_id, spare_id, .. } = *swap;
     disks::is_lost(view, spare_id)
@@ -253,14 +255,15 @@ fn has_broken_disk(swap: &Swap<'_>) -> bool {
         && view.set(spare_id).is_some_and(|set| view.seconds_since(set.created_at) >= BROKEN_DISK_KEPT_S)
 }
 
-/// Whether an outdated spare that somebody waits for is on its way. One that is made as its member was is given time to start.
+/// Whether the outdated spare of an urgent replacement may still come up. One that has its member's spec is given time
+/// to start.
 fn may_come(swap: &Swap<'_>, spare: &Member) -> bool {
     let Swap { view, member_id, spare_id, .. } = *swap;
     let is_like_its_member = || view.is_still_made(spare) || view.made_from(member_id, &spare.template).is_some();
     spare.present.is_some() || is_like_its_member() || view.has_set(spare_id) && problem(view, spare_id).is_none()
 }
 
-/// Whether somebody waits for the member to go.
+/// Whether the replacement is urgent.
 fn is_awaited(swap: &Swap<'_>) -> bool {
     let reason = reasons::reason(swap.view, swap.ring, swap.member_id, swap.member);
     reason.is_some_and(|reason| reasons::urgency(reason) == Urgency::AtOnce)

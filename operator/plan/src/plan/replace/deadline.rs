@@ -1,10 +1,11 @@
-//! Tells early that a spare will not have its data before its member has to be gone.
+//! Warns early if a spare will not finish syncing before its member is killed.
 
 use super::swap::Swap;
 use crate::plan::draft::Draft;
 use crate::plan::reasons;
 
-/// The shortest time that a cloud gives a drain before it removes the node all the same: that of EKS' node groups.
+/// The shortest time that any cloud allows for a drain before it removes the node anyway. This is the limit of EKS node
+/// groups.
 const DRAIN_S: i64 = 900;
 
 pub(super) fn tell(swap: &Swap<'_>, draft: &mut Draft) {

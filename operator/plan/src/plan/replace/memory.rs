@@ -1,4 +1,5 @@
-//! Whether a shard holds more than a member of the present specification has room for, after somebody asked for less memory.
+//! Detects shards that hold more data than fits in a member with the current spec, after the user has lowered
+//! `memory.max`.
 
 use ringmaster_ring::ShardId;
 
@@ -7,8 +8,8 @@ use crate::plan::disks;
 use crate::plan::draft::Draft;
 use crate::plan::view::View;
 
-/// What a new member must hold as soon as it is in sync, and an eighth more, where the specification names less; 0 where it
-/// names enough. The member keeps this size once there is less data.
+/// The data size that a new member needs if `memory.max` is too small for its shard: the current data plus an eighth.
+/// Otherwise 0. The member keeps this size even if the data shrinks.
 pub(super) fn to_make_room_for(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
     let used = used_bytes(view, shard);
     match exceeds(view, used) {
@@ -17,30 +18,32 @@ pub(super) fn to_make_room_for(view: &View<'_>, shard: Option<ShardId>) -> Bytes
     }
 }
 
-/// How much of a shard's data the disk tier of the present specification has no room for: the most that any of its members says.
+/// The part of a shard's data that does not fit in the current spec's disk tier, as the maximum over its members'
+/// reports.
 fn used_bytes(view: &View<'_>, shard: Option<ShardId>) -> Bytes {
     let of_shard = view.observed.statuses.values().filter(|status| shard.is_some() && status.shard == shard);
     let Bytes(tier_bytes) = view.spec.tier().unwrap_or_default();
     let for_memory = |status| match disks::tier(status) {
-        // What is in its memory now cannot move to any tier.
+        // The data that is in its memory now cannot move to any tier.
         Some(tier) if tier.is_exhausted => {
             disks::data_bytes(status).0.saturating_sub(tier_bytes).max(status.used_bytes)
         }
         Some(_) => disks::data_bytes(status).0.saturating_sub(tier_bytes),
-        // Nobody knows how much of this could move.
+        // Without a tier, it is unknown how much of the data could move to one.
         None => status.used_bytes,
     };
     Bytes(of_shard.map(for_memory).max().unwrap_or(0))
 }
 
-/// Whether this is more than a member of the present specification holds. A copy may have more for a moment than its primary.
+/// Whether `used` is too much for a member with the current spec. There is a margin, because a replica may briefly hold
+/// more than its primary.
 fn exceeds(view: &View<'_>, used: Bytes) -> bool {
     let max = view.spec.memory_max;
     used.0 > max.0.saturating_add(max.0 / 8)
 }
 
-/// Whether a shard has outgrown the present specification. A roll waits then, since its new members would have the former
-/// size once more. A member that somebody waits for is replaced by one that holds what there is.
+/// Whether a shard's data exceeds the current spec. A rolling update then waits, because its new members would need the
+/// old size again. An urgent replacement gets a spare that is large enough.
 pub(super) fn is_exceeded(view: &View<'_>, shard: Option<ShardId>, draft: &mut Draft) -> bool {
     let Some(shard) = shard else { return false };
     let used = used_bytes(view, Some(shard));

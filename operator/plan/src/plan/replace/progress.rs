@@ -1,4 +1,4 @@
-//! How far a spare has come, in words, and what keeps a member from starting.
+//! Describes a spare's progress, and diagnoses why a member does not start.
 
 use ringmaster_ring::{Member, MemberId};
 
@@ -9,10 +9,10 @@ use crate::plan::{disks, preemption, users, volumes};
 
 pub(super) const POD_NOT_CREATED: &str = "PodNotCreated";
 
-/// Within this time a StatefulSet has created its pod, unless something refuses the pod.
+/// A StatefulSet creates its pod within this time, unless the pod is rejected.
 const POD_CREATED_WITHIN_S: i64 = 15;
 
-/// Within this time an image is pulled and volumes are mounted, or somebody should look.
+/// How long pulling the image and mounting volumes may take before the operator reports a problem.
 const CONTAINER_CREATED_WITHIN_S: i64 = 60;
 
 /// What keeps a member from running, as far as Kubernetes says, or from joining the ring.
@@ -24,9 +24,9 @@ pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProbl
         return Some(refused);
     }
     match (&workload.pod, &workload.set) {
-        // Its node is known, and is free soon.
+        // The pod is only waiting for a retired member to free a node.
         (Some(_), _) if awaited_node(view, id).is_some() => None,
-        // The problem was overcome, and the kubelet has not reported that yet.
+        // The problem is resolved, but the kubelet has not reported that yet.
         (Some(pod), _) if pod.never_ran && !view.has_never_run(id, pod) => None,
         (Some(pod), _) => pod.problem.clone().or_else(|| unmade_container(view, id, pod)),
         (None, Some(set)) => pod_not_created(view, id, set),
@@ -34,7 +34,7 @@ pub(in crate::plan) fn problem(view: &View<'_>, id: MemberId) -> Option<PodProbl
     }
 }
 
-/// A StatefulSet does not tell in its status why it makes no pod, but in events.
+/// Why a StatefulSet has no pod. It reports the cause only in events, not in its status.
 fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<PodProblem> {
     let refusal = view.observed.surroundings.refusals.get(&id);
     if refusal.is_none() && view.seconds_since(set.created_at) < POD_CREATED_WITHIN_S {
@@ -47,7 +47,7 @@ fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<P
             "its StatefulSet has not created a pod, perhaps because a quota or an admission webhook rejects it: see {events}"
         ),
         Some(refusal) => {
-            // The name of the pod would make a problem of its own for each member.
+            // Strip the pod's name, or the same error would count as a separate problem for each member.
             let why = refusal.split_once(" is forbidden: ").map_or(refusal.as_str(), |(_, why)| why);
             format!("its pod cannot be created: {why}. {}", way_out(why, namespace).unwrap_or(format!("See {events}")))
         }
@@ -55,7 +55,7 @@ fn pod_not_created(view: &View<'_>, id: MemberId, set: &StatefulSet) -> Option<P
     Some(PodProblem { reason: POD_NOT_CREATED.to_owned(), message })
 }
 
-/// What helps against a refusal of the API server, by its words.
+/// Advice for an API server rejection, chosen by matching its message.
 fn way_out(refusal: &str, namespace: &str) -> Option<String> {
     let has = |words: &str| refusal.contains(words);
     if has("exceeded quota") && (has("requests.storage") || has("persistentvolumeclaims")) {
@@ -84,7 +84,7 @@ fn way_out(refusal: &str, namespace: &str) -> Option<String> {
     Some(format!("{field}: `kubectl edit cachecluster -n {namespace}`"))
 }
 
-/// The kubelet mounts the Secret before it makes the container, and tells of a missing one in events alone.
+/// The kubelet mounts the Secret before it creates the container, and reports a missing one only in events.
 fn unreadable_password(view: &View<'_>, workload: &Workload) -> Option<PodProblem> {
     let is_starting = workload.pod.as_ref().is_some_and(|pod| pod.starting_since.is_some());
     password_problem(view).filter(|_| is_starting)
@@ -97,8 +97,8 @@ pub(in crate::plan) fn password_problem(view: &View<'_>) -> Option<PodProblem> {
     Some(PodProblem { reason: "PasswordMissing".to_owned(), message })
 }
 
-/// The retired member on whose node a member has to wait for room: the node takes no second copy of a shard. To the scheduler it
-/// looks as if nodes were missing.
+/// The retired member, and its node, that an unschedulable member is waiting for. Anti-affinity keeps a second copy of
+/// the shard off that node, which the scheduler reports as a lack of nodes.
 fn awaited_node<'a>(view: &View<'a>, id: MemberId) -> Option<(MemberId, &'a str)> {
     let (ring, set) = (view.ring?, view.set(id)?);
     let is_refused = view.pod(id).is_some_and(|pod| pod.node.is_none() && pod.problem.is_some());
@@ -109,7 +109,7 @@ fn awaited_node<'a>(view: &View<'a>, id: MemberId) -> Option<(MemberId, &'a str)
     Some((found.0, found.1))
 }
 
-/// A process of an older version runs, and asks the ring in vain to let it in.
+/// The problem of a running process that the ring rejects because its version is too old.
 fn refusal(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     let (level, needed) = (view.refused_level(id)?, view.ring?.feature_level);
     let image = view.image(id).unwrap_or_else(|| "its image".to_owned());
@@ -121,7 +121,8 @@ fn refusal(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
     })
 }
 
-/// A volume that cannot be mounted shows in events alone. In the pod's status only time passes.
+/// Reports a container that takes too long to be created. A failed volume mount appears only in events, so the pod's
+/// status shows nothing but the delay.
 fn unmade_container(view: &View<'_>, id: MemberId, pod: &Pod) -> Option<PodProblem> {
     let since = pod.starting_since?;
     (view.seconds_since(since) >= CONTAINER_CREATED_WITHIN_S).then(|| PodProblem {

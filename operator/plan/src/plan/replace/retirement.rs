@@ -1,15 +1,16 @@
-//! What has to happen before the ring lets a member be retired.
+//! The preconditions for retiring a member.
 
 use ringmaster_ring::{Member, MemberId, Ring, ShardId};
 
-/// Why a member cannot be retired yet. The ring would refuse it as well; asked here, the answer says what is waited for.
+/// Why a member cannot be retired yet. The ring enforces the same rules; checking them here lets the status say what
+/// the replacement waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::plan) enum RetirementBlocker {
-    /// It votes.
+    /// The member is a voter.
     Votes,
-    /// It is the primary of its shard.
+    /// The member is the primary of its shard.
     Serves,
-    /// Its shard is being handed over from it.
+    /// The member is handing its shard over.
     Handover,
     /// This shard would have too few copies in sync.
     Copies(ShardId),

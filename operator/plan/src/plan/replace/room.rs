@@ -1,7 +1,7 @@
-//! Gives up a copy when a spare has no room, so that the spare gets the room of its member (ADR 0037).
+//! Deletes a member early when its spare has no room, so that the spare can use the member's resources (ADR 0037).
 //!
-//! That happens with `maintenance.onNoRoom: ReplaceInPlace`, and whenever waiting would end in a loss: all copies of a
-//! shard, or half of the voters, are terminating. To the ring it is the crash of a replica.
+//! This happens with `maintenance.onNoRoom: ReplaceInPlace`, and whenever waiting would end in a loss: all copies of a
+//! shard, or half of the voters, are terminating. The ring sees it as the crash of a replica.
 
 use ringmaster_ring::{Command, Member, MemberId, ReplaceReason, Ring};
 
@@ -18,16 +18,16 @@ use crate::plan::{Step, reasons, volumes};
 
 /// The grace period of a running pod that must not wait for its replacement. An active member uses all of it.
 pub const KILL_GRACE_S: i64 = 2;
-/// How long a spare waits for a quota. Retired members free theirs within this time, and no autoscaler adds any.
+/// How long a spare waits for quota. Retired members free theirs within this time, and no autoscaler adds quota.
 const QUOTA_WAIT_S: i64 = 30;
 
-/// What a member that cannot start is short of.
+/// The resource that a member lacks in order to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shortage {
     Quota,
     /// Nodes are full.
     Capacity,
-    /// No node takes it for another reason, such as cordons.
+    /// The pod is unschedulable for another reason, such as cordons.
     Nodes,
 }
 
@@ -36,7 +36,7 @@ pub(in crate::plan) fn make_room(view: &View<'_>, ring: &Ring, draft: &mut Draft
     swaps.iter().filter(|swap| !view.has_set(swap.member_id)).for_each(|swap| finish(swap, draft));
     swaps.retain(|swap| !draft.dismissed.contains(&swap.spare_id) && shortage_in_place(swap).is_some());
     swaps.iter().for_each(|swap| report(swap, draft));
-    // Data comes before votes, and a primary has to hand over first.
+    // Data members go before witnesses, and replicas before primaries, which must hand over first.
     swaps.sort_by_key(|swap| (swap.member.shard.is_none(), ring.is_primary(swap.member_id)));
     // One at a time: the next plan counts the copies and votes that are left.
     let Some((swap, because)) = swaps.iter().find_map(|swap| Some((swap, reason_to_give_up(swap)?))) else { return };
@@ -61,7 +61,7 @@ fn give_up(view: &View<'_>, id: MemberId, pod: &Pod, because: &str, draft: &mut 
     steps.into_iter().flatten().for_each(|(step, why)| draft.step(step, why));
 }
 
-/// Passes the room of a member that is gone on to the spares of its shard.
+/// Lets a spare use the quota that its deleted member has freed.
 fn finish(swap: &Swap<'_>, draft: &mut Draft) {
     let Swap { view, ring, member_id, member, spare_id, .. } = *swap;
     let Some(gone_at) = view.absent_since(ring, member_id).filter(|_| view.pod(member_id).is_none()) else { return };
@@ -70,7 +70,7 @@ fn finish(swap: &Swap<'_>, draft: &mut Draft) {
         let why = format!("Retiring {}: its volumes may count against the quota.", view.name(member_id));
         draft.propose_on(member.shard, Command::Retire { member: member_id, if_version: member.version }, why);
     }
-    // After each refusal, a StatefulSet waits twice as long with its next pod, up to a quarter of an hour.
+    // After each rejected pod, a StatefulSet doubles its retry delay, up to a quarter of an hour.
     if view.pod(spare_id).is_none() && !set.deleting && set.created_at < gone_at {
         let why = format!("Recreating the StatefulSet {}, so that it tries again at once.", view.name(spare_id));
         draft.step(Step::DeleteMember { member: spare_id, uid: set.uid.clone() }, why);
@@ -89,7 +89,8 @@ fn shortage(view: &View<'_>, id: MemberId) -> Option<Shortage> {
     }
 }
 
-/// What keeps a member from being replaced. Its own spare may run, while that of a copy which was given up does not.
+/// The shortage that blocks a member's replacement. It may affect any other member of the shard: this member's spare
+/// may be running while the spare of an already deleted copy is not.
 fn shortage_in_place(swap: &Swap<'_>) -> Option<Shortage> {
     let Swap { view, ring, member_id, member, .. } = *swap;
     let is_peer = |other: &Member| other.is_active() && other.shard == member.shard;
@@ -97,13 +98,13 @@ fn shortage_in_place(swap: &Swap<'_>) -> Option<Shortage> {
     is_running(view, member_id).then(|| peers.find_map(|(id, _)| shortage(view, *id)))?
 }
 
-/// Whether a member's pod takes room that it would free.
+/// Whether a member's pod occupies resources that deleting it would free.
 fn is_running(view: &View<'_>, id: MemberId) -> bool {
     let is_killed = |pod: &Pod| pod.is_deleting() && pod.grace_s <= KILL_GRACE_S;
     view.pod(id).is_some_and(|pod| pod.node.is_some() && !is_killed(pod)) && !view.stands_on_lost_node(id)
 }
 
-/// The end of a sentence.
+/// The reason to delete the member before it is replaced, as the end of a message. `None` if it must stay.
 fn reason_to_give_up(swap: &Swap<'_>) -> Option<&'static str> {
     let Swap { view, ring, member_id, member, .. } = *swap;
     let (pod, others) = (view.pod(member_id)?, other_copies(swap).count());
@@ -136,14 +137,14 @@ fn other_copies<'a>(swap: &Swap<'a>) -> impl Iterator<Item = MemberId> + use<'a>
         .filter(move |id| *id != member_id && view.status(*id).is_some() && is_running(view, *id) && !ring.differs(*id))
 }
 
-/// Whether a member of the shard has found room, and is not in sync yet.
+/// Whether a member of the shard is running but not in sync yet.
 fn is_syncing(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, member, .. } = *swap;
     let mut peers = member.shard.into_iter().flat_map(|shard| ring.members_of(shard));
     peers.any(|(id, _)| is_running(view, id) && !view.is_in_sync(ring, id))
 }
 
-/// The members whose votes count now.
+/// The voters that are running and responding.
 fn live_voters<'a>(swap: &Swap<'a>) -> impl Iterator<Item = MemberId> + use<'a> {
     let (Swap { view, ring, .. }, silent) = (*swap, swap.view.silent_voters(swap.ring));
     let heard = ring.voters.iter().filter(move |voter| !silent.contains(voter));
@@ -177,7 +178,7 @@ fn may_replace_in_place(swap: &Swap<'_>) -> bool {
     keeps_writing && helps && !reasons::is_drained_later(view, ring, member_id)
 }
 
-/// Whether the spare has had its chance to find room, on a new node or beside another copy.
+/// Whether the spare has had enough time to find room, on a new node or next to another copy.
 fn has_waited(swap: &Swap<'_>) -> bool {
     let Swap { view, ring, spare_id, .. } = *swap;
     match (shortage(view, spare_id), view.set(spare_id)) {
@@ -191,7 +192,7 @@ fn has_waited(swap: &Swap<'_>) -> bool {
     }
 }
 
-/// Names the deadline of a terminating member, and the field that lets a replacement finish.
+/// Reports when a terminating member will be killed, and suggests `onNoRoom: ReplaceInPlace` if that would help.
 fn report(swap: &Swap<'_>, draft: &mut Draft) {
     let Swap { view, member_id, member, .. } = *swap;
     if let Some(at) = view.pod(member_id).and_then(|pod| pod.killed_at) {

@@ -1,30 +1,31 @@
-//! Which member takes over from a primary that is to go, and when: one that clients have known for a while.
+//! Chooses the successor of a departing primary, and when it takes over: clients should have known it for a while.
 //!
-//! A client that learns of its new primary from a redirection alone may lose the connection soon after. go-redis (9.23)
-//! closes the connections of every node that its last topologies did not name, a minute after each, and sends again
-//! what was under way there.
+//! A client that learns of its new primary only from a redirection may lose the connection soon after. go-redis (9.23)
+//! closes the connections to every node that its recent topologies did not list, a minute after each reload, and
+//! resends the commands that were in flight.
 
 use ringmaster_ring::{MemberId, Ring, Shard, ShardId};
 
 use crate::plan::view::{View, replaced_by};
 use crate::plan::{reasons, tls};
 
-/// Clients that read the topology every 10 s, as the guide advises, know a member after this time. A whole minute would hold up each drain.
+/// Clients that refresh the topology every 10 s, as the guide advises, know a member after this time. A whole minute
+/// would delay every drain.
 const KNOWN_AFTER_S: i64 = 12;
-/// With cluster mode off, clients know only the Service, which leads to a ready pod after this time.
+/// With cluster mode off, clients know only the Service, which routes to a ready pod after this time.
 const IN_SERVICE_AFTER_S: i64 = 3;
-/// If a pod is killed sooner than this, there is no time for clients to learn of its successor.
+/// If a pod will be killed sooner than this, there is no time for clients to discover its successor.
 const HURRIES_BELOW_S: i64 = 60;
 
 #[derive(Debug)]
 pub(super) enum Successor {
     Takes(MemberId),
-    /// This member takes over once clients have had the time to hear of it.
+    /// This member takes over once clients have had time to discover it.
     BecomesKnown(MemberId),
 }
 
-/// The member that the primary of `shard` hands over to: a replica that stays or, if there is none, `spare`, which
-/// takes the place of the primary.
+/// Chooses the member that the primary of `shard` hands over to: a replica that is not being replaced or, if there is
+/// none, the primary's `spare`.
 pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard, spare: MemberId) -> Successor {
     let replicas = view.seats(ring, Some(id)).filter(|(member, _)| *member != shard.primary.member);
     let stays = replicas.filter(|(member, replica)| {
@@ -55,7 +56,7 @@ pub(super) fn of_primary(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shar
     Successor::BecomesKnown(next.unwrap_or(spare))
 }
 
-/// Whether clients have had the time to hear of a member, and can find it.
+/// Whether clients have had time to discover a member, and can resolve its name.
 pub(super) fn is_known(view: &View<'_>, member: MemberId) -> bool {
     let ready_since = view.pod(member).and_then(|pod| pod.ready_since);
     let is_quick = !view.spec.cluster_mode && view.ring.is_some_and(|ring| ring.settings.quick_linger);
@@ -63,7 +64,7 @@ pub(super) fn is_known(view: &View<'_>, member: MemberId) -> bool {
     ready_since.is_some_and(|since| view.seconds_since(since) >= known_after_s) && !tls::is_name_in_doubt(view, member)
 }
 
-/// Whether the process of the primary was asked to end and may be killed soon.
+/// Whether the primary is terminating and may be killed soon.
 fn hurries(view: &View<'_>, ring: &Ring, primary: MemberId) -> bool {
     let is_leaving = ring.members.get(&primary).is_some_and(|member| reasons::is_leaving(view, primary, member));
     let killed_at = view.pod(primary).and_then(|pod| pod.killed_at);

@@ -1,4 +1,4 @@
-//! One replacement under way: a spare that is to take the place of its member.
+//! Drives one replacement in progress: a member and the spare that will replace it.
 
 use ringmaster_ring::{Command, Member, MemberId, Ring, Shard, ShardChange, ShardId};
 
@@ -13,7 +13,7 @@ use crate::plan::{addresses, disks, pods, reasons};
 /// How long a full sync may make no progress before the primary that it replaces hands over early.
 const SYNC_BLOCKED_S: i64 = 10;
 
-/// Both the member and its spare are active.
+/// A member and its spare, both of which are active.
 #[derive(Clone, Copy)]
 pub(super) struct Swap<'a> {
     pub(super) view: &'a View<'a>,
@@ -32,7 +32,7 @@ impl<'a> Swap<'a> {
         })
     }
 
-    /// Plans the next step, and says what the replacement waits for.
+    /// Plans the next step, and returns what the replacement waits for.
     pub(super) fn step(&self, draft: &mut Draft) -> String {
         let Self { view, ring, member_id, member, spare_id, .. } = *self;
         let shard = ring.shard_of_member(member_id);
@@ -80,8 +80,8 @@ impl<'a> Swap<'a> {
         waiting_for(view, spare_id, spare)
     }
 
-    /// A script that never ends holds its keys, so the primary cannot send them to its spare. A handover discards the
-    /// script, and is due anyway. Returns what the replacement waits for.
+    /// A script that never ends keeps its keys locked, so the primary cannot send them to its spare. A handover
+    /// discards the script, and is due anyway. Returns what the replacement waits for.
     fn unblock_sync(&self, draft: &mut Draft) -> Option<String> {
         let Self { view, ring, member_id, spare_id, .. } = *self;
         let (id, shard) = ring.shard_of_member(member_id).filter(|(_, shard)| shard.primary.member == member_id)?;
@@ -104,7 +104,7 @@ impl<'a> Swap<'a> {
         self.ring.is_primary(self.spare_id)
     }
 
-    /// The member is the primary of `shard`, and its spare is in sync.
+    /// Hands over `shard`, whose primary is the member being replaced. The spare must be in sync.
     fn hand_over(&self, id: ShardId, shard: &Shard, draft: &mut Draft) -> String {
         let Self { view, ring, .. } = *self;
         if !view.is_serving(ring, id) {
@@ -119,7 +119,7 @@ impl<'a> Swap<'a> {
         self.hand_to(successor, (id, shard), draft)
     }
 
-    /// Has the primary of a shard hand over to a copy that is in sync.
+    /// Proposes a handover from the shard's primary to an in-sync copy. Returns what the replacement waits for.
     pub(super) fn hand_to(&self, successor: MemberId, (id, shard): (ShardId, &Shard), draft: &mut Draft) -> String {
         let Self { view, ring, .. } = *self;
         if shard.pending_from.is_some() || !view.is_serving(ring, id) {
@@ -143,7 +143,7 @@ impl<'a> Swap<'a> {
         format!("the handover of shard {id}")
     }
 
-    /// Retires the spare, or brings about that it can be retired.
+    /// Retires the spare or, if that is blocked, marks it as leaving so that it can be retired later.
     pub(super) fn cancel(&self, why: &str, draft: &mut Draft) -> String {
         let Self { view, ring, spare_id, spare, .. } = *self;
         let name = view.name(spare_id);
@@ -155,7 +155,7 @@ impl<'a> Swap<'a> {
                 format!("{name} to be removed: {why}")
             }
             Some(blocker) => {
-                // Its vote moves away from a member that leaves.
+                // Marking the spare as leaving makes the ring move its vote away.
                 if let Some(process) = holder(spare_id, spare).filter(|_| !spare.leaving) {
                     let command = Command::Leave(process);
                     draft.propose_on(spare.shard, command, format!("Removing the spare {name}: {why}."));

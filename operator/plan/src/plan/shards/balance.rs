@@ -1,12 +1,12 @@
-//! Which slots have to move so that the shards that stay have equal shares. No slot moves that need not, and each step takes whole runs of
-//! slots, so that there are few moves.
+//! Computes the slot migrations that give the remaining shards equal shares. No slot moves unnecessarily, and each
+//! migration takes a contiguous range, so that there are few migrations.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_ring::{Ring, ShardId, Slot, SlotMove, SlotRange};
 
-/// A move that is under way or should begin.
+/// A slot migration that is in progress or should start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::plan) struct Move {
     pub(in crate::plan) slots: SlotRange,
@@ -14,7 +14,7 @@ pub(in crate::plan) struct Move {
     pub(in crate::plan) to: ShardId,
 }
 
-/// What each shard has, and what it should have.
+/// The expected and desired number of slots of each shard.
 pub(super) struct Balance<'a> {
     ring: &'a Ring,
     shares: BTreeMap<ShardId, Share>,
@@ -22,7 +22,7 @@ pub(super) struct Balance<'a> {
 
 #[derive(Clone, Copy, Debug)]
 struct Share {
-    /// How many slots it owns once the moves under way are done.
+    /// How many slots the shard will own once the migrations in progress have finished.
     expected: i32,
     wanted: i32,
 }
@@ -34,7 +34,7 @@ impl Share {
 }
 
 impl<'a> Balance<'a> {
-    /// Shards that do not stay are to have none.
+    /// Computes the shares. Shards that are not in `staying` should end up with no slots.
     pub(super) fn of(ring: &'a Ring, staying: &BTreeSet<ShardId>) -> Self {
         let mut shares: BTreeMap<ShardId, Share> = BTreeMap::new();
         for (id, shard) in &ring.shards {
@@ -43,7 +43,8 @@ impl<'a> Balance<'a> {
             let taken: i32 = ring.moves.iter().filter(|moved| moved.to == *id).map(|moved| length(&moved.slots)).sum();
             shares.insert(*id, Share { expected: owned - sent + taken, wanted: 0 });
         }
-        // Where the slots do not divide, some get one more: those that have it, and then those that get slots anyway.
+        // If the slots do not divide evenly, some shards get one more: first those that already have it, then those
+        // that receive slots anyway.
         let even = SlotRange::split(u16::try_from(staying.len()).unwrap_or(u16::MAX));
         let least = even.last().map_or(0, length);
         let mut by_size: Vec<ShardId> = staying.iter().copied().collect();
@@ -59,7 +60,7 @@ impl<'a> Balance<'a> {
         Self { ring, shares }
     }
 
-    /// The moves under way that lead away from equal shares, because the number of shards has changed since.
+    /// The migrations in progress that worsen the balance, because the number of shards has changed since they started.
     pub(super) fn to_abort(&self) -> impl Iterator<Item = &'a SlotMove> {
         self.ring.moves.iter().filter(|moved| {
             let (Some(from), Some(to)) = (self.shares.get(&moved.from), self.shares.get(&moved.to)) else {
@@ -67,12 +68,14 @@ impl<'a> Balance<'a> {
             };
             let length = length(&moved.slots);
             let distance = from.excess().abs() + to.excess().abs();
-            // Between two shards that go the distance stays the same, but the slots would have to move again.
+            // Between two shards that are being removed the distance stays the same, but the slots would have to
+            // migrate again.
             to.wanted == 0 || distance > (from.excess() + length).abs() + (to.excess() - length).abs()
         })
     }
 
-    /// The moves that can begin now. Each shard sends in one move at a time, and takes in one.
+    /// The migrations that can start now. Each shard is the source of at most one migration at a time, and the target
+    /// of at most one.
     pub(super) fn next(&self) -> Vec<Move> {
         if self.to_abort().next().is_some() {
             return Vec::new();
@@ -87,19 +90,19 @@ impl<'a> Balance<'a> {
         pairs.filter_map(|((from, excess), (to, lack))| self.run(from, to, excess.min(-lack))).collect()
     }
 
-    /// The shards that are to get slots beyond those on their way, and how many.
+    /// The shards that still need slots after the migrations in progress, and how many.
     pub(super) fn lacks(&self) -> impl Iterator<Item = (ShardId, usize)> {
         let lacks = self.shares.iter().filter(|(_, share)| share.excess() < 0);
         lacks.map(|(id, share)| (*id, usize::try_from(-share.excess()).unwrap_or(0)))
     }
 
-    /// The shards that are to give slots away beyond those on their way, and how many.
+    /// The shards that still have too many slots after the migrations in progress, and how many.
     pub(super) fn givers(&self) -> impl Iterator<Item = (ShardId, usize)> {
         let givers = self.shares.iter().filter(|(_, share)| share.excess() > 0);
         givers.map(|(id, share)| (*id, usize::try_from(share.excess()).unwrap_or(0)))
     }
 
-    /// The last slots of the source's longest run that stays for now, at most so many.
+    /// A migration of up to `at_most` slots from the end of the source's longest range that is not already migrating.
     fn run(&self, from: ShardId, to: ShardId, at_most: i32) -> Option<Move> {
         let owned = &self.ring.shards.get(&from)?.slots;
         let moving: Vec<SlotRange> = self.ring.moves.iter().map(|moved| moved.slots).collect();
@@ -108,14 +111,14 @@ impl<'a> Balance<'a> {
     }
 }
 
-/// The last slots of the longest run, at most so many.
+/// Up to `at_most` slots from the end of the longest range.
 pub(super) fn last_of_longest(runs: Vec<SlotRange>, at_most: usize) -> Option<SlotRange> {
     let run = runs.into_iter().max_by_key(length)?;
     let count = u16::try_from(at_most.min(run.count())).ok()?.max(1);
     Some(SlotRange { first: Slot::new(run.last.number() + 1 - count)?, last: run.last })
 }
 
-/// The number of slots, with which a share may be exceeded or missed.
+/// The number of slots in a range, signed because it is used to compute excesses and deficits.
 fn length(range: &SlotRange) -> i32 {
     i32::try_from(range.count()).unwrap_or(i32::MAX)
 }
@@ -129,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// Shards that have so many slots, one after the other.
+    /// A ring whose shards own consecutive ranges of `counts` slots.
     fn ring(counts: &[u16]) -> Ring {
         let numbers = (0_u16..).zip(counts);
         let member = |shard: u16| FoundingMember {
@@ -165,7 +168,7 @@ mod tests {
 
     #[test]
     fn a_shard_that_has_its_share_gets_no_single_slot_more() {
-        // Of five shards one has a slot less than the others, whichever that is.
+        // One of five shards has one slot fewer than the others, and it does not matter which.
         let ring = ring(&[3_277, 3_277, 4_369, 2_185, 3_276]);
         let moves = Balance::of(&ring, &ring.shards.keys().copied().collect()).next();
         let found: Vec<_> = moves.iter().map(|moved| (moved.from, moved.to, moved.slots.count())).collect();

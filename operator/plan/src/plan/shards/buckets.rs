@@ -1,4 +1,4 @@
-//! Keeps a bucket on one shard out of migrations whose target has no room for its quota.
+//! Keeps a `OneShard` bucket out of slot migrations whose target has no room for its quota.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,8 @@ use super::balance::{Move, last_of_longest};
 use crate::Bytes;
 use crate::buckets::{reserved_bytes, room_for_quotas};
 
-/// The migration to start in place of `wanted`: itself, one of other slots, or that of a bucket to another shard.
+/// The migration to start instead of `wanted`: the same one, one with other slots, or one that moves the bucket's slot
+/// to a different shard.
 ///
 /// # Errors
 /// The name of a bucket that has to leave its shard, and fits in no other.
@@ -41,7 +42,7 @@ pub(super) fn fit<'r>(
     if let Some(slots) = others.and_then(|others| last_of_longest(others, wanted.slots.count())) {
         return Ok(Move { slots, ..wanted });
     }
-    // The shard that takes it has one slot too many then, and passes on another.
+    // The receiving shard then has one slot too many, and later passes on a different one.
     let targets = staying.iter().copied().filter(|shard| *shard != wanted.from && free(*shard) >= bytes);
     targets.max_by_key(|shard| free(*shard)).map(|to| Move { slots, to, ..wanted }).ok_or(name)
 }

@@ -1,6 +1,7 @@
-//! Whether the shards that get slots have room for what is in them.
+//! Estimates whether the target of a slot migration has room for the data.
 //!
-//! Members say how much they hold, and not in which slots: each slot of a shard counts for as much as the others.
+//! Members report their total memory use, not the use per slot, so all slots of a shard are assumed to be equally
+//! large.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,15 +15,16 @@ use crate::plan::disks;
 use crate::plan::view::View;
 use crate::{Bytes, Spec};
 
-/// The part of a full shard's memory that one move may fill. What arrives cannot be evicted before the move ends, so all of the target's own
-/// keys would go for a move that is as large as its memory, however much they are used.
+/// One migration may fill at most one in this many parts of a full shard's memory. Incoming data cannot be evicted
+/// until the migration ends, so a migration as large as the memory would evict all of the target's own keys, however
+/// hot.
 const PART_OF_FULL: u64 = 8;
-/// The part of its memory that a shard that evicts nothing keeps free of what moves to it: its clients' writes would be refused otherwise. Its
-/// members hold to it, too.
+/// A shard that evicts nothing keeps one in this many parts of its memory free of migrated data, so that it can still
+/// accept client writes. The members enforce the same limit.
 const KEPT_FREE: u64 = 16;
 
-/// What the shards hold, and how much each has room for. Those are missing whose primary has not said yet what it holds under the present
-/// ring.
+/// The memory use and capacity of each shard. A shard is missing until its primary has reported its usage under the
+/// current ring.
 pub(super) struct Room {
     shards: BTreeMap<ShardId, Contents>,
 }
@@ -42,7 +44,7 @@ struct Contents {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Evicts {
     Nothing,
-    /// Members do not say how much of their data that is, so only a move shows whether there is room.
+    /// Members do not report how much of their data has a TTL, so only a migration can show whether there is room.
     KeysThatExpire,
     AnyKey,
 }
@@ -70,12 +72,12 @@ impl Room {
         Self { shards: shards.collect() }
     }
 
-    /// Of the shards between which slots are to move, one that has not said what it holds.
+    /// The source or target of a migration that has not reported its usage, if any.
     pub(super) fn unknown(&self, moved: &Move) -> Option<ShardId> {
         [moved.from, moved.to].into_iter().find(|shard| !self.shards.contains_key(shard))
     }
 
-    /// The shard that lacks most for the slots that it is to get, if it would refuse writes for that.
+    /// The largest shortage among the shards that will receive slots and reject writes when full.
     pub(super) fn shortage(&self, balance: &Balance<'_>) -> Option<Shortage> {
         let short = balance.lacks().filter_map(|(shard, lacks)| {
             self.shards.get(&shard).filter(|target| target.evicts == Evicts::Nothing)?;
@@ -84,7 +86,8 @@ impl Room {
         short.max_by_key(|short| (short.expected.0 - short.room.0, Reverse(short.shard)))
     }
 
-    /// The bytes in so many of the fullest slots that are given away. Which slots a shard gets is decided only with each move.
+    /// An upper estimate of the bytes in `slots` migrating slots, taken from the fullest sources. Which slots a shard
+    /// gets is decided only when each migration starts.
     fn most_given_with(&self, balance: &Balance<'_>, mut slots: usize) -> u64 {
         let mut givers: Vec<(ShardId, usize)> = balance.givers().collect();
         givers.sort_by_key(|(giver, _)| Reverse(self.bytes_in(*giver, slots)));
@@ -96,8 +99,8 @@ impl Room {
         bytes
     }
 
-    /// What a shard lacks for so many bytes more, beside those of its own that it may be unable to evict.
-    /// `exhausts_tier` says that these bytes are known not to fit into its tier.
+    /// The shortage of a shard that receives `arriving` bytes, in addition to its own data that it may be unable to
+    /// evict. `exhausts_tier` means that these bytes are known not to fit into its tier.
     pub(super) fn shortage_for(&self, shard: ShardId, arriving: u64, exhausts_tier: bool) -> Option<Shortage> {
         let mut target = *self.shards.get(&shard)?;
         if exhausts_tier {
@@ -107,10 +110,10 @@ impl Room {
         target.shortage(shard, kept.saturating_add(arriving))
     }
 
-    /// The same for a move under way whose target is full.
+    /// The shortage of a migration in progress whose target is full.
     pub(super) fn shortage_of(&self, moved: &Move) -> Option<Shortage> {
         let target = self.shards.get(&moved.to).filter(|target| target.is_full())?;
-        // How much of the slots has arrived is counted already. At least one more is to come.
+        // The data that has arrived is already counted in `used`. Assume that at least one more slot is to come.
         target.shortage(moved.to, target.used.0.saturating_add(self.bytes_in(moved.from, 1).max(1)))
     }
 
@@ -121,14 +124,14 @@ impl Room {
             .is_some_and(|it| it.is_tier_exhausted && it.evicts == Evicts::Nothing && it.used > it.max)
     }
 
-    /// Whether keys are evicted for a move.
+    /// Whether the target must evict keys to make room for a migration.
     pub(super) fn evicts_for(&self, moved: &Move) -> bool {
         let arriving = self.bytes_in(moved.from, moved.slots.count());
         let is_full = |target: &Contents| target.used.0.saturating_add(arriving) > target.max.0;
         self.shards.get(&moved.to).is_some_and(|target| target.evicts != Evicts::Nothing && is_full(target))
     }
 
-    /// As many slots of a move as the target should take at a time.
+    /// Limits a migration to as many slots as its target should receive at a time.
     pub(super) fn part(&self, moved: Move) -> Move {
         let Some(target) = self.shards.get(&moved.to).filter(|_| self.evicts_for(&moved)) else { return moved };
         let (count, of_one) = (moved.slots.count(), self.bytes_in(moved.from, 1).max(1));
@@ -149,7 +152,7 @@ impl Room {
     }
 }
 
-/// How much a shard may hold after a move where nothing is evicted.
+/// How much a shard that evicts nothing may hold after a migration.
 pub(super) const fn room_without_eviction(max: Bytes) -> Bytes {
     Bytes(max.0 - max.0 / KEPT_FREE)
 }
@@ -170,24 +173,25 @@ impl Contents {
         })
     }
 
-    /// Whether it may have stopped taking slots in.
+    /// Whether the shard is so full that it may have stopped accepting migrated data.
     fn is_full(&self) -> bool {
         match self.evicts {
             Evicts::Nothing => self.used >= self.room(),
             Evicts::KeysThatExpire => self.used > self.max,
-            // What has arrived cannot be evicted, and may alone be too much. Its members stop at a sixteenth more than they may hold.
+            // Incoming data cannot be evicted, and may be too much by itself. The members stop accepting it at a
+            // sixteenth above their limit.
             Evicts::AnyKey => self.used.0 > self.max.0.saturating_add(self.max.0 / KEPT_FREE / 2),
         }
     }
 
     fn of(view: &View<'_>, ring: &Ring, id: ShardId, shard: &Shard) -> Option<Self> {
-        // Under an older ring it held other slots.
+        // A report from an older ring epoch may cover different slots.
         let status = view.status(shard.primary.member).filter(|status| status.ring_epoch >= Some(ring.epoch))?;
-        // Each of its members has to hold everything. Some may not have been replaced yet since the specification has changed.
+        // Every member must hold all of the shard's data, and some may still have an older spec.
         let outdated = ring.members_of(id).filter(|(_, member)| view.is_outdated(member));
         let former: Vec<Spec> = outdated.filter_map(|(id, member)| view.made_from(id, &member.template)).collect();
         let made_from = || former.iter().chain([view.spec]);
-        // A tier counts as far as the primary has one, and has values that can move there.
+        // Count the tier only if the primary has one, and only as far as it has values that can move there.
         let (tier_size, tier_used, is_tier_exhausted) =
             disks::tier(status).map_or((0, 0, false), |tier| (tier.size_bytes, tier.used_bytes, tier.is_exhausted));
         let max_with = |tier_bytes: u64| {

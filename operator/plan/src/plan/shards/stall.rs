@@ -1,7 +1,8 @@
-//! Moves that stand still because their target is full: more was written meanwhile, their slots hold more than others, or too few keys expire.
+//! Handles slot migrations that stall because their target is full: more was written meanwhile, their slots are larger
+//! than average, or too few keys have a TTL.
 //!
-//! Such a move is given up, so that the target drops what has arrived and has room for its clients again. What was measured is remembered in
-//! the status: the estimate that let the move begin would let it begin again at once.
+//! A stalled migration is aborted, so that the target drops the incoming data and has room for its clients again. The
+//! measured size is stored in the status, because the original estimate would restart the migration immediately.
 
 use ringmaster_ring::{Command, Ring, ShardId, Slot};
 
@@ -12,10 +13,12 @@ use crate::plan::draft::Draft;
 use crate::plan::status::{moves, whole_seconds};
 use crate::plan::view::View;
 
-/// For so long nothing has to arrive at a full target. Its evictor may be late, or keys may be about to be freed.
+/// How long a migration to a full target may make no progress. The target's eviction may lag, or keys may be about to
+/// be freed.
 const GIVEN_UP_AFTER_S: i64 = 10;
 
-/// Gives up the moves that have stood still for long enough. Returns the first shortage that keeps moves from beginning.
+/// Aborts the migrations that have stalled for too long. Returns the first shortage that keeps new migrations from
+/// starting.
 pub(super) fn follow(
     view: &View<'_>,
     ring: &Ring,
@@ -33,8 +36,9 @@ pub(super) fn follow(
             continue;
         };
         let mut stall = measure(view, ring, room, moved, former);
-        // Where any key is evicted, `memory.max` may have been lowered in mid move, and the source has evicted as much. So the first
-        // stall leaves no figure, which is 0, and the move begins again. Later stalls leave one.
+        // With an `allkeys` policy, `memory.max` may have been lowered during the migration, and the source has then
+        // evicted as much. The first stall therefore records a size of 0, so that the migration is retried. Later
+        // stalls record the measured size.
         if shortage.evicts == Evicts::AnyKey && former.is_none_or(|former| !former.given_up && former.needed_bytes == 0)
         {
             stall.needed_bytes = 0;
@@ -49,7 +53,7 @@ pub(super) fn follow(
             );
             draft.propose_on_both(from, to, Command::AbortMove { slots }, why);
         }
-        // A shard that evicts is beyond its limit for moments while all goes well.
+        // A shard that evicts keys briefly exceeds its limit even in normal operation.
         if is_over || shortage.evicts == Evicts::Nothing {
             shortages.push(shortage);
         }
@@ -62,11 +66,13 @@ pub(super) fn follow(
     shortages.into_iter().next()
 }
 
-/// The report stays as it is while nothing arrives: a status that changes with each write would be written all the time.
+/// Builds the report for a stalled migration. It stays unchanged while no data arrives, or the status would be
+/// rewritten after every client write.
 fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Option<&StallReport>) -> StallReport {
     let (arrived, total) = moves::progress(view, ring, moved).map_or((0, 0), |it| (it.bytes_done, it.bytes_total));
     let at_least = match former {
-        // The last figure was too low, since the move began again by it: data take less on their way than in memory.
+        // The last estimate was too low, because the migration was retried with it and stalled again. Data is smaller
+        // in transit than in memory.
         Some(former) if former.given_up => former.needed_bytes.saturating_add(former.needed_bytes / 2),
         Some(former) if former.arrived_bytes == signed(arrived) => {
             return StallReport { since: whole_seconds(former.since.0.min(view.now)), ..former.clone() };
@@ -88,7 +94,8 @@ fn measure(view: &View<'_>, ring: &Ring, room: &Room, moved: &Move, former: Opti
     }
 }
 
-/// What the target lacks for a move that was given up. Whatever was deleted at the source since may have been in its slots.
+/// The target's current shortage for an aborted migration. Any data deleted at the source since then is assumed to have
+/// been in the migration's slots.
 fn shortage_now(room: &Room, stall: &StallReport) -> Option<Shortage> {
     let (from, to) = (shard(stall.from)?, shard(stall.to)?);
     let freed = room.used(from).map_or(0, |used| stall.source_bytes.saturating_sub(signed(used)).max(0));
@@ -102,7 +109,7 @@ fn is_open(ring: &Ring, stall: &StallReport) -> bool {
     slot.zip(source).is_some_and(|(slot, source)| source.slots.iter().any(|range| range.contains(slot)))
 }
 
-/// A move that begins again ends with the same slot, and may be shorter.
+/// Whether a report belongs to this migration. A retried migration ends with the same slot, but may be shorter.
 fn is_about(stall: &StallReport, moved: &Move) -> bool {
     stall.to == i32::from(moved.to.0) && stall.last_slot == i32::from(moved.slots.last.number())
 }

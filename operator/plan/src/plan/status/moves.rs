@@ -1,4 +1,4 @@
-//! How far slots have come that move from one shard to another.
+//! Reports the progress of slot migrations.
 
 use ringmaster_ring::{Ring, SlotMove, SyncProgress};
 
@@ -7,7 +7,7 @@ use crate::crd::MoveReport;
 use crate::plan::shards::Move;
 use crate::plan::view::View;
 
-/// Steps in which progress is told: a status that changes with each MiB would be written all the time.
+/// The granularity of the reported progress. A status that changed with each MiB would be rewritten constantly.
 const PERCENT_STEP: u64 = 10;
 
 pub(super) fn report(view: &View<'_>, ring: &Ring) -> Vec<MoveReport> {
@@ -15,7 +15,7 @@ pub(super) fn report(view: &View<'_>, ring: &Ring) -> Vec<MoveReport> {
     moves.map(|moved| of_move(view, ring, &moved)).collect()
 }
 
-/// What the target's primary says of a move.
+/// The progress of a migration, as reported by the target's primary.
 pub(in crate::plan) fn progress(view: &View<'_>, ring: &Ring, moved: &Move) -> Option<SyncProgress> {
     let target = ring.shards.get(&moved.to).and_then(|shard| view.status(shard.primary.member));
     let import = target.and_then(|status| status.imports.iter().find(|import| import.slots == moved.slots));
@@ -33,7 +33,8 @@ pub(in crate::plan) fn of_move(view: &View<'_>, ring: &Ring, moved: &Move) -> Mo
     }
 }
 
-/// What was sent may be more than was estimated at the beginning. The last step is the commit of the ring.
+/// The percentage transferred, capped below 100: more may be sent than was first estimated, and the last step is the
+/// ring's commit.
 fn percent(progress: SyncProgress) -> i32 {
     let SyncProgress { bytes_done, bytes_total, bytes_per_second: _ } = progress;
     let percent = bytes_done.saturating_mul(100) / bytes_total.max(1) / PERCENT_STEP * PERCENT_STEP;

@@ -1,19 +1,20 @@
-//! Compares what a canary did as primary with what the primary of the same shard did before it.
+//! Compares a canary's error rate, latency and throughput as primary with those of the shard's previous primary.
 
 use ringmaster_ring::{CommandWork, LOG_TIME_DOUBLING, Work};
 
-/// Fewer commands than these say nothing.
+/// The minimum number of commands for a meaningful comparison.
 pub(super) const COMMANDS_MIN: u64 = 1_000;
-/// The time of a command is known once so many of its executions were timed.
+/// The number of timed executions that a command needs before its latency is compared.
 const TIMED_MIN: u64 = 8;
-/// A canary fails if it answers more than this share with errors, and so many times the share of the primary before it.
+/// A canary fails if its error rate exceeds this share, and is also `FAILED_TIMES_MAX` times that of the previous
+/// primary.
 const FAILED_SHARE_MAX: f64 = 0.01;
 const FAILED_TIMES_MAX: f64 = 10.0;
 const SLOWDOWN_MAX: f64 = 3.0;
-/// A canary fails if it answers less than this share of the commands a second of the primary before it.
+/// A canary fails if its throughput is below this share of the previous primary's.
 const RATE_SHARE_MIN: f64 = 0.05;
 
-/// Each with the end of a sentence about the canary.
+/// The result of a comparison. Each variant holds the end of a message about the canary.
 #[derive(Debug)]
 pub(super) enum Comparison {
     Failing(String),
@@ -46,7 +47,8 @@ pub(super) fn compare(baseline: &Work, canary: &Work) -> Comparison {
     }
 }
 
-/// The end of a sentence about a canary that serves hardly anybody. Each side comes with the seconds for which it was measured.
+/// Returns the end of a message if the canary's throughput has collapsed. Each argument pairs the counters with the
+/// seconds that they cover.
 pub(super) fn collapse((baseline, baseline_s): (&Work, i64), (canary, canary_s): (&Work, i64)) -> Option<String> {
     let (count, before) = (commands(canary), commands(baseline));
     let is_fewer = (count as f64 * baseline_s as f64) < before as f64 * canary_s as f64 * RATE_SHARE_MIN;
@@ -57,7 +59,7 @@ pub(super) fn collapse((baseline, baseline_s): (&Work, i64), (canary, canary_s):
     })
 }
 
-/// What a process has done since it had done `start`, or since its counters were reset.
+/// The counters' increase since `start`, or since they were reset.
 pub(super) fn since(start: &Work, now: &Work) -> Work {
     let added = |(name, work): (&String, &CommandWork)| {
         Some((name.clone(), work.since(start.get(name).copied().unwrap_or_default())?))
@@ -75,8 +77,8 @@ fn failed_share(work: &Work) -> f64 {
     work.values().map(|work| work.failed as f64).sum::<f64>() / commands(work) as f64
 }
 
-/// How many times as long the canary takes, as the geometric mean over its requests. Each command is compared with itself, so that another
-/// mix of commands changes nothing.
+/// The canary's latency relative to the baseline, as the geometric mean over its requests. Each command is compared
+/// with the same command, so that a different command mix has no effect.
 fn slowdown(baseline: &Work, canary: &Work) -> Option<f64> {
     let mean = |work: &CommandWork| (work.timed >= TIMED_MIN).then(|| work.log_time as f64 / work.timed as f64);
     let (mut count, mut sum) = (0.0, 0.0);

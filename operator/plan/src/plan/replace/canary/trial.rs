@@ -1,7 +1,7 @@
-//! Judges a canary. In: what the last status said of it, and what is observed now. Out: what the next status says.
+//! Judges a canary. In: its report in the last status, and the observed state. Out: its report for the next status.
 //!
-//! The canary follows the primary of its shard while that is measured, and then serves the same clients itself. A fault that a busy machine
-//! or the clients may have caused has to come again before it aborts the roll.
+//! The canary first replicates while its shard's primary is measured as a baseline, and then serves the same clients
+//! itself. A fault that a busy machine or the clients may have caused must recur before it aborts the rolling update.
 
 use ringmaster_ring::{Holder, MemberId, Shard, ShardId, Work};
 use serde::{Deserialize, Serialize};
@@ -12,15 +12,15 @@ use crate::plan::replace::swap::Swap;
 use crate::plan::status::whole_seconds;
 use crate::plan::{image, reasons};
 
-/// For so long a canary may fail to start, or to receive anything. Kubernetes has tried to pull an image four times by then, and has
-/// noticed a lost node.
+/// How long a canary may fail to start, or to receive any data. By then Kubernetes has tried to pull an image four
+/// times, and has noticed a lost node.
 const FAULT_S: i64 = 90;
-/// No primary is judged by a shorter time, unless `canarySeconds` is shorter.
+/// The minimum time for which a primary is measured, unless `canarySeconds` is shorter.
 const MEASURED_S_MIN: i64 = 15;
 const DROPOUTS_MAX: u32 = 3;
 const DOUBTS_MAX: u32 = 2;
 
-/// Its name is the reason in the status.
+/// The variant names appear as reasons in the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     DoesNotStart,
@@ -34,11 +34,11 @@ enum Fault {
 /// What [`CanaryReport::counters`] holds.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Counters {
-    /// The primary that is being measured, and what it had done when that began.
+    /// The primary that is being measured, and its counters when the measurement began.
     start: Option<(Holder, Work)>,
-    /// What the primary did while the canary followed it.
+    /// The work that the previous primary did while the canary was a replica.
     baseline: Work,
-    /// In how many seconds it did that.
+    /// The seconds that the baseline covers.
     #[serde(default)]
     baseline_s: i64,
 }
@@ -54,14 +54,14 @@ struct Trial<'a> {
 pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: Option<&CanaryReport>) -> CanaryReport {
     let Swap { view, ring, spare_id, spare, .. } = *swap;
     let crashed = crashed_copy(swap, before).map(|copy| view.name(copy));
-    // An abort that still counts does not come here.
+    // Start afresh after an aborted trial. If the abort still applied, this function would not be called.
     let before = before.filter(|before| before.phase != CanaryPhase::Aborted).cloned().unwrap_or_default();
     let report = CanaryReport {
         member: view.name(spare_id),
         image: view.spec.image.clone(),
         template: spare.template.clone(),
         seconds: view.spec.canary_s,
-        // Another operator may have written it, by a clock that is ahead.
+        // Another operator may have written this time with a clock that is ahead.
         since: before.since.map(|since| whole_seconds(since.0.min(view.now))),
         ..before
     };
@@ -92,7 +92,8 @@ pub(super) fn advance(swap: &Swap<'_>, (id, shard): (ShardId, &Shard), before: O
     CanaryReport { counters: counters.unwrap_or_default(), ..trial.report }
 }
 
-/// A copy of the former image that keeps crashing since the canary has served. All were in sync before, so its stream may be the cause.
+/// A copy with the old image that has been crash-looping since the canary served as primary. All copies were in sync
+/// before, so the canary's replication stream may be the cause.
 pub(super) fn crashed_copy(swap: &Swap<'_>, report: Option<&CanaryReport>) -> Option<MemberId> {
     let has_served = report.is_some_and(|report| match report.phase {
         CanaryPhase::Starting | CanaryPhase::Following => report.doubts > 0,
@@ -144,7 +145,8 @@ impl Trial<'_> {
         }
     }
 
-    /// What keeps the canary from getting in sync, if its image may be the cause. A want of nodes and a long sync are no fault.
+    /// The fault that keeps the canary from getting in sync, if its image may be the cause. A lack of nodes or a long
+    /// sync is not a fault.
     fn fault(&self) -> Option<(Fault, String)> {
         let Swap { view, ring, spare_id, spare, .. } = *self.swap;
         if let Some(problem) = image::problem(view, spare_id) {
@@ -165,7 +167,8 @@ impl Trial<'_> {
         if copies_behind(self.swap).next().is_some() {
             return;
         }
-        // After a doubt the canary has followed for long enough. Only a new baseline is wanted, with room for commands that are too rare to count.
+        // After a failed comparison, the canary has already replicated for long enough. Only a new baseline is needed,
+        // with a margin for commands that are too rare to count.
         let is_enough = self.report.doubts > 0 && comparison::commands(&work) >= 4 * COMMANDS_MIN;
         if self.has_lasted(self.report.seconds.into()) || is_enough && self.has_lasted(MEASURED_S_MIN) {
             let baseline_s = self.lasted_s().unwrap_or(0);
@@ -181,7 +184,7 @@ impl Trial<'_> {
             }
             return;
         }
-        // A canary may lose the shard before it is ever seen to serve.
+        // Start the timer now, because the canary may lose the shard before any plan sees it serving.
         self.report.since.get_or_insert(whole_seconds(self.swap.view.now));
         let Some(work) = self.measure() else { return };
         if let Some(copy) = copies_behind(self.swap).next() {
@@ -191,7 +194,8 @@ impl Trial<'_> {
         if !is_over && !self.has_lasted(MEASURED_S_MIN) {
             return;
         }
-        // Clients that come in bursts get the whole time before their silence aborts a roll.
+        // Traffic may be bursty, so a drop in throughput aborts the rolling update only after the full measurement
+        // time.
         let (before, now) =
             ((&self.counters.baseline, self.counters.baseline_s), (&work, self.lasted_s().unwrap_or(0)));
         if let Some(what) = comparison::collapse(before, now).filter(|_| is_over || self.report.doubts == 0) {
@@ -209,7 +213,8 @@ impl Trial<'_> {
         }
     }
 
-    /// A copy does not follow the canary. If none does, nobody can take the shard back for a second try.
+    /// Handles a copy that fails to replicate from the canary. If no copy is in sync, none can take the shard back for
+    /// a second attempt.
     fn miss(&mut self, copy: MemberId) {
         let Swap { view, ring, .. } = *self.swap;
         if view.stands_on_lost_node(copy) {
@@ -223,7 +228,8 @@ impl Trial<'_> {
         self.begin(CanaryPhase::Aborted);
     }
 
-    /// What the primary has done in this phase; none while it does not serve. The phase begins anew with another primary.
+    /// The primary's work during this phase, or `None` while it does not serve. The phase restarts when the primary
+    /// changes.
     fn measure(&mut self) -> Option<Work> {
         let (Swap { view, ring, .. }, primary) = (*self.swap, self.shard.primary);
         let serves = self.shard.pending_from.is_none() && view.is_serving(ring, self.id);
