@@ -1,4 +1,4 @@
-//! Executes one request of a session, and holds its reply until that may leave.
+//! Executes a client's requests, and holds each reply until it is safe to send.
 
 pub(crate) mod blocked;
 pub(crate) mod counting;

@@ -1,7 +1,7 @@
-//! The server: clients' connections, and the threads that execute their commands where they arrive.
+//! The server: client connections, and the threads that serve them. A command runs on the thread that received it.
 //!
-//! In: bytes of clients, and the gate and the ring, which the cluster publishes. Out: calls of the engine, and replies,
-//! each held back until the gate lets it go. A layer imports only those below it, which `ci/tidy` checks:
+//! The server takes requests from clients, and the gate and the ring from the cluster layer. It calls the engine, and
+//! holds each reply until the gate approves it. Each layer imports only those below it, which `ci/tidy` checks:
 //!
 //! ```text
 //! frontend   ports and connections
@@ -12,8 +12,8 @@
 //! net        sockets, buffers, framing
 //! ```
 //!
-//! Serving threads never wait for each other or for a control thread. A request that cannot be executed now is parked
-//! in its connection, without an error, for as long as its client waits.
+//! Serving threads never wait for each other or for a control thread. A request that cannot be executed yet is parked
+//! in its connection, without an error, for as long as the client is willing to wait.
 
 mod commands;
 mod frontend;

@@ -1,4 +1,4 @@
-//! Where a request is executed. This layer decides, and touches no socket.
+//! Decides where a request is executed. This layer does no I/O.
 
 mod decision;
 pub(crate) mod redirect_loop;
@@ -19,8 +19,9 @@ pub(crate) fn is_primary(thread: &Thread, topology: &Topology) -> bool {
 /// The keys of one request are in different slots.
 pub(crate) struct CrossSlot;
 
-/// The one slot of a request's keys. `None` if there are no keys, if slots do not matter, and if the keys cannot be found: the engine then
-/// says why. In a bucket on one shard, commands on all keys and scripts without keys have the bucket's slot.
+/// The slot of a request's keys. `None` if there are no keys, if cluster mode is off, or if the arguments are invalid,
+/// which the engine then reports. In a single-shard bucket, commands on all keys and scripts without keys use the
+/// bucket's slot.
 pub(crate) fn slot_of(
     db: Database,
     spec: &CommandSpec,

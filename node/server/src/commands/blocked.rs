@@ -1,7 +1,8 @@
-//! A request that waits for data, from the side of its connection: when it began, how it ends.
+//! Blocking commands such as BLPOP, as their connection sees them: how a wait for data starts and ends.
 //!
-//! Owns the waiter in the engine for as long as the wait lasts ([`Blocked`]). A wait ends by being served, at its time, by CLIENT UNBLOCK,
-//! or at the loss of the role; in the last three cases nothing was executed, so the request can still be executed or redirected.
+//! [`BlockedRequest`] owns the engine's waiter for the duration of the wait. A wait ends when data arrives, at its
+//! timeout, by CLIENT UNBLOCK, or when this member stops being the primary. In the last three cases nothing was
+//! executed, so the request can still be executed or redirected.
 
 use std::sync::Arc;
 
@@ -19,42 +20,43 @@ use crate::state::unblock::Wish;
 
 pub(crate) const UNBLOCKED_BY_CLIENT: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
-/// What each argument of a request that waits takes besides its bytes, about: it may be a key with a queue.
+/// Approximate overhead for each argument of a blocked request, which may be a key with a queue of waiters.
 const QUEUED_BYTES: usize = 160;
 
-/// A wait, withdrawn when it is dropped.
+/// A request that is waiting for data. Dropping it removes its waiter from the engine.
 #[derive(Debug)]
 pub(crate) struct Blocked {
     shared: Arc<Shared>,
     client: Arc<Client>,
     waiter: Arc<Waiter>,
-    /// Taken before it began to wait.
+    /// The gate's ticket, taken before the wait began.
     pub(crate) ticket: Ticket,
     slot: Option<Slot>,
-    /// Whether the waiter asks for something else than the request, as it was sent, would by now: `$` is the end of a stream as it was.
+    /// Whether the waiter's arguments differ from those that the client sent: `$` has been replaced by the ID at which
+    /// the stream ended when the wait began.
     is_resolved: bool,
     held_bytes: usize,
-    /// None if it waits for ever.
+    /// `None` if the request has no timeout.
     pub(crate) deadline: Option<Mono>,
 }
 
-/// How a wait stands.
+/// The status of a blocked request.
 #[derive(Debug)]
 pub(crate) enum Standing {
     Waits,
     Served(Served),
-    /// Its time is over, or CLIENT UNBLOCK said so: what the request replies without waiting is its reply.
+    /// The timeout expired, or CLIENT UNBLOCK … TIMEOUT was called. The request gets its non-blocking reply.
     TimeOver,
     /// CLIENT UNBLOCK … ERROR.
     Unblocked,
-    /// Another member serves its keys.
+    /// Another member now serves the request's keys.
     Elsewhere,
-    /// The data was exchanged for other data: whatever it waited for is to be looked for again.
-    /// Or the user has lost the right to the request, which is then refused as a new one would be.
+    /// The request must be dispatched again. Either this member's data was replaced, or the user has lost permission
+    /// for the request, which is then refused like a new one.
     Again,
 }
 
-/// Executes a command that may wait.
+/// Executes a command that may block.
 pub(crate) fn execute(
     thread: &Thread,
     session: &mut Session,
@@ -66,7 +68,7 @@ pub(crate) fn execute(
 ) -> RequestOutcome {
     let shared = &thread.shared;
     let client = Arc::clone(&session.client);
-    // Before the role is asked for: from here on its loss is heard of.
+    // Subscribe to role changes before reading the role, so that no loss of the role is missed.
     client.listen_to_role();
     let ticket = shared.gate.ticket(access);
     let (protocol, db) = (reply.protocol(), session.db);
@@ -110,7 +112,7 @@ pub(crate) fn execute(
 }
 
 impl Blocked {
-    /// Looks at everything that can end a wait. Whatever ends it but being served, it is withdrawn then.
+    /// Checks every condition that can end the wait. If the wait ends without data, the waiter is withdrawn.
     pub(crate) fn look(&self, now: Mono) -> Standing {
         if let Some(served) = self.waiter.take() {
             return Standing::Served(served);
@@ -127,32 +129,33 @@ impl Blocked {
             None if self.deadline.is_some_and(|deadline| now >= deadline) => Standing::TimeOver,
             None => return Standing::Waits,
         };
-        // It may have been served up to now.
+        // Data may have arrived just before the waiter is withdrawn.
         match self.shared.engine.withdraw(&self.waiter) {
             Some(served) => Standing::Served(served),
             None => standing,
         }
     }
 
-    /// Whether the keys have gone to another shard.
+    /// Whether the request's slot has migrated to another shard.
     fn has_moved(&self) -> bool {
         self.slot.is_some_and(|slot| self.shared.engine.slots().of(slot) == SlotState::Elsewhere)
     }
 
-    /// The request to be executed in place of the one that was sent, if that would miss what came meanwhile.
+    /// The request with `$` replaced by stream IDs, if it had any `$`. Executing the original again would miss entries
+    /// that were added during the wait.
     pub(crate) fn resolved(&self) -> Option<Requests> {
         let mut request = Requests::default();
         request.add(&self.waiter.args());
         self.is_resolved.then_some(request)
     }
 
-    /// What is held for it beside the client's buffers: its arguments twice, and queues.
+    /// Memory used in addition to the client's buffers: two copies of the arguments, and the wait queues.
     pub(crate) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
-    /// The reply where another member serves the keys: cluster clients are sent there, since nothing was executed. Requests that this member forwards
-    /// are to be looked at again.
+    /// Handles a request whose keys another member now serves. Nothing was executed, so a cluster client can be
+    /// redirected. A request that this member would forward has to be dispatched again.
     pub(crate) fn redirect(&self, thread: &Thread, session: &Session, reply: &mut ReplyBuf) -> RequestOutcome {
         self.slot.map_or(RequestOutcome::Parked, |slot| dispatch::send_to_primary(thread, session, slot, reply))
     }
@@ -161,7 +164,7 @@ impl Blocked {
 impl Drop for Blocked {
     fn drop(&mut self) {
         self.client.block.end();
-        // Whoever drops it has taken what it was served with, or is gone.
+        // Any result can be discarded: the connection has either taken it already or closed.
         drop(self.shared.engine.withdraw(&self.waiter));
     }
 }

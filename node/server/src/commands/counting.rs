@@ -1,7 +1,7 @@
-//! When a command counts in the statistics.
+//! Counts commands for the statistics.
 //!
-//! It counts once, at the member that executes or refuses it. A member that forwards it does not count it, nor does an
-//! attempt that is discarded. The commands of transactions and scripts count like any other, but are not timed.
+//! A command is counted once, by the member that executes or refuses it. Forwarding it does not count, nor does a
+//! discarded attempt. Commands inside transactions and scripts are counted like any other, but are not timed.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::state::acl::CommandId;
 use crate::state::thread::Thread;
 use crate::state::traffic::Execution;
 
-/// What dispatch has done with a request that was neither refused nor parked.
+/// The result of dispatching a request that was neither refused nor parked.
 pub(crate) struct Dispatched<'a> {
     pub(crate) id: CommandId,
     pub(crate) spec: &'static CommandSpec,
@@ -21,7 +21,7 @@ pub(crate) struct Dispatched<'a> {
     pub(crate) outcome: &'a RequestOutcome,
     pub(crate) replied: &'a [u8],
     pub(crate) lookups: Lookups,
-    /// `None` if it was not timed.
+    /// `None` if the command was not timed.
     pub(crate) took: Option<Duration>,
     /// Whether traffic is being counted by slot or by key.
     pub(crate) is_observed: bool,
@@ -60,7 +60,7 @@ impl Dispatched<'_> {
             (RequestOutcome::Gated { .. }, _) => true,
             (RequestOutcome::Forward(_) | RequestOutcome::Asked(_), _) => false,
             (RequestOutcome::Last, _) => self.replied != MOVED_ON,
-            // The primary gets this MULTI with the rest of the transaction.
+            // The primary receives this MULTI with the rest of the transaction, and counts it.
             (_, Handler::Session(SessionCommand::Multi)) => !session.at_proxy_port,
             _ => !is_between_members(self.spec, self.args),
         }
@@ -88,7 +88,7 @@ pub(crate) fn count_refusal(thread: &Thread, id: CommandId, error: &[u8]) {
     }
 }
 
-/// A blocking command was counted when it began to wait. This adds its failure, if its reply is an error.
+/// Counts the failure of a blocking command, if its reply is an error. The call was counted when it blocked.
 pub(crate) fn count_end_of_wait(thread: &Thread, session: &Session, reply: &[u8]) {
     let Some(error) = error_in(reply) else { return };
     count_error(thread, error);
@@ -124,7 +124,8 @@ impl NestedCalls {
     }
 }
 
-/// What a script has called. It counts when the script ends, because a script may be abandoned and run again.
+/// The commands that a script has called. They are counted when the script ends, because a script may be abandoned and
+/// run again.
 #[derive(Default)]
 pub(crate) struct ScriptCalls {
     commands: Vec<NestedCalls>,
@@ -134,7 +135,7 @@ pub(crate) struct ScriptCalls {
 }
 
 impl ScriptCalls {
-    /// Notes a call, whose reply begins at `mark`.
+    /// Records a call, whose reply begins at offset `mark`.
     pub(crate) fn note(&mut self, thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf, mark: usize) {
         const ERROR_BYTES_MAX: usize = 64;
         self.lookups = self.lookups.plus(reply.take_lookups());

@@ -1,4 +1,4 @@
-//! When a session's connection is pinned to a primary for some requests, and how it comes back.
+//! Decides when a member temporarily forwards a client's requests to a primary, and restores the session afterwards.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use crate::state::handovers::{lasts_for, note_ring};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-/// Whether the primary of a slot is to execute a request of a client that is connected here, by way of this member.
+/// Whether this member should forward a request to the primary of `slot` after a handover, instead of redirecting.
 pub(crate) fn makes_detour(thread: &Thread, session: &Session, topology: &Topology, slot: Slot) -> bool {
     let (shared, now) = (&thread.shared, boot_now());
     let handovers = &shared.handovers;
@@ -23,7 +23,8 @@ pub(crate) fn makes_detour(thread: &Thread, session: &Session, topology: &Topolo
         let has_failed = session.detoured.failed.is_some_and(|failed| failed >= at);
         !has_failed && now.since(at) < lasts_for(session.client.id)
     };
-    // Without the members' secret the next primary could not know who the client is. And each detour takes the place of a client.
+    // The new primary needs the members' secret to verify the client's identity. Each forwarding connection also counts
+    // against the client limit.
     let is_possible = || {
         let taken = shared.registry.count().saturating_add(handovers.under_way.load(Ordering::Relaxed));
         shared.secrets.get().is_some() && session.may_be_lent() && taken < thread.limits().connections_max
@@ -31,7 +32,7 @@ pub(crate) fn makes_detour(thread: &Thread, session: &Session, topology: &Topolo
     handovers.left(slot).is_some_and(is_due) && is_possible()
 }
 
-/// The slot that leads a request without keys to the next primary, if that is to execute it by way of this member.
+/// If a request without keys should be forwarded after a handover, returns a slot that identifies the new primary.
 pub(crate) fn detour_without_keys(thread: &Thread, session: &Session) -> Option<Slot> {
     let topology = thread.rings.newest()?;
     note_ring(thread, &topology);
@@ -39,16 +40,16 @@ pub(crate) fn detour_without_keys(thread: &Thread, session: &Session) -> Option<
 }
 
 impl Session {
-    /// Prepares to forward the present request over a connection of its own. `is_watch`: that request is WATCH.
+    /// Prepares to forward the current request over a dedicated connection. `is_watch` says whether it is WATCH.
     pub(crate) fn detour(&self, thread: &Rc<Thread>, slot: Slot, is_watch: bool) -> Detour {
-        // While requests are queued, the present one is EXEC.
+        // Inside MULTI, the only request that is forwarded is EXEC.
         Detour::new(thread, &self.client, &self.detoured, (self.db, slot), is_watch || self.is_queueing())
     }
 
-    /// Takes the connection back after a detour.
+    /// Updates the session after temporary forwarding has ended.
     pub(crate) fn come_back(&mut self, mut detour: Detour) {
         if self.at_proxy_port {
-            // Its messages have waited meanwhile.
+            // Wake the client to deliver the messages that were queued during forwarding.
             self.client.poke();
         }
         if let Some(db) = self.selected_in_transaction() {
@@ -59,7 +60,7 @@ impl Session {
         }
         if detour.was_answered {
             if self.is_queueing() {
-                // The first of them was EXEC.
+                // The first forwarded request was EXEC, so the transaction is over.
                 self.abort_transaction();
             }
             self.end_caching();
@@ -67,7 +68,7 @@ impl Session {
                 self.forget_tracked();
             }
             if self.reply_mode == ReplyMode::Skip {
-                // This was the request without a reply.
+                // The forwarded request was the one that CLIENT REPLY SKIP applied to.
                 self.reply_mode = ReplyMode::On;
             }
         }

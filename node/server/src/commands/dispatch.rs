@@ -1,7 +1,8 @@
-//! One request: refused, redirected, parked, executed by the engine, or handed to the session's commands.
+//! Dispatches one request: refuses, redirects or parks it, or passes it to the engine or a session command.
 //!
-//! Owns the order of these decisions. It does not decide which member serves a request. The gate and the engine's slots say whether a command may
-//! run here, while the engine holds the command's lanes. If it may not, the ring says which member runs it; it is read after them.
+//! This file fixes the order of those checks, but does not decide which member serves a request. The gate and the
+//! engine's slot table decide whether a command may run here, while the engine holds the command's lanes. If it may
+//! not, the ring, which is read after them, names the member that runs it.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -52,8 +53,8 @@ const STALE: &str = "MASTERDOWN Link with MASTER is down and replica-serve-stale
 /// The keys of most commands: the first argument alone.
 const ONE_KEY_FIRST: Keys = Keys::Range { first: 1, last: 1, step: 1 };
 
-/// When a run of requests is executed. The time is read once for several requests. Where safety depends on it, it is read anew: when
-/// replies leave.
+/// The time at which a batch of requests is executed. The clock is read once per batch, and again before replies are
+/// sent, because safety depends on that time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     pub(crate) now: Mono,
@@ -65,13 +66,14 @@ impl Moment {
         Self { now: boot_now(), wall: UnixMs(wall_now_ms()) }
     }
 
-    /// The same run of requests at the time when its replies leave.
+    /// Reads the monotonic clock again, for sending the batch's replies. The wall-clock time is unchanged.
     pub(crate) fn later(self) -> Self {
         Self { now: boot_now(), ..self }
     }
 }
 
-/// Executes or refuses the request in `args`, which is not empty. `located` is the place of its first argument, if that is a key.
+/// Executes or refuses the request in `args`, which is not empty. `located` is the precomputed location of its first
+/// argument, if that is a key.
 pub(crate) fn request(
     thread: &Thread,
     session: &mut Session,
@@ -136,7 +138,7 @@ pub(crate) fn request(
         }
         return outcome;
     }
-    // Other commands are so short, as a rule, that reading the clock would be a good part of their time.
+    // Fast commands and string commands are usually so short that reading the clock would be much of their cost.
     let may_be_slow = !spec.flags.has(Flags::FAST) && spec.group != Group::String;
     let is_sampled = counters.of_command(id).is_some_and(|command| command.is_sampled());
     let is_observed = thread.shared.traffic.is_observed();
@@ -176,7 +178,7 @@ pub(crate) fn request(
     }
     if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
         session.note_reads(thread, (spec, args), reply.protocol(), true);
-        // A request for a pinned connection may be dispatched again before it leaves.
+        // A request that is to be forwarded on a pinned connection may be dispatched again before it is sent.
         if !matches!(outcome, RequestOutcome::Forward(_)) {
             session.end_caching();
         }
@@ -188,7 +190,7 @@ pub(crate) fn request(
     };
     if let Some(took) = took {
         session.spent = session.spent.saturating_add(took);
-        // The commands of a transaction are noted one by one.
+        // The commands of a transaction are logged individually.
         if thread.shared.command_logs.wants(took) && !matches!(spec.handler, Handler::Session(SessionCommand::Exec)) {
             note_time(thread, session, (spec, args), took, moment);
         }
@@ -207,7 +209,7 @@ pub(crate) fn request(
     outcome
 }
 
-/// With cluster mode off: whether a replica has to forward a command that the gate does not decide about.
+/// With cluster mode off: whether this replica must forward a command that does not pass through the gate.
 pub(super) fn belongs_to_primary(thread: &Thread, session: &Session, spec: &CommandSpec, args: &[&[u8]]) -> bool {
     let entry = || Entry::Standalone { forwards_listeners: listeners_follow(thread) };
     is_for_primary(thread) && route(entry(), session.db, spec, args) != Route::Local
@@ -222,7 +224,7 @@ fn refused(thread: &Thread, session: &mut Session, id: CommandId, error: &str, r
     RequestOutcome::Replied
 }
 
-/// Refuses a request that the user has no right to.
+/// Refuses a request that the user's ACL rules do not permit.
 #[cold]
 fn refused_for_rights(
     thread: &Thread,
@@ -239,7 +241,7 @@ fn refused_for_rights(
     refused(thread, session, id, &format!("NOPERM {denial}"), reply)
 }
 
-/// Notes how long a command took, where that is asked for.
+/// Adds a command's duration to the slow log and the latency monitor, if it reaches their thresholds.
 pub(crate) fn note_time(
     thread: &Thread,
     session: &Session,
@@ -301,7 +303,7 @@ fn is_allowed_to_subscribers(spec: &CommandSpec) -> bool {
     )
 }
 
-/// Why no member would execute a request.
+/// The error for a request that no member would execute: it is malformed, or the client has not authenticated.
 fn refusal(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]]) -> Option<String> {
     if !spec.accepts(args.len()) {
         return Some(spec.wrong_arity());
@@ -309,13 +311,13 @@ fn refusal(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]]) -> 
     if let Err(error) = spec.check_subcommand(args) {
         return Some(error.to_string());
     }
-    // A member that forwards a client's requests proves who that is.
+    // CLIENT FORWARDED needs no prior AUTH: the forwarding member proves the client's identity in it.
     let must_authenticate =
         !session.has_authenticated() && !spec.flags.has(Flags::NO_AUTH) && !is_between_members(spec, args);
     (must_authenticate && !session.is_authenticated(acl)).then(|| NEEDS_AUTH.to_owned())
 }
 
-/// Executes a command on data, or tells the client which member does. A request that is executed again passes here, too.
+/// Executes a data command, or routes it to the member that serves it. Also used to execute a request again.
 pub(crate) fn data(
     thread: &Thread,
     session: &mut Session,
@@ -356,16 +358,17 @@ pub(crate) fn data(
     }
     let (access, leads_to) = match slot {
         None if cluster_mode && spec.keys != Keys::None => match spec.keys_of(args) {
-            // The request names no key, as MEMORY STATS: it asks this very member.
+            // The request names no key (MEMORY STATS, for example), so it is about this member.
             Ok(_) if access == Access::Read => (Access::ReplicaRead, None),
             Ok(_) => (access, None),
-            // The arguments are wrong, so no key is found in them. The primary says what is wrong: any slot of its shard leads there.
+            // The arguments are invalid, so no key can be found. The primary reports the error, and any slot of this
+            // shard routes the request there.
             Err(_) => (access, thread.rings.first_of_mine()),
         },
         slot => (access, slot),
     };
-    // A blocked request is served by the write that brings its data. So requests block at the primary, and a replica answers with what is
-    // there.
+    // A blocked request is served by the write that adds its data. So requests block only on the primary, and a replica
+    // replies at once with the data that it has.
     let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
     if spec.may_block(args) && session.may_wait && (access == Access::Write || may_wait()) {
         return blocked::execute(thread, session, spec, args, (access, leads_to), moment, reply);
@@ -380,7 +383,8 @@ pub(crate) fn data(
     }
     let waited_in_vain = !session.may_wait && spec.flags.has(Flags::BLOCKING);
     if waited_in_vain && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
-        // Every request that waited in vain gets the null array, also if its command has another reply where it does not wait.
+        // A request that timed out always gets the null array, even if its command replies with a null string when it
+        // does not block.
         reply.truncate(mark);
         reply.null_array();
     }
@@ -395,7 +399,7 @@ pub(crate) enum Gated {
         wrote: bool,
     },
     NotPermitted,
-    /// The request waits for data. The caller knows the details of the wait.
+    /// The request is blocked. The caller holds the details of the wait.
     Waiting,
 }
 
@@ -408,7 +412,7 @@ impl From<Executed> for Gated {
     }
 }
 
-/// Executes something in the engine, if the gate permits it once the lanes are locked.
+/// Runs `execute` in the engine, if the gate permits it once the lanes are locked.
 pub(crate) fn gated(
     thread: &Thread,
     session: &mut Session,
@@ -421,7 +425,7 @@ pub(crate) fn gated(
     gated_with_session(thread, session, access, slot, moment, reply, |ctx, _, reply| execute(ctx, reply))
 }
 
-/// As [`gated`], for an execution that also changes the session.
+/// Like [`run_gated`], but `execute` may also change the session.
 pub(crate) fn gated_with_session(
     thread: &Thread,
     session: &mut Session,
@@ -452,7 +456,7 @@ pub(crate) fn gated_with_session(
     let ctx =
         Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
     match execute(&ctx, session, reply) {
-        // The engine refused the command for its form, before it looked at any data.
+        // The engine rejected the command as malformed, before it accessed any data.
         Gated::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
         Gated::Waiting => RequestOutcome::Blocked(None),
         Gated::Replied { after, wrote } => {
@@ -471,7 +475,8 @@ pub(crate) fn gated_with_session(
                 Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
                 Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),
                 Some(Admission::Yes) if session.waits_for_tier() => return RequestOutcome::Parked,
-                // The command was permitted, but not executed: a suspended script holds its lanes, or its record has to wait for replicas.
+                // The command was permitted but not executed: a suspended script holds its lanes, or its record has to
+                // wait for replicas.
                 Some(Admission::Yes) | None if thread.shared.scripts.are_busy() => reply.error(BUSY),
                 Some(Admission::Park | Admission::Yes) | None => return RequestOutcome::Parked,
             }
@@ -480,8 +485,9 @@ pub(crate) fn gated_with_session(
     }
 }
 
-/// Whether something may run now, in the slot of its keys if it has any. The answer holds for as long as the lanes are held under which it was
-/// asked for: slots may leave this shard, or join it, at any time. The engine itself has those wait that are about all keys.
+/// Asks whether a command may run now, in the slot of its keys if it has any. The answer is valid only while the caller
+/// holds the command's lanes, because slots may migrate in or out at any time. The engine itself delays commands that
+/// cover all keys.
 pub(crate) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now: Mono) -> Admission {
     let said = thread.shared.gate.may_execute(access, now);
     if matches!(said, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
@@ -496,38 +502,39 @@ pub(crate) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now
     admission_to_slot(thread.shared.engine.slots(), slot, access)
 }
 
-/// Whether this member is a replica in cluster mode. A client that names no key then means this very member.
+/// Whether this member is a replica in cluster mode. A request without keys is then meant for this member itself.
 pub(crate) fn is_copy(thread: &Thread, now: Mono) -> bool {
     thread.config.cluster_mode
         && thread.shared.gate.may_execute(Access::Write, now) == Admission::Elsewhere
         && thread.rings.newest().is_some_and(|topology| !topology.is_retired() && !is_primary(thread, &topology))
 }
 
-/// A slot that leads to the primary of this member's shard, if that is another member, in cluster mode: for requests that name no key.
+/// In cluster mode, if another member is this shard's primary: a slot by which to route keyless requests to it.
 pub(crate) fn slot_of_primary(thread: &Thread, now: Mono) -> Option<Slot> {
     let serves_others = || thread.shared.gate.may_execute(Access::Write, now) != Admission::Elsewhere;
     if !thread.config.cluster_mode || serves_others() { None } else { thread.rings.first_of_mine() }
 }
 
-/// Whether this member holds the shard of a slot, according to the ring. Slots that it has asked to take may be its own already: others see the
-/// commit first, and send their clients here. So requests for them wait until this member sees it, too (rule M7).
+/// Whether `slot` belongs to this member's shard, according to the ring. A slot that this member has asked to take over
+/// also counts: other members may see that commit first and redirect their clients here. Requests for such a slot wait
+/// until this member sees the commit too (rule M7).
 pub(crate) fn is_mine(thread: &Thread, slot: Slot) -> bool {
     thread.rings.is_mine(slot) || thread.shared.engine.slots().of(slot) == SlotState::Parked
 }
 
-/// The access that the gate is asked for. `None` if the command neither reads nor writes data.
+/// The access that a command needs from the gate. `None` if the command neither reads nor writes data.
 pub(crate) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: bool) -> Option<Access> {
     let may_write = spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY);
     if spec.flags.has(Flags::WRITE) || may_write {
         return Some(Access::Write);
     }
-    // Cluster clients can ask for stale reads, and ask the member that they are connected to about all its keys. Other clients do not know that there are
-    // several members.
+    // A replica may answer a cluster client that has sent READONLY, or a keyless command such as DBSIZE, which is about
+    // the member that the client is connected to. Other clients do not know that there are several members.
     let at_copies = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
     spec.flags.has(Flags::READONLY).then_some(if at_copies { Access::ReplicaRead } else { Access::Read })
 }
 
-/// Replies to a request that the gate has sent elsewhere.
+/// Handles a request that the gate says another member must serve: forwards, redirects, parks or refuses it.
 pub(crate) fn elsewhere(
     thread: &Thread,
     session: &Session,
@@ -540,7 +547,7 @@ pub(crate) fn elsewhere(
     }
     let topology = thread.rings.newest();
     if topology.as_ref().is_some_and(|topology| is_primary(thread, topology)) {
-        // The ring is ahead of the gate, which is about to follow.
+        // The ring already names this member as primary, and the gate is about to catch up.
         return RequestOutcome::Parked;
     }
     if session.is_forwarded && topology.is_some() {
@@ -564,14 +571,14 @@ pub(crate) fn elsewhere(
     RequestOutcome::Replied
 }
 
-/// Says to a member that forwards requests that none of those that follow is executed here either. It sends them all to the primary, which it finds in its own
-/// ring.
+/// Replies to a forwarding member that neither this request nor any later one is executed here. That member resends
+/// them all to the primary, which it looks up in its own ring.
 pub(crate) fn moved_on(reply: &mut ReplyBuf) -> RequestOutcome {
     reply.raw(MOVED_ON);
     RequestOutcome::Last
 }
 
-/// Has the primary of a slot execute a request: by way of this member for a while after a handover, or else by that of the client.
+/// Routes a request to the primary of `slot`: forwards it for a while after a handover, and otherwise redirects.
 pub(crate) fn send_to_primary(thread: &Thread, session: &Session, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
     let topology = thread.rings.newest();
     let is_me = |owner: &Owner| owner.primary == thread.shared.holder;
@@ -585,7 +592,8 @@ pub(crate) fn send_to_primary(thread: &Thread, session: &Session, slot: Slot, re
     }
 }
 
-/// Replies MOVED with the slot's primary. The ring that names it is at least as new as the gate that refused the request.
+/// Replies MOVED with the slot's primary. The ring that names it is at least as new as the gate that refused the
+/// request.
 pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
     let Some(topology) = thread.rings.newest() else {
         reply.error(NO_RING);
@@ -597,7 +605,7 @@ pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut
     };
     let me = thread.shared.holder;
     match &owner.endpoint {
-        // The ring is ahead of the gate, which is about to follow.
+        // The ring already names this member as primary, and the gate is about to catch up.
         _ if owner.primary == me => return RequestOutcome::Parked,
         // The ring still names a former process of this member.
         _ if owner.primary.member == me.member => reply.error(NOT_SERVED),

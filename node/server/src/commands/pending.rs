@@ -1,8 +1,8 @@
 //! One connection's replies, in order. Each is held back until it may be sent.
 //!
-//! Owns the bytes of all replies that were not written yet, and what each of them waits for. In: replies as commands encode them. Out:
-//! bytes for the socket. The protocol's most important check is made here: the gate is asked whether a reply may leave when the reply
-//! leaves, not when it was made.
+//! [`Replies`] owns the bytes of all unsent replies, and tracks what each is waiting for. Commands encode replies into
+//! it, and the connection takes bytes for the socket from it. The protocol's most important check is here: the gate
+//! approves a reply at the time it is sent, not at the time it was produced.
 //!
 //! ```text
 //! buf:  written │ ready to be written │ held[0] │ held[1] │ …
@@ -29,39 +29,39 @@ const COMPACT_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub(crate) struct Replies {
     buf: ReplyBuf,
-    /// How many bytes at the front of the buffer are on their way already.
+    /// How many bytes at the front of the buffer have been written to the socket.
     written: usize,
-    /// How many bytes at the front of the buffer may leave.
+    /// How many bytes at the front of the buffer may be sent.
     ready: usize,
     held: VecDeque<HeldReply>,
-    /// The replies that were written last were long together.
+    /// Whether the last batch of replies was large in total.
     were_long: bool,
 }
 
-/// A reply, or several in a row, that may not leave yet.
+/// One reply, or several consecutive ones, that may not be sent yet.
 #[derive(Debug)]
 struct HeldReply {
     bytes: usize,
-    /// When the member turned to what it answers, if the gate decides about it.
+    /// When the member started on the request. Set only for replies that wait for the gate.
     since: Mono,
     cause: Cause,
 }
 
 #[derive(Debug)]
 enum Cause {
-    /// The reply may leave once all replies before it have left.
+    /// The reply waits only for the replies before it.
     Order,
-    /// The reply confirms subscriptions that other members do not know yet.
+    /// The reply confirms subscriptions that other members have not registered yet.
     Barrier(Barrier),
-    /// The gate says when the reply may leave.
+    /// The reply waits for the gate's approval.
     Gate { ticket: Ticket, after: Seq, source: Option<Source> },
-    /// There is no valid reply: its source is to be executed again.
+    /// The reply is no longer valid, and its request or transaction must be executed again.
     Void { source: Source },
-    /// Other members make the reply, which the client may not want.
+    /// The reply comes from other members. If `silent`, the client has turned it off with CLIENT REPLY.
     Elsewhere { exchange: Rc<Exchange>, silent: bool },
 }
 
-/// What a reply was made from, if that can be executed again. `db` is the database in which it was executed.
+/// The request or transaction that produced a reply, if it can be executed again. `db` is the database in which it ran.
 #[derive(Clone, Debug)]
 pub(crate) enum Source {
     /// The request that begins at this offset of the connection's input.
@@ -75,20 +75,20 @@ pub(crate) enum Source {
     },
 }
 
-/// The state of the replies at the front.
+/// The status of the first held reply.
 #[derive(Clone, Debug)]
 pub(crate) enum Settled {
     /// No reply is held.
     All,
-    /// The gate does not let the front reply leave yet.
+    /// The first reply is waiting for the gate.
     Waiting(Ticket, Seq),
-    /// The front reply is void: execute its source again, and pass the new reply to [`Replies::replace_front`].
+    /// The first reply is no longer valid: execute its source again, and pass the result to [`Replies::replace_front`].
     Void(Source),
-    /// The front reply can never be sent: close the connection.
+    /// The first reply can never be sent: close the connection.
     Unanswerable,
-    /// The front reply has to come from other members. The client is poked then.
+    /// The first reply is waiting for other members. The client is woken when they respond.
     Elsewhere,
-    /// Nobody knows what became of the front request, which other members were to execute. The connection ends behind the replies before it.
+    /// The first request was proxied, and its outcome is unknown. Close the connection after the replies before it.
     Lost,
 }
 
@@ -97,24 +97,26 @@ impl Replies {
         Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), were_long: false }
     }
 
-    /// To be called before requests are executed. A client that got long replies last is likely to get such again.
+    /// Call before executing requests. Takes a pooled buffer if the last replies were large, as the next ones probably
+    /// are too.
     pub(crate) fn prepare(&mut self) {
         if self.were_long && self.buf.capacity() == 0 {
             self.buf.reuse(buffer_pool::take());
         }
     }
 
-    /// The buffer to write the next reply to. Call one of the `hold_` methods afterwards: it says what the reply waits for.
+    /// The buffer to write the next reply to. Call one of the `hold_` methods afterwards: it says what the reply waits
+    /// for.
     pub(crate) fn buf(&mut self) -> &mut ReplyBuf {
         &mut self.buf
     }
 
-    /// The length of the buffer. To be read before a reply is written to it.
+    /// The current length of the buffer. Read it before writing a reply, and pass it to a `hold_` method.
     pub(crate) fn mark(&self) -> usize {
         self.buf.len()
     }
 
-    /// What was written since `mark` may leave once all replies before it have left.
+    /// Holds the bytes written since `mark` until all earlier replies have been released.
     pub(crate) fn hold_for_order(&mut self, mark: usize) {
         let bytes = self.buf.len().saturating_sub(mark);
         match self.held.back_mut() {
@@ -124,8 +126,8 @@ impl Replies {
         }
     }
 
-    /// What was written since `mark` may leave once the gate permits it and all replies before it have left. The member turned to its request at
-    /// `since`.
+    /// Holds the bytes written since `mark` until the gate approves them and all earlier replies have been released.
+    /// `since` is when the member started on the request.
     pub(crate) fn hold_for_gate(
         &mut self,
         mark: usize,
@@ -137,19 +139,19 @@ impl Replies {
         self.held.push_back(HeldReply { bytes, since, cause: Cause::Gate { ticket, after, source } });
     }
 
-    /// What was written since `mark` may leave once the barrier is open and all replies before it have left.
+    /// Holds the bytes written since `mark` until the barrier opens and all earlier replies have been released.
     pub(crate) fn hold_for_barrier(&mut self, mark: usize, barrier: Barrier) {
         let bytes = self.buf.len().saturating_sub(mark);
         self.held.push_back(HeldReply { bytes, since: Mono::ZERO, cause: Cause::Barrier(barrier) });
     }
 
-    /// The next reply is that of an exchange, once all replies before it have left.
+    /// Reserves the next position in the reply order for the reply to a proxied request.
     pub(crate) fn hold_for_exchange(&mut self, exchange: Rc<Exchange>, silent: bool) {
         let cause = Cause::Elsewhere { exchange, silent };
         self.held.push_back(HeldReply { bytes: 0, since: Mono::ZERO, cause });
     }
 
-    /// Sends again what other members were asked for and have not executed, in the order in which the client sent it.
+    /// Resends the proxied requests that other members have not executed, in the client's order.
     pub(crate) fn ask_again(&self, thread: &Thread) {
         let topology = thread.rings.newest();
         for held in &self.held {
@@ -163,18 +165,18 @@ impl Replies {
         }
     }
 
-    /// Whether every reply has left that the client is to get for now.
+    /// Whether all buffered replies have been written and no proxied request is outstanding.
     pub(crate) fn are_done(&self) -> bool {
         self.bytes() == 0 && !self.held.iter().any(|held| matches!(held.cause, Cause::Elsewhere { .. }))
     }
 
-    /// Since when the reply at the front has waited, if it answers a write.
+    /// If the first held reply is for a write: when that write started.
     pub(crate) fn write_waits_since(&self) -> Option<Mono> {
         let front = self.held.front()?;
         matches!(front.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write).then_some(front.since)
     }
 
-    /// Releases every reply at the front that the gate lets leave now.
+    /// Releases held replies from the front for as long as they may be sent, and returns the status of the next one.
     pub(crate) fn settle(&mut self, gate: &Gate, now: Mono, longest_writes: &LongestWrites) -> Settled {
         if self.held.is_empty() {
             return Settled::All;
@@ -224,8 +226,8 @@ impl Replies {
         Settled::All
     }
 
-    /// Notes for the reads behind the front that their lease is valid now. The gate is asked about them only when their turn comes, and the
-    /// lease may be over by then.
+    /// Records in the tickets of the later reads that their lease is valid now. The gate checks them only when they
+    /// reach the front, and the lease may have expired by then.
     fn note_lease_behind_front(&mut self, look: &Look) {
         for held in self.held.iter_mut().skip(1) {
             if let Cause::Gate { ticket, .. } = &mut held.cause {
@@ -234,20 +236,20 @@ impl Replies {
         }
     }
 
-    /// The front reply has to be made anew from its source. The new reply would show what later requests have changed, so this is
-    /// impossible if one of them wrote.
+    /// The status of a first reply that must be produced again from `source`. That is impossible if a later request
+    /// wrote, because the new reply would reflect that write.
     fn void(&self, source: Source) -> Settled {
         let wrote =
             |held: &HeldReply| matches!(held.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
         if self.held.iter().skip(1).any(wrote) { Settled::Unanswerable } else { Settled::Void(source) }
     }
 
-    /// Whether the front reply still has to be made anew.
+    /// Whether the first held reply is still waiting for its request to be executed again.
     pub(crate) fn is_void(&self) -> bool {
         matches!(self.held.front(), Some(HeldReply { cause: Cause::Void { .. }, .. }))
     }
 
-    /// Replaces the front reply by another one. Without a ticket the new reply may leave at once.
+    /// Replaces the first held reply. Without a ticket, the new reply may be sent at once.
     pub(crate) fn replace_front(&mut self, reply: &[u8], ticket: Option<(Ticket, Seq)>) {
         let Some(front) = self.held.front_mut() else { return };
         let source = match std::mem::replace(&mut front.cause, Cause::Order) {
@@ -258,7 +260,7 @@ impl Replies {
         let (start, end) = (self.ready, self.ready.saturating_add(front.bytes));
         front.bytes = reply.len();
         if let Some((ticket, after)) = ticket {
-            // This time the command may have found something to change. A write is not executed again.
+            // The rerun may have written although the first run did not. A write is never executed again.
             let source = source.filter(|_| ticket.kind != TicketKind::Write);
             front.cause = Cause::Gate { ticket, after, source };
         }
@@ -269,8 +271,8 @@ impl Replies {
         self.buf.raw(&bytes);
     }
 
-    /// Takes back all replies that are held, if each answers a request that changed nothing and was executed in this database. Returns the
-    /// offset of the first of these requests.
+    /// Discards all held replies, if each is for a request that changed nothing and ran in `current_db`. Returns the
+    /// input offset of the first of these requests.
     pub(crate) fn take_back(&mut self, present_db: Database) -> Option<u64> {
         let request_of = |held: &HeldReply| match held.cause {
             Cause::Gate { source: Some(Source::Request { offset, db }), .. }
@@ -295,7 +297,7 @@ impl Replies {
         self.buf.as_bytes().get(self.written..self.ready).unwrap_or_default()
     }
 
-    /// Notes that `count` of the writable bytes are written.
+    /// Records that `count` of the writable bytes have been written.
     pub(crate) fn advance(&mut self, count: usize) {
         self.written = self.written.saturating_add(count).min(self.ready);
         if self.written == self.buf.len() {
@@ -314,12 +316,12 @@ impl Replies {
         }
     }
 
-    /// Sets how many bytes may wait. Replies beyond that are dropped, since the connection cannot be saved then.
+    /// Limits the unsent bytes. Replies beyond the limit are dropped, since the connection has to be closed anyway.
     pub(crate) fn limit(&mut self, bytes_max: usize) {
         self.buf.limit(bytes_max.saturating_add(self.written));
     }
 
-    /// How many bytes the buffer has room for.
+    /// The buffer's capacity in bytes.
     pub(crate) fn capacity(&self) -> usize {
         self.buf.capacity()
     }
@@ -337,12 +339,11 @@ impl Replies {
         self.buf.len().saturating_sub(self.written)
     }
 
-    /// How many replies are held.
     pub(crate) fn held(&self) -> usize {
         self.held.len()
     }
 
-    /// The offset from which on the input must be kept, because requests there may have to be executed again.
+    /// The offset of the first input byte that must be kept, because its request may have to be executed again.
     pub(crate) fn input_kept_from(&self) -> Option<u64> {
         self.held.iter().find_map(|held| match held.cause {
             Cause::Gate { source: Some(Source::Request { offset, .. }), .. }
@@ -374,8 +375,8 @@ mod tests {
         replies.hold_for_gate(mark, (gate.ticket(access), Seq(after)), source, Mono::ZERO);
     }
 
-    /// The state of a read that was executed at a primary, with or without a write behind it, and is settled for the first time after
-    /// another member has served.
+    /// The status of a read that ran on a primary, optionally followed by a write, and whose reply is first checked
+    /// after another member has taken over.
     fn read_that_lost_its_lease(with_write: bool) -> Settled {
         let (gate, mut replies) = (Gate::default(), Replies::new());
         let _woken = gate.publish(&primary());

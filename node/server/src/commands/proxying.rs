@@ -1,7 +1,7 @@
-//! Carries out the route of a request at the proxy port, where a sharded cluster looks like one server.
+//! Proxies requests that arrive at the proxy port, where a sharded cluster looks like one server.
 //!
-//! Data is never touched here, not even where this member has it. So all requests of a client take the same
-//! connections, and none overtakes another in its shard. A request whose effect reaches beyond one shard waits for
+//! Data is never accessed directly here, even if this member has it. All of a client's requests therefore use the same
+//! upstream connections, and stay in order within each shard. A request whose effect reaches beyond one shard waits for
 //! the requests before it.
 
 use std::rc::Rc;
@@ -34,26 +34,27 @@ const WATCHES_SEVERAL: &str = "CROSSSLOT Keys that are watched have to be in one
 pub(super) enum Transport {
     Local,
     Pooled(Vec<Part>, Join),
-    /// A connection of its own, because it may take long or leaves state behind.
+    /// A dedicated connection, because the request may take long or leaves state on the connection.
     Pinned(Slot),
-    /// It would change nothing.
+    /// The request would have no effect, so it just gets OK.
     Needless,
     Refused(&'static str),
 }
 
-/// What a session remembers of its pooled requests.
+/// A session's state for requests that are proxied over pooled connections.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
     caller: Option<Rc<Caller>>,
     terms: Option<Rc<Terms>>,
-    /// Its writes since the WAIT before them went to more than one primary.
+    /// Whether the client's writes since the WAIT that preceded them went to more than one primary.
     has_spread_writes: bool,
-    /// It has sent WAIT since its last write.
+    /// Whether the client has sent WAIT since its last write.
     has_waited: bool,
     last_written: Option<Slot>,
-    /// The connection ends after the reply to the present request.
+    /// Whether to close the connection after the reply to the current request.
     pub(crate) is_last: bool,
-    /// Opens once the other members know the client's subscriptions. Its later writes may cause notifications there.
+    /// Opens once the other members have registered the client's subscriptions. Later requests wait for it, because
+    /// their writes may cause notifications on those members.
     pub(crate) subscribed: Option<Barrier>,
 }
 
@@ -69,13 +70,13 @@ impl Shares {
         })
     }
 
-    /// How many bytes are held for requests under way.
+    /// The bytes held for requests in flight.
     pub(crate) fn held_bytes(&self) -> usize {
         self.caller.as_ref().map_or(0, |caller| caller.held_bytes())
     }
 }
 
-/// Has other members execute a request. None if this member is to do it.
+/// Sends a request to the members that execute it. Returns `None` if this member should execute it directly.
 pub(crate) fn proxy(
     thread: &Thread,
     session: &mut Session,
@@ -128,8 +129,8 @@ pub(crate) fn proxy(
         }
     }
     let terms = terms_of(session, reply.protocol(), is_admin);
-    // The order on each shard's connection is not enough for these: a slot may change its shard meanwhile, and a
-    // message may announce a write to any shard.
+    // Ordering on each shard's connection is not enough for these requests: a slot may migrate in the meantime, and a
+    // published message may announce a write to any shard.
     let is_exclusive =
         matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.queues_message();
     let caller = session.shares.caller_for(thread, &session.client);
@@ -138,7 +139,7 @@ pub(crate) fn proxy(
     }
     let exchange = Exchange::new(caller, &terms, parts, join);
     match spec.handler {
-        // The first part is this member's. Only here is it known which client asks.
+        // The first part targets this member. It runs in this session, which alone knows the calling client.
         Handler::Session(command) if is_admin => {
             let (mut own, Moment { now, wall }) = (ReplyBuf::new(reply.protocol()), moment);
             let outcome = Call { thread, session, spec, args, now, wall }.run(command, &mut own);
@@ -155,7 +156,7 @@ pub(crate) fn proxy(
     Some(RequestOutcome::Asked(exchange))
 }
 
-/// Whether a local request may run while other members execute earlier ones, because nobody could see the difference.
+/// Whether a local request may run while earlier ones are still being proxied, because the order is unobservable.
 fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     match (spec.name, args) {
         ("client", [_, name, ..]) => name.eq_ignore_ascii_case(b"caching") || name.eq_ignore_ascii_case(b"reply"),
@@ -163,7 +164,7 @@ fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     }
 }
 
-/// Notes what the next WAIT has to cover.
+/// Records the slot of a write, which the next WAIT has to cover.
 fn note_write(session: &mut Session, topology: &Topology, slot: Slot) {
     let is_elsewhere = |last| topology.primary_of(last) != topology.primary_of(slot);
     let Shares { has_spread_writes, has_waited, last_written, .. } = &mut session.shares;
@@ -176,7 +177,7 @@ fn refuse(error: &str, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     Some(RequestOutcome::Replied)
 }
 
-/// The terms of a client; the same as for the request before it, as a rule.
+/// The client's current settings. They are usually unchanged since its last request, and then are reused.
 pub(crate) fn terms_of(session: &mut Session, protocol: Protocol, is_admin: bool) -> Rc<Terms> {
     let user = session.has_authenticated().then(|| session.full_user_name());
     let (db, touches, is_impatient) = (session.db.number(), session.touches, session.is_impatient);
@@ -219,7 +220,7 @@ fn transport(
             let (parts, join) = split::request(request, is_repeatable(request));
             Transport::Pooled(parts, join)
         }
-        // Many clients ask for these sections when they connect. A shard that is down must not keep them out.
+        // Many clients request these sections when they connect. A shard that is down must not block them.
         Route::AllShards(Merge::Info) if matches!(args, [_, section] if is_alike_in_all_shards(section)) => {
             Transport::Pooled(vec![part(Target::Slot(thread.rings.first_of_mine().unwrap_or(Slot::FIRST)))], Join::ONE)
         }
@@ -229,7 +230,7 @@ fn transport(
             Transport::Pooled(targets.map(part).collect(), Join::of(merge, args))
         }
         Route::AllMembers(merge) => {
-            // Older members number their clients alike, so an id would name a client of each.
+            // Older members assign overlapping client IDs, so one ID would match a client on each member.
             let Some(ring) = ring.filter(|ring| ring.has(Feature::OneServer)) else { return Transport::Local };
             let me = thread.shared.holder;
             let all = ring.members.iter().filter_map(|(id, member)| Some(Holder { member: *id, boot: member.boot()? }));
@@ -243,7 +244,7 @@ fn is_alike_in_all_shards(section: &[u8]) -> bool {
     ["cluster", "replication", "server"].iter().any(|name| section.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// EXEC, WAIT and WATCH.
+/// The transport for EXEC, WAIT and WATCH, which depends on the connection's earlier requests.
 fn by_history(
     thread: &Thread,
     session: &Session,
@@ -260,7 +261,7 @@ fn by_history(
             Transport::Refused(WAITS_FOR_SEVERAL)
         }
         Handler::Session(SessionCommand::Wait) => {
-            // Every in-sync copy has all acknowledged writes, so the shard with the fewest speaks for all.
+            // Every in-sync copy has all acknowledged writes, so the shard with the fewest copies gives the answer.
             let shards =
                 topology.iter().filter(|_| session.shares.has_spread_writes).flat_map(|it| it.ring.shards.values());
             let weakest = shards.filter_map(|shard| Some((shard.in_sync.len(), shard.slots.first()?.first))).min();
@@ -268,7 +269,7 @@ fn by_history(
             Transport::Pinned(slot.unwrap_or(Slot::FIRST))
         }
         _ if session.is_queueing() => Transport::Local,
-        // EXEC will fail.
+        // An earlier watch was lost, so EXEC will fail anyway.
         _ if session.detoured.has_lost_watch() => Transport::Needless,
         _ => match (slot_of(db, spec, args, true), session.detoured.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Transport::Pinned(slot),
@@ -277,15 +278,15 @@ fn by_history(
     }
 }
 
-/// Whether it does no harm to execute a request twice.
+/// Whether a request can safely be executed twice.
 pub(super) fn is_repeatable(request @ Queued { spec, .. }: Queued<'_>) -> bool {
     let may_change = || [Flags::WRITE, Flags::SCRIPT, Flags::PUBSUB].into_iter().any(|flag| spec.flags.has(flag));
     spec.flags.has(Flags::READONLY) || !(may_change() || spec.name == "function" && request.changes_scripts())
 }
 
-/// Whether a request may wait for data.
+/// Whether a request may block waiting for data.
 fn waits(spec: &CommandSpec, args: &[&[u8]]) -> bool {
-    // Without this option XREAD and XREADGROUP do not.
+    // XREAD and XREADGROUP block only with the BLOCK option.
     let is_asked_to = || args.iter().any(|arg| arg.eq_ignore_ascii_case(b"block"));
     spec.may_block(args) && (!spec.name.starts_with("xread") || is_asked_to())
 }

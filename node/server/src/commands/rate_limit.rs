@@ -1,4 +1,4 @@
-//! Which requests count against their bucket's rate, and how long they wait.
+//! Rate limits of buckets: which requests count against the limit, and how long they are delayed.
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, SessionCommand};
 use ringmaster_replica::Mono;
@@ -7,7 +7,8 @@ use super::session::Session;
 use crate::state::Shared;
 use crate::state::buckets::{NS_PER_MS, RateTurn};
 
-/// Counts a request for its bucket, if it has one. Returns how long it has to wait, if it has to. To be called again when it is tried again.
+/// Charges a request to the rate limit of the client's bucket, if any. Returns the delay if the request must wait. Call
+/// this again when the request is retried.
 pub(crate) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
     let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db.account()))?;
     let due = match std::mem::replace(&mut session.turn, RateTurn::None) {
@@ -22,7 +23,7 @@ pub(crate) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec
     Some(wait_ns.div_ceil(NS_PER_MS))
 }
 
-/// Requests that set up a connection are free. A proxied request counts at the member that executes it.
+/// Requests that set up a connection are exempt. A proxied request is charged at the member that executes it.
 fn is_free(session: &Session, spec: &CommandSpec) -> bool {
     match spec.handler {
         Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => session.at_proxy_port,

@@ -1,8 +1,8 @@
 //! The `SENTINEL` command, for applications that ask a Sentinel where the primary is.
 //!
-//! The answer is always one address, at which every member forwards to the primary. So it names no replicas and no other
-//! Sentinels, whose addresses would not last. The command is not in the command table, because tools take any server that
-//! has it for a Sentinel: it exists only where it is configured.
+//! The answer is always the same address, at which every member forwards to the primary. It lists no replicas or other
+//! Sentinels, because their addresses would not be stable. The command is not in the command table, because tools treat
+//! any server that lists it as a Sentinel. It exists only if it is configured.
 
 use ringmaster_engine::{ReplyBuf, text_of};
 use ringmaster_ring::ShardId;
@@ -42,7 +42,7 @@ pub(crate) fn answer_on_data_port(thread: &Thread, session: &Session, args: &[&[
     true
 }
 
-/// `args` begin with the subcommand. On an error, nothing was written.
+/// Writes the reply to `SENTINEL`. `args` start with the subcommand. Writes nothing if it returns an error.
 pub(crate) fn answer(
     thread: &Thread,
     config: &SentinelConfig,
@@ -92,13 +92,13 @@ pub(crate) fn id(thread: &Thread) -> String {
     thread.rings.newest().map(|topology| topology.node_id(topology.me)).unwrap_or_default()
 }
 
-/// The ring's voters decide failovers, so they count as the Sentinels. Clients can demand a minimum.
+/// The ring's voters decide failovers, so they count as the Sentinels. Some clients require a minimum number.
 pub(crate) fn sentinel_count(thread: &Thread) -> usize {
     thread.rings.newest().map_or(1, |topology| topology.ring.voters.len().max(1))
 }
 
 fn describe(thread: &Thread, config: &SentinelConfig, reply: &mut ReplyBuf) {
-    // It never changes, so no client sees a restart.
+    // The run ID never changes, so that clients never see a restart.
     let run_id = thread.rings.newest().map(|topology| topology.shard_id(ShardId(0))).unwrap_or_default();
     let sentinels = sentinel_count(thread);
     let fields: [(&str, &str); 10] = [

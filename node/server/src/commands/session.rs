@@ -1,7 +1,8 @@
-//! Commands about a connection, the ring or the process: those that the engine's table leaves to the shell.
+//! Session commands: those about a connection, the ring or the process, which the engine does not execute itself.
 //!
-//! Owns what a connection remembers ([`Session`]) and one function a command, a file a family. In: a request's arguments and the
-//! thread it arrived on. Out: a reply in the buffer and what is to become of it ([`RequestOutcome`]).
+//! [`Session`] is the state of one connection. Each command has one function, and each family of commands one file. A
+//! command takes the request's arguments and the serving thread, writes its reply to the buffer, and returns a
+//! [`RequestOutcome`].
 
 mod acl;
 mod client;
@@ -68,33 +69,33 @@ use crate::state::ring_config::Proposal;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-/// What is to become of a request and its reply.
+/// What the connection must do next with a request and its reply.
 #[derive(Debug)]
 pub(crate) enum RequestOutcome {
-    /// The reply is written; it leaves in its turn.
+    /// The reply is in the buffer, and is sent after the earlier replies.
     Replied,
-    /// Confirmations of subscriptions are written. They leave once the barrier is open, whatever CLIENT REPLY says.
+    /// Subscription confirmations are in the buffer. They are sent once the barrier opens, regardless of CLIENT REPLY.
     Confirmed(Option<Barrier>),
-    /// The reply is written; it leaves in its turn once the gate lets it. If nothing was changed, `again` says what to execute once more
-    /// should the reply become void.
+    /// The reply is in the buffer, and is sent in order once the gate approves it. If the request changed nothing,
+    /// `rerun` says what to execute again should the reply become invalid.
     Gated { ticket: Ticket, after: Seq, again: Option<Again> },
-    /// Nothing was done: try again when the gate or the ring has changed.
+    /// Nothing was executed. Retry when the gate or the ring has changed.
     Parked,
-    /// The reply is written; nothing more is read from this connection.
+    /// The reply is in the buffer. Send it and close the connection, without reading further requests.
     Last,
-    /// WAIT: the reply is written when enough copies hold what this connection wrote.
+    /// WAIT: reply when enough replicas have this connection's writes, or at the deadline.
     Awaiting { copies: usize, until: Option<Mono> },
-    /// Nothing was done: another member is the primary, and is to execute it by way of this one. With cluster mode on it is that of the slot.
+    /// Nothing was executed. Forward the request to the primary, which in cluster mode is the primary of this slot.
     Forward(Option<Slot>),
-    /// Other members or the source make the reply, while the next requests are executed.
+    /// The request was sent to other members or to the migration source. Later requests run while its reply is pending.
     Asked(Rc<Exchange>),
-    /// The source that the cluster follows works on the request, and the next ones wait.
+    /// The request was sent to the migration source, and later requests wait until it replies.
     AtSource(Box<following::SourceWait>),
-    /// There is no data for the request yet. (None on the way there, before the wait is known.)
+    /// The request is blocked until data arrives. `None` only inside dispatch, before the wait has been filled in.
     Blocked(Option<Box<Blocked>>),
 }
 
-/// What a reply was made from.
+/// What to execute again if a reply becomes invalid.
 #[derive(Clone, Debug)]
 pub(crate) enum Again {
     /// The request, whose bytes are in the connection's input.
@@ -102,87 +103,88 @@ pub(crate) enum Again {
     Transaction(Rc<Transaction>),
 }
 
-/// What one connection has agreed on.
+/// The state of one client connection.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client: Arc<Client>,
     identity: Identity,
-    /// What the present request waits for, if it is about the ACL file.
+    /// The ACL LOAD or ACL SAVE that the current request is waiting for.
     errand: Option<Arc<AclFileRequest>>,
-    /// The change of settings that the present request asks the ring for.
+    /// The change of settings or users that the current request has proposed to the ring.
     proposal: Option<Arc<Proposal>>,
-    /// What the present request has flushed.
+    /// The databases that the current request has flushed.
     pub(crate) flushed: Option<Flush>,
-    /// The flush of a tag that the present request waits for.
+    /// The tag flush that the current request is waiting for.
     flushing_tag: Option<Arc<Flushing>>,
-    /// Where the present request stands with the rate of its bucket.
+    /// The current request's turn under its bucket's rate limit.
     pub(crate) turn: RateTurn,
-    /// A request beyond that rate is refused instead of waiting.
+    /// Whether a request over the rate limit is refused instead of delayed.
     pub(crate) is_impatient: bool,
-    /// The client is another member, which forwards requests: it is told where the primary is.
+    /// The peer is another member that forwards a client's requests. It is notified if this member is not the primary.
     pub(crate) is_forwarded: bool,
-    /// That member's client came to the proxy port, and takes the cluster for one server.
+    /// The forwarded client is connected to a proxy port, and sees the cluster as one server.
     pub(crate) is_proxied: bool,
-    /// That member can tell messages from replies, and counts a reply to each request.
+    /// Pushes are marked, so that the forwarding member can tell them from replies and count one reply per request.
     pub(crate) marks_replies: bool,
-    /// With cluster mode on: what became of its requests that other members were to execute.
+    /// In cluster mode: the state of this client's temporary forwarding to other members.
     pub(crate) detoured: Detoured,
-    /// The client sees the whole cluster as one server, although cluster mode is on.
+    /// The client is connected to the proxy port, and sees one server although cluster mode is on.
     pub(crate) at_proxy_port: bool,
     pub(crate) shares: Shares,
     pub(crate) sync: sync::SyncState,
-    /// No request has found yet that the cluster serves its own data.
+    /// True until a request finds that the cluster is not following a migration source.
     pub(crate) may_follow: bool,
-    /// Carries requests to the source until the cut-over.
+    /// Sends this client's requests to the migration source until the cut-over.
     pub(crate) relay: Option<Relay>,
-    /// The present request touches no key, and may run while the cluster follows a source.
+    /// The current request touches no key, so it may run while the cluster follows a migration source.
     pub(crate) ignores_restore: bool,
     pub(crate) db: Database,
     /// The client accepts reads from a replica.
     pub(crate) readonly: bool,
-    /// Its reads count as uses of their keys: not after CLIENT NO-TOUCH.
+    /// Whether the client's reads update the access time of keys. False after CLIENT NO-TOUCH ON.
     pub(crate) touches: bool,
-    /// The length of the present request.
+    /// The length of the current request.
     pub(crate) request_bytes: usize,
-    /// It sees every command: MONITOR.
+    /// Set after MONITOR.
     monitoring: Option<Monitoring>,
     pub(crate) reply_mode: ReplyMode,
-    /// Whether the present request may wait for data: not in its last attempt.
+    /// Whether the current request may block. False for its last attempt, after its timeout.
     pub(crate) may_wait: bool,
-    /// The present request has waited for data before, and was counted then.
+    /// The current request has blocked before, and was counted in the statistics then.
     pub(crate) has_blocked: bool,
-    /// The last record that this connection's commands wrote, and under which role.
+    /// The ticket and the sequence of this connection's last write.
     pub(crate) wrote: Option<(Ticket, Seq)>,
     subscriptions: Option<Box<Subscriptions>>,
     tracked: Option<Box<tracking::Tracked>>,
-    /// CLIENT TRACKING waits for the other members.
+    /// Set while CLIENT TRACKING waits for the other members.
     tracking_setup: Option<(Interest, Option<Barrier>)>,
-    /// Marks this client's changes once it has asked for NOLOOP. Otherwise 0.
+    /// The ID that marks this client's writes for CLIENT TRACKING NOLOOP. 0 until the client asks for NOLOOP.
     pub(crate) writer: u64,
-    /// Until when CLIENT PAUSE holds the present request back, in ms after the start.
+    /// Until when the current request is delayed, for example by CLIENT PAUSE, in ms since the process started.
     pub(crate) paused_until_ms: u64,
-    /// How long commands took in the present turn, those left out that never take long.
+    /// The time spent on commands in the connection's current scheduling turn, not counting commands that are always
+    /// fast.
     pub(crate) spent: Duration,
-    /// The present request is to be executed on a fiber.
+    /// The current request must be executed on a fiber.
     pub(crate) needs_fiber: bool,
-    /// Something was executed on a fiber that has to be there.
+    /// A request that needs a fiber, such as a script, has been executed on one.
     pub(crate) runs_scripts: bool,
-    /// The present request was executed before, and its first reply could not be given.
+    /// The current request is being executed again, because its first reply could not be sent.
     pub(crate) is_rerun: bool,
-    /// The present command is one of a transaction: its reply is a part of another.
+    /// The current command is part of a transaction, so its reply is an element of EXEC's reply.
     in_transaction: bool,
-    /// A script asks: nothing that is waited for may wait for lanes.
+    /// A script is calling the command while it holds lanes. The command must not wait for anything that needs a lane.
     holds_lanes: bool,
-    /// What a transaction publishes once it is executed.
+    /// Messages that are published once the transaction has been executed.
     unpublished: Vec<Message>,
-    /// What MULTI keeps for EXEC.
+    /// The commands queued since MULTI.
     transaction: Option<Box<Transaction>>,
     watched: transaction::Watched,
-    /// With a disk tier: the values that were read for the present requests.
+    /// With a disk tier: the values that were read from disk for the current requests.
     fetches: Option<Fetches>,
 }
 
-/// One session command, being executed.
+/// The context of one call of a session command.
 pub(crate) struct Call<'a> {
     pub(crate) thread: &'a Thread,
     pub(crate) session: &'a mut Session,
@@ -241,7 +243,7 @@ impl Session {
         }
     }
 
-    /// What it holds for the client, in bytes: what MULTI keeps, as a rule.
+    /// The memory that the session holds for its client. Usually most of it is the queued transaction.
     pub(crate) fn held_bytes(&self) -> usize {
         let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.held_bytes());
         let subscriptions = self.subscriptions.as_ref().map_or(0, |subscriptions| subscriptions.held_bytes());
@@ -259,7 +261,7 @@ impl Session {
         self.client.shown.touches.store(touches, Ordering::Relaxed);
     }
 
-    /// Whether it hears of what others do: of messages, or of every command.
+    /// Whether the client is a subscriber or a monitor.
     pub(crate) fn listens(&self) -> bool {
         self.monitoring.is_some() || self.is_subscribed()
     }
@@ -267,7 +269,7 @@ impl Session {
     pub(crate) fn set_db(&mut self, db: Database) {
         self.db = db;
         self.follow_namespace();
-        // To its clients a bucket is database 0.
+        // A bucket's clients see its databases numbered from 0.
         self.client.shown.db.store(db.number(), Ordering::Relaxed);
     }
 
@@ -280,18 +282,20 @@ impl Session {
         self.client.shown.resp.store(number, Ordering::Relaxed);
     }
 
-    /// Whether another member can execute some of its requests, and this one then goes on with it. Whoever listens, watches keys or wants no replies
-    /// is redirected instead. So is a request whose reply is a part of another, or takes the place of one.
+    /// Whether the current request can be forwarded temporarily, after which this member resumes serving the client. A
+    /// client that receives pushes, watches keys or has turned replies off is redirected instead. So is a command
+    /// inside a transaction or script, and a rerun.
     pub(crate) fn may_be_lent(&self) -> bool {
         let is_whole = !self.is_rerun && !self.in_transaction && !self.holds_lanes;
         let listens = self.listens() || self.is_tracked();
         is_whole && !listens && !self.watches() && !self.is_forwarded && self.reply_mode == ReplyMode::On
     }
 
-    /// What another member must know to execute this client's requests from now on. None if it cannot be told: what is watched here has
-    /// not been watched there, and whom a redirected invalidation goes to is connected to this member.
+    /// The state that another member needs to execute this client's requests from now on. `None` if the state cannot be
+    /// transferred: keys watched here were not watched there, and the target of redirected invalidations is connected
+    /// to this member.
     pub(crate) fn carry(&mut self, protocol: Protocol) -> Option<Carried> {
-        // What a monitor sees is what this member executes.
+        // A monitor sees the commands of this member, so it cannot be transferred either.
         if self.watches() || self.monitoring.is_some() {
             return None;
         }
@@ -328,7 +332,7 @@ impl Session {
         }
         let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
         if self.at_proxy_port {
-            // This member goes on serving its subscriptions and its tracking.
+            // This member continues to serve the client's subscriptions and tracking.
             return Some(Carried { agreed, mode: self.reply_mode, begun, subscriptions: None });
         }
         if let Some(tracked) = &self.tracked {
@@ -341,7 +345,7 @@ impl Session {
         Some(Carried { agreed, mode: self.reply_mode, begun, subscriptions: self.subscriptions.take() })
     }
 
-    /// RESET: as if it had just connected.
+    /// RESET: returns the session to the state of a new connection.
     fn reset(&mut self, acl: &Acl, reply: &mut ReplyBuf) {
         drop(self.discard());
         self.subscriptions = None;
@@ -409,7 +413,7 @@ impl<'a> Call<'a> {
                 reply.ok();
                 return RequestOutcome::Last;
             }
-            // It says what it already is: who reads from this member may read from a replica.
+            // Both commands have no effect for a client that does not see Redis Cluster.
             SessionCommand::Readonly | SessionCommand::Readwrite if !self.sees_cluster() => reply.ok(),
             SessionCommand::Readonly => {
                 self.session.set_readonly(true);
@@ -457,12 +461,13 @@ impl<'a> Call<'a> {
         self.thread.rings.newest()
     }
 
-    /// Whether the client asks this very member, which is a replica, for what names no key.
+    /// Whether the client is connected directly to a replica in cluster mode, which keyless requests are then meant
+    /// for.
     fn asks_copy(&self) -> bool {
         !self.session.is_forwarded && dispatch::is_copy(self.thread, self.now)
     }
 
-    /// Whether the client is to see Redis Cluster.
+    /// Whether the client sees the cluster as Redis Cluster, rather than as one server.
     fn sees_cluster(&self) -> bool {
         self.thread.config.cluster_mode && !self.session.at_proxy_port && !self.session.is_forwarded
     }
@@ -488,7 +493,8 @@ impl<'a> Call<'a> {
         subcommand(self.args)
     }
 
-    /// The reply to a subcommand that does not take such arguments. Those that no request could have were refused before.
+    /// Replies that the subcommand does not take these arguments. Requests that are invalid according to the command
+    /// table were refused earlier.
     fn wrong_arguments(&self, reply: &mut ReplyBuf) {
         reply.error(&SubcommandError::arguments(self.args).to_string());
     }
@@ -504,14 +510,14 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Seconds since 1970, and the microseconds behind them.
+/// TIME: the Unix time, as seconds and microseconds.
 fn time(now_us: u64, reply: &mut ReplyBuf) {
     reply.array(2);
     reply.bulk((now_us / 1_000_000).to_string().as_bytes());
     reply.bulk((now_us % 1_000_000).to_string().as_bytes());
 }
 
-/// To a confined connection it looks like a message.
+/// PING. For a RESP2 subscriber, the reply has the form of a pub/sub message.
 fn ping(args: &[&[u8]], confined: bool, reply: &mut ReplyBuf) {
     match args {
         [_] | [_, _] if confined => {
@@ -525,7 +531,7 @@ fn ping(args: &[&[u8]], confined: bool, reply: &mut ReplyBuf) {
     }
 }
 
-/// The error for a name that is no command, as Redis words it.
+/// The error for an unknown command, worded as in Redis.
 pub(crate) fn unknown_command(args: &[&[u8]]) -> String {
     const SHOWN_BYTES_MAX: usize = 128;
     let start = |arg: &[u8], bytes_max: usize| arg.iter().copied().take(bytes_max).collect::<Vec<u8>>();
@@ -543,17 +549,18 @@ pub(crate) fn unknown_command(args: &[&[u8]]) -> String {
     text
 }
 
-/// A request's subcommand in capitals.
+/// A request's subcommand in upper case.
 fn subcommand(args: &[&[u8]]) -> String {
     String::from_utf8_lossy(args.get(1).copied().unwrap_or_default()).to_ascii_uppercase()
 }
 
-/// A number in an argument.
+/// Parses a numeric argument.
 fn parse<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
     std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
-/// A name that a client gives itself may hold no spaces or control characters, since CLIENT LIST would not be readable.
+/// Whether `text` has only visible ASCII characters. Spaces or control characters in a client's name would make CLIENT
+/// LIST unparsable.
 fn is_plain(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }

@@ -1,6 +1,6 @@
-//! The routing decision: which members execute a request, by the command table and by how its client came in.
+//! Decides which members execute a request, from the command table and the kind of client.
 //!
-//! It names slots, not members. The gate has the last word when the request is executed.
+//! A route names slots, not members. The gate makes the final decision when the request is executed.
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Routing, SessionCommand, slot_of_scan};
 use ringmaster_ring::{Database, Slot};
@@ -13,7 +13,8 @@ const HALF_A_PAIR: &str = "ERR wrong number of arguments for 'mset' command";
 /// How a client sees the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// Cluster mode is off. `forwards_listeners`: the ring's level lets subscribers follow the primary.
+    /// Cluster mode is off. `forwards_listeners` is set if the ring's feature level lets subscribers be forwarded to
+    /// the primary.
     Standalone { forwards_listeners: bool },
     /// A cluster client, which chooses members itself. A former primary forwards its requests for a while.
     Cluster { reads_from_replicas: bool },
@@ -30,7 +31,7 @@ pub(crate) enum Route {
     Split,
     AllShards(Merge),
     AllMembers(Merge),
-    /// It depends on the connection's earlier requests.
+    /// The route depends on the connection's earlier requests.
     History,
     Refused(&'static str),
 }
@@ -69,7 +70,7 @@ fn by_rule(is_sharded: bool, db: Database, spec: &CommandSpec, args: &[&[u8]]) -
             Route::Primary(args.get(1).and_then(|cursor| slot_of_scan(cursor)).unwrap_or(Slot::FIRST))
         }
         (Routing::Key | Routing::Keys(_), None) => match (slot_of(db, spec, args, true), rule) {
-            // Without keys, any primary runs the script or says what is wrong.
+            // Without keys, any primary can run the script or report the error.
             (Ok(slot), _) => Route::Primary(slot.unwrap_or(Slot::FIRST)),
             (Err(_), _) if spec.name == "mset" && args.len().is_multiple_of(2) => Route::Refused(HALF_A_PAIR),
             (Err(_), Routing::Keys(_)) => Route::Split,

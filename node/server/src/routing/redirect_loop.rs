@@ -1,11 +1,12 @@
-//! Clients that a redirection would lead back to this member.
+//! Detects clients that a redirect would send back to this member.
 //!
-//! An address that stays leads to the shard's primary while no member is there (docs/internals/adr/0009), and by a port of its own. So the primary knows these
-//! clients: they are *guests*. Once a spare is there and takes over, they would be redirected to the address by which they came, and ask again
-//! on the connection that they have, until they give up. So would the clients of a retired member, once the primary is where that one was. Their
-//! connections end, and the next ones lead to the primary.
+//! An unassigned stable address routes to the shard's primary (docs/internals/adr/0009), on a separate port by which
+//! the primary recognizes those clients. Once a spare gets that address and takes over, they would be redirected to the
+//! address that they already use, and would retry on their existing connection until they give up. The same holds for
+//! the clients of a retired member, once the primary has its address. So these connections are closed, and new ones
+//! reach the primary.
 //!
-//! Owns which connections these are. In: the newest ring.
+//! The decision uses the newest ring.
 
 use ringmaster_ring::MemberId;
 
@@ -13,7 +14,7 @@ use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-/// Whether a client that is redirected to `primary` may come back to this member on the connection that it has.
+/// Whether a client that is redirected to `primary` may retry on its existing connection to this member.
 pub(crate) fn leads_back(thread: &Thread, topology: &Topology, client: &Client, primary: MemberId) -> bool {
     let ring = &topology.ring;
     let (Some(me), Some((shard, place, _))) = (ring.members.get(&topology.me), ring.reached_at(primary)) else {
@@ -26,7 +27,7 @@ pub(crate) fn leads_back(thread: &Thread, topology: &Topology, client: &Client, 
         && (is_guest || was_there || thread.shared.retirement.ends_at_redirect(client))
 }
 
-/// Whether a client had better connect again at once: its address leads to the present primary of this member's shard by now.
+/// Whether a client should reconnect now, because its address routes to the shard's current primary instead.
 pub(crate) fn is_to_connect_again(thread: &Thread, client: &Client) -> bool {
     let Some(topology) = thread.rings.newest() else { return false };
     let ring = &topology.ring;

@@ -1,4 +1,4 @@
-//! With cluster mode off all members together are one server: which requests its primary answers.
+//! With cluster mode off, all members together act as one server. This file decides which requests go to the primary.
 
 use ringmaster_engine::SessionCommand;
 use ringmaster_ring::Feature;
@@ -6,19 +6,20 @@ use ringmaster_ring::Feature;
 use super::is_primary;
 use crate::state::thread::Thread;
 
-/// Whether another member has to answer what is asked of the server.
+/// Whether cluster mode is off and another member is the primary, which must answer requests about the server.
 pub(crate) fn is_for_primary(thread: &Thread) -> bool {
     !thread.config.cluster_mode && thread.rings.newest().is_some_and(|topology| !is_primary(thread, &topology))
 }
 
-/// Whether clients that listen are connected to the primary, directly or through another member. An older primary does not tell its messages
-/// from its replies, so a client would lose its connection with each primary: below the feature's level they listen where they are.
+/// Whether subscribers are served by the primary, directly or by forwarding. An older primary does not mark messages
+/// apart from replies, so a forwarded subscriber would be disconnected at each change of primary. Below that feature
+/// level, subscribers are served by the member that they are connected to.
 pub(crate) fn listeners_follow(thread: &Thread) -> bool {
     !thread.config.cluster_mode
         && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::ForwardedListeners))
 }
 
-/// Whether the answer depends on the connection alone, or on what the member that executes it decides by itself.
+/// Whether a command is dispatched locally: it depends only on the connection, or its handler does its own routing.
 pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
         Acl, Asking, Auth, Bgsave, Client, Cluster, Command, Debug, Discard, Eval, EvalRo, Evalsha, EvalshaRo, Exec,
@@ -51,7 +52,7 @@ pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool 
     }
 }
 
-/// Whether a command is confirmed by messages, one for each name, and has no reply besides.
+/// Whether a command replies only with confirmation messages, one per channel or pattern.
 pub(crate) fn is_confirmed_by_messages(command: SessionCommand) -> bool {
     use SessionCommand::{Psubscribe, Punsubscribe, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe};
     matches!(command, Psubscribe | Punsubscribe | Ssubscribe | Subscribe | Sunsubscribe | Unsubscribe)

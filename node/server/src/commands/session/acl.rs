@@ -1,4 +1,4 @@
-//! ACL: users and their permissions. What the rules mean is in [`crate::state::acl`].
+//! The ACL command, which manages users and their permissions. [`crate::state::acl`] implements the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -85,12 +85,12 @@ fn cat(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `ACL SETUSER name rule…`: all rules, or none. For all members, where the ring has a place for users.
+/// `ACL SETUSER name rule…`: applies all rules or none. The change applies to all members if the ring stores users.
 fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let name = call.arg(2);
     let shared = call.shared();
     if call.thread.rings.newest().is_none() && shared.control().takes_proposals() && !shared.acl.has_file() {
-        // Whoever comes so early has shown no password, and would have a user that stays.
+        // A client that connects this early has not had to authenticate, and must not create a user that persists.
         reply.error(WITHOUT_RING);
         return RequestOutcome::Replied;
     }
@@ -120,7 +120,7 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     }
     change_shared(call, reply, |users| {
         let (present, wanted) = (acl.user(name), acl.user_after(name, apply)?);
-        // Applications set the same at each start.
+        // Applications often repeat the same SETUSER at every start, which needs no proposal.
         if present.as_deref() == Some(&wanted) && acl.is_everywhere(name) {
             return Ok(None);
         }
@@ -140,7 +140,7 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     })
 }
 
-/// What SETUSER is to apply, or why it cannot.
+/// Parses the rules of ACL SETUSER.
 fn rules(call: &Call<'_>) -> Result<Vec<Vec<u8>>, String> {
     if call.arg(2).iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
         return Err("ERR Usernames can't contain spaces or null characters".to_owned());
@@ -151,7 +151,7 @@ fn rules(call: &Call<'_>) -> Result<Vec<Vec<u8>>, String> {
     })
 }
 
-/// `ACL DELUSER name…`: their connections are closed. For all members, where the ring has a place for users.
+/// `ACL DELUSER name…`: deletes users and closes their connections, on all members if the ring stores users.
 fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let names = call.args_from(2);
     if names.contains(&DEFAULT) {
@@ -165,9 +165,9 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             names.iter().try_for_each(|name| refuse_if_of_resource(users, name))?;
             let known = names.iter().filter(|name| shared.acl.user(name).is_some());
             let known: BTreeSet<String> = known.map(|name| String::from_utf8_lossy(name).into_owned()).collect();
-            // Decided anew, it finds only whom it has not deleted here.
+            // On a retry, the users that the first attempt removed locally are no longer found.
             removed = removed.max(known.len());
-            // Some may have come here while the ring had no place for them.
+            // Some users may have been created locally before the ring stored users.
             for name in names {
                 shared.acl.remove_user(name);
             }
@@ -185,13 +185,13 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     if is_gone { RequestOutcome::Last } else { RequestOutcome::Replied }
 }
 
-/// Whether users are those of all members.
+/// Whether the ring stores the users for all members.
 fn is_shared(call: &Call<'_>) -> bool {
     let shared = call.shared();
     call.thread.rings.newest().is_some_and(|topology| shared.shares_users(&topology.ring))
 }
 
-/// Has the ring take a change over. None once it holds for all members.
+/// Proposes a change of users to the ring. Returns `None` once the change has been applied for all members.
 fn change_shared(
     call: &mut Call<'_>,
     reply: &mut ReplyBuf,
@@ -200,7 +200,7 @@ fn change_shared(
     let subcommand = call.subcommand().to_ascii_lowercase();
     let (shared, session) = (&call.thread.shared, &mut *call.session);
     let why = if session.in_transaction {
-        // EXEC does not wait for the ring.
+        // EXEC cannot wait for the ring to commit a change.
         format!("Command 'acl|{subcommand}' not allowed inside a transaction")
     } else {
         match shared.ring_config.change_users(&call.thread.shared, &session.client, &mut session.proposal, decide) {
@@ -275,7 +275,7 @@ fn dry_run(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `ACL GENPASS [bits]`: in hexadecimal digits, of which each has four.
+/// `ACL GENPASS [bits]`: a random password in hexadecimal, four bits per digit.
 fn generate_password(call: &Call<'_>, reply: &mut ReplyBuf) {
     let bits = match call.args_from(2) {
         [] => 256,
@@ -341,7 +341,7 @@ fn log(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `ACL LOAD`, `ACL SAVE`: another thread does it, while the request waits.
+/// `ACL LOAD`, `ACL SAVE`: the request is parked while a background thread reads or writes the file.
 fn file(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) -> RequestOutcome {
     if call.session.in_transaction {
         reply.error(&format!(

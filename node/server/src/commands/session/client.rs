@@ -1,4 +1,4 @@
-//! CLIENT: what a connection says of itself, and what may be asked of and done to others.
+//! The CLIENT command: sets the options of a connection, and inspects or controls other connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,7 +34,8 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
             name => reply.bulk(name.as_bytes()),
         },
         "SETINFO" => set_info(call, reply),
-        // The one capability is to follow a redirection to the primary, and members forward instead. Valkey, too, takes any word.
+        // The only capability is `redirect`, which has no effect because members forward instead. As in Valkey, unknown
+        // words are accepted.
         "CAPA" => {
             let follows = call.args_from(2).iter().any(|word| word.eq_ignore_ascii_case(b"redirect"));
             call.session.client.shown.follows_redirects.fetch_or(follows, Ordering::Relaxed);
@@ -70,7 +71,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
             reply.ok();
         }
         "UNBLOCK" => unblock(call, reply),
-        // Between members: see `proxy`.
+        // Internal, sent only by members: see `proxy`.
         "FORWARDED" if may_forward(call) => return forwarded(call, reply),
         "HELP" => write_help("CLIENT", HELP, reply),
         _ => call.wrong_arguments(reply),
@@ -100,14 +101,15 @@ const HELP: &[&str] = &[
     "UNPAUSE",
 ];
 
-/// `CLIENT FORWARDED [MARKED [user address proof]]`, by another member: what follows comes from one of its clients. With a proof that member has checked who
-/// the client is.
-/// `CLIENT FORWARDED IMPATIENT`: requests beyond the rate of their bucket are refused instead of waiting.
-/// `CLIENT FORWARDED WRITER id`: the client's changes carry this id, for NOLOOP.
-/// `CLIENT FORWARDED PROXIED`: the client takes the cluster for one server.
+/// `CLIENT FORWARDED [MARKED [user address proof]]`: sent by another member to say that the following requests come
+/// from one of its clients. A proof shows that the sender has authenticated that client. Other forms:
+///
+/// - `CLIENT FORWARDED IMPATIENT`: requests over their bucket's rate limit are refused instead of delayed.
+/// - `CLIENT FORWARDED WRITER id`: the client's writes carry this ID, for NOLOOP.
+/// - `CLIENT FORWARDED PROXIED`: the client sees the cluster as one server.
 fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
-    // Before the user is looked up: if users change in between, it is looked up again.
+    // Read the version first, so that a concurrent change of users causes another lookup.
     let version = shared.acl.version();
     let secrets = shared.secrets.get();
     match secrets.and_then(|secrets| Introduction::read(call.args_from(3), shared.holder, secrets)) {
@@ -116,7 +118,8 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
                 let Some(user) = shared.acl.user_by_full_name(&name) else { return refuse_forwarded(call, reply) };
                 call.session.log_in((user, version), None);
             }
-            // The member itself needs some of the files that its own clients leave.
+            // Forwarded connections may use only half of the spare file descriptors, since the member needs some
+            // itself.
             let spare_files =
                 ringmaster_runtime::env::files_allowed().saturating_sub(call.thread.limits().connections_max) / 2;
             shared.registry.introduce(&call.session.client, addr, spare_files);
@@ -139,8 +142,9 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     RequestOutcome::Replied
 }
 
-/// After a restart the ring names the former process for a while. Proofs are then made for that process, and this one
-/// may not know the users yet. The client is not at fault, so the other member is told to look for the primary again.
+/// After a restart the ring names the former process for a while. Proofs are then created for that process, and this
+/// one may not have loaded the users yet. The client is not at fault, so the reply asks the forwarding member to look
+/// up the primary again.
 fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let has_proof = !call.args_from(3).is_empty();
     if has_proof && !call.topology().is_some_and(|topology| is_primary(call.thread, &topology)) {
@@ -150,12 +154,12 @@ fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     RequestOutcome::Replied
 }
 
-/// Whether members of this ring forward requests at all. They may while this one does not know the ring yet.
+/// Whether members of this ring forward requests at all. Assumed true until this member has received the ring.
 fn may_forward(call: &Call<'_>) -> bool {
     !call.thread.config.cluster_mode || call.topology().is_none_or(|topology| topology.ring.has(Feature::Detours))
 }
 
-/// The reply of a container's HELP.
+/// Writes the reply to the HELP subcommand of a container command.
 pub(super) fn write_help(container: &str, subcommands: &[&str], reply: &mut ReplyBuf) {
     reply.array(subcommands.len().saturating_add(2));
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
@@ -221,7 +225,7 @@ fn set_info(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     reply.ok();
 }
 
-/// `CLIENT REPLY`: the caller leaves out what the mode says is not wanted, this command's own reply included.
+/// `CLIENT REPLY`: only sets the mode. The connection drops the unwanted replies, including this command's own.
 fn reply_mode(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     let mode = match call.arg(2).to_ascii_uppercase().as_slice() {
         b"ON" => ReplyMode::On,
@@ -236,7 +240,7 @@ fn reply_mode(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `CLIENT LIST [TYPE type] [ID id…] [option value]…`: those for which all hold.
+/// `CLIENT LIST [TYPE type] [ID id…] [option value]…`: lists the clients that match all filters.
 fn list(call: &Call<'_>, reply: &mut ReplyBuf) {
     let now_ms = call.shared().now_ms();
     match client_filter::select(call, false) {
@@ -264,7 +268,7 @@ fn pause(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.ok();
 }
 
-/// `CLIENT KILL addr:port`, or with filters that must all hold.
+/// `CLIENT KILL addr:port`, or `CLIENT KILL` with filters that must all match.
 fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let me = &call.session.client;
     if let [address] = call.args_from(2) {
@@ -279,7 +283,7 @@ fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let Ok(mut doomed) = client_filter::select(call, true).map_err(|error| reply.error(&error)) else {
         return RequestOutcome::Replied;
     };
-    // One that is being closed already is not there any more.
+    // Do not count clients that are already being closed.
     doomed.retain(|client| !client.is_to_close());
     reply.count(doomed.len());
     doomed.iter().fold(RequestOutcome::Replied, |outcome, client| match end(client, me) {
@@ -288,7 +292,7 @@ fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     })
 }
 
-/// Closes a connection; the present one once it has its reply.
+/// Closes a client's connection. The caller's own connection is closed after its reply.
 fn end(client: &Arc<Client>, me: &Arc<Client>) -> RequestOutcome {
     if client.id == me.id {
         return RequestOutcome::Last;

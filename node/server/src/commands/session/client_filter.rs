@@ -9,7 +9,7 @@ use super::Call;
 use crate::state::registry::Client;
 
 const SYNTAX: &str = "ERR syntax error";
-/// The flags that Valkey knows. No client here has those about replication.
+/// The client flags that Valkey accepts. The replication flags never match a client here.
 const FLAGS: &str = "ABEIMNOPRSTUbcdeirtux";
 
 type Filter = Box<dyn Fn(&Client) -> bool>;
@@ -36,7 +36,8 @@ pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Clie
     Ok(clients)
 }
 
-/// The clients of this member. At the proxy port all members are asked, so none names another's clients.
+/// The clients of this member. A request through the proxy port goes to all members, so each omits forwarded clients,
+/// which their own member lists.
 pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
     let mut clients = call.shared().registry.all();
     if call.session.at_proxy_port || call.session.is_proxied {
@@ -45,7 +46,7 @@ pub(super) fn visible(call: &Call<'_>) -> Vec<Arc<Client>> {
     clients
 }
 
-/// Reads an id, and the numbers that follow it.
+/// Parses the ID in `first`, and consumes any further IDs at the start of `rest`.
 fn take_ids(first: &[u8], rest: &mut &[&[u8]]) -> Result<Vec<u64>, String> {
     let more: Vec<i64> = rest.iter().map_while(|id| parse_int(id)).collect();
     *rest = rest.get(more.len()..).unwrap_or_default();
@@ -59,7 +60,7 @@ fn positive(name: &str, number: i64) -> Result<u64, String> {
         .ok_or_else(|| format!("ERR {name} should be greater than 0"))
 }
 
-/// `option` is in capitals.
+/// Parses one filter. `option` must be in upper case.
 fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, String> {
     let (name, is_negated) = option.strip_prefix("NOT-").map_or((option, false), |name| (name, true));
     let (text, now_ms) = (String::from_utf8_lossy(value).into_owned(), call.shared().now_ms());
@@ -68,7 +69,7 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
         "ADDR" => Box::new(move |client| client.addr.to_string() == text),
         "LADDR" => Box::new(move |client| client.laddr.to_string() == text),
         "IP" => Box::new(move |client| text.parse() == Ok(client.addr.ip())),
-        // An empty name is none, and matches no client.
+        // An empty name means "not set", and matches no client.
         "NAME" | "LIB-NAME" | "LIB-VER" if text.is_empty() => Box::new(|_| false),
         "NAME" => Box::new(move |client| client.names.lock().name == text),
         "LIB-NAME" => Box::new(move |client| client.names.lock().lib_name == text),
@@ -81,7 +82,7 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
         "TYPE" => match text.to_ascii_lowercase().as_str() {
             "normal" => Box::new(|client| !client.is_subscriber()),
             "pubsub" => Box::new(Client::is_subscriber),
-            // Members replicate on another port.
+            // Members replicate on another port, so no client has these types.
             "master" | "primary" | "replica" | "slave" => Box::new(|_| false),
             _ => return Err(format!("ERR Unknown client type '{text}'")),
         },

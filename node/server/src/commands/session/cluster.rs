@@ -1,7 +1,7 @@
-//! CLUSTER: the ring as Redis Cluster clients read it.
+//! The CLUSTER command, which presents the ring in the format of Redis Cluster.
 //!
-//! Every reply that names members gives the addresses under which clients reach them: those that stay when members change, where the ring has them
-//! (docs/internals/adr/0009), and to a client over TLS the names that certificates have.
+//! Replies name members by the addresses at which clients reach them: stable addresses if the ring has them
+//! (docs/internals/adr/0009), and for a TLS client the host names in the certificates.
 
 mod slot_stats;
 
@@ -29,7 +29,7 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
         "SLOT-STATS" => slot_stats::slot_stats(call, reply),
         "SLOTS" => with_ring(call, reply, |topology, reply| shards::slots(topology, tls, reply)),
         "SHARDS" => with_ring(call, reply, |topology, reply| {
-            // The end of the log counts everybody's writes.
+            // Hide the log position from a bucket's clients, since it reflects the writes of all tenants.
             let end = call.session.bucket().map_or_else(|| call.shared().engine.log().end(), |_| Position::default());
             shards::shards(topology, tls, end, reply);
         }),

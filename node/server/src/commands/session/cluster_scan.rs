@@ -1,4 +1,4 @@
-//! CLUSTERSCAN, and SCAN of a whole cluster: which slots this member answers for; the engine finds their keys.
+//! CLUSTERSCAN, and SCAN over a whole cluster. This file picks the slots to scan here; the engine finds their keys.
 
 use ringmaster_engine::{ClusterCursor, ReplyBuf, slot_of_scan};
 use ringmaster_replica::Access;
@@ -16,7 +16,7 @@ pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Request
         return RequestOutcome::Replied;
     }
     let slot = match ClusterCursor::parse(call.arg(1)) {
-        // Any member says where the scan begins.
+        // Any member can return the first cursor of a scan.
         Ok(None) => None,
         Ok(Some(cursor)) => Some(cursor.slot),
         Err(error) => {
@@ -37,14 +37,14 @@ pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Request
     })
 }
 
-/// The last slot that this member has in a row from a slot of its own on. Behind it, a scan goes on at another shard.
+/// The last slot of this shard's contiguous range that contains `slot`. Beyond it, a scan continues on another shard.
 fn last_from(topology: Option<&Topology>, slot: Slot) -> Slot {
     let shard = topology.and_then(Topology::my_shard);
     let range = shard.and_then(|(_, shard)| shard.slots.iter().find(|range| range.contains(slot)));
     range.map_or(slot, |range| range.last)
 }
 
-/// SCAN for a client that sees the whole cluster as one server: the slot in its cursor says who goes on.
+/// SCAN for a client that sees the cluster as one server. The slot in the cursor selects the shard that continues.
 pub(crate) fn scan_of_all(
     thread: &Thread,
     session: &mut Session,

@@ -1,4 +1,4 @@
-//! COMMAND: the table of commands, as clients read it to find keys.
+//! The COMMAND command, which exposes the command table. Clients use it to find the keys in a request.
 
 use ringmaster_engine::{
     ReplyBuf, matches_glob_any_case, write_command, write_command_count, write_command_docs, write_command_getkeys,

@@ -5,7 +5,7 @@ use ringmaster_engine::ReplyBuf;
 use super::{Call, parse};
 use crate::state::command_log::{CommandLog, Measure};
 
-/// How many entries SLOWLOG GET shows if it is not told.
+/// How many entries SLOWLOG GET returns by default.
 const SHOWN: usize = 10;
 
 pub(super) fn slowlog(call: &Call<'_>, reply: &mut ReplyBuf) {
@@ -50,7 +50,7 @@ fn reset(log: &CommandLog, reply: &mut ReplyBuf) {
     reply.ok();
 }
 
-/// How many entries are asked for.
+/// Parses the `count` argument, where -1 means all entries.
 fn count_of(arg: Option<&[u8]>) -> Result<usize, &'static str> {
     match arg.map(parse::<i64>) {
         None => Ok(SHOWN),

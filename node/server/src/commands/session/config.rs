@@ -1,4 +1,4 @@
-//! CONFIG: settings that clients and tools look up and change.
+//! The CONFIG command, which reads and changes settings.
 
 use ringmaster_engine::{ReplyBuf, matches_glob_any_case, text_of};
 
@@ -29,7 +29,7 @@ pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
     RequestOutcome::Replied
 }
 
-/// Every setting whose name matches one of the patterns, once.
+/// `CONFIG GET`: lists each setting whose name matches any of the patterns, once.
 fn get(call: &Call<'_>, reply: &mut ReplyBuf) {
     let patterns = call.args_from(2);
     let asked = |name: &str| patterns.iter().any(|pattern| matches_glob_any_case(pattern, name.as_bytes()));
@@ -45,7 +45,8 @@ fn get(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// Changes all of the named settings, or none: for all members, where the ring has a place for them.
+/// `CONFIG SET`: changes all of the named settings or none. The change applies to all members if the ring stores
+/// settings.
 fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let changes = match changes(call) {
         Ok(changes) => changes,
@@ -62,7 +63,7 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             changes.iter().for_each(|change| change.make(shared));
             Standing::Holds
         }
-        // EXEC cannot wait for the ring, and no change may overtake that of a transaction.
+        // EXEC cannot wait for the ring, and a later change must not overtake a transaction's pending one.
         Some(topology) if session.in_transaction || session.proposal.is_none() && ring_config.owes_any(&changes) => {
             ring_config.change_at_once(shared, config, &topology.ring, &changes)
         }
@@ -85,7 +86,7 @@ fn set_in_bucket(shared: &Shared, session: &mut Session, changes: &[Change]) -> 
     }
 }
 
-/// What CONFIG SET is to change, or why it cannot.
+/// Parses and validates the arguments of CONFIG SET.
 fn changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
     let (pairs, []) = call.args_from(2).as_chunks::<2>() else {
         return Err("ERR wrong number of arguments for 'config|set' command".to_owned());

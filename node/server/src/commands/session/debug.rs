@@ -1,4 +1,4 @@
-//! DEBUG: what tests of clients ask for. Off unless the member was started with `--enable-debug-command`.
+//! The DEBUG subcommands that client test suites use. Disabled unless the member runs with `--enable-debug-command`.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-co
                            connection, otherwise you need to set this option in the configuration file, and then restart the server.";
 /// Enables `DEBUG ALTER-COPY key`, which corrupts a value at this member alone, to test the comparison of copies.
 const TEST_HOOKS_VARIABLE: &str = "RINGMASTER_TEST_HOOKS";
-/// Whoever sleeps longer is no test any more.
+/// The upper limit for DEBUG SLEEP. No test needs more.
 const SLEEP_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
@@ -68,7 +68,7 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         }
         ("SLEEP", [seconds]) => {
             let seconds = parse::<f64>(seconds).filter(|seconds| seconds.is_finite() && *seconds > 0.0).unwrap_or(0.0);
-            // It is this thread that is to stand still, and everybody who is connected to it.
+            // Deliberately blocks this thread, and with it all of its connections.
             std::thread::sleep(Duration::from_secs_f64(seconds.min(SLEEP_MAX.as_secs_f64())));
             reply.ok();
         }
@@ -107,7 +107,7 @@ fn on_data(
     }
     let access = if thread.config.cluster_mode { Access::ReplicaRead } else { Access::Read };
     match dispatch::gated(thread, call.session, access, None, moment, reply, execute) {
-        // It cannot be executed again from its request, since it is no command on data. It has changed nothing, and says what was so.
+        // Only data commands can be rerun. This one changed nothing, and its reply was true when it ran.
         RequestOutcome::Gated { ticket, after, .. } => RequestOutcome::Gated { ticket, after, again: None },
         outcome => outcome,
     }

@@ -1,4 +1,4 @@
-//! FLUSHTAG: any member has all shards flush a tag, and replies once they have.
+//! The FLUSHTAG command. The receiving member asks all shards to flush the tag, and replies once they have.
 
 use ringmaster_engine::{ReplyBuf, tag_of};
 use ringmaster_ring::Feature;
@@ -16,13 +16,13 @@ impl super::Session {
         self.flushing_tag.is_some()
     }
 
-    /// Nobody waits for the present request any more. The next FLUSHTAG must not take its outcome.
+    /// Forgets the flush of an abandoned request, so that the next FLUSHTAG does not pick up its outcome.
     pub(crate) fn give_up_flush_of_tag(&mut self) {
         self.flushing_tag = None;
     }
 }
 
-/// The request is parked while the shards are asked.
+/// `FLUSHTAG tag`. The request is parked until the shards have replied.
 pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     if let Some(flushing) = &call.session.flushing_tag {
         match flushing.outcome() {

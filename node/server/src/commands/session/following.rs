@@ -1,7 +1,8 @@
-//! Until the cut-over: decides whether a request goes to the source, waits, or is answered here.
+//! Routes requests while the cluster follows a migration source: each is sent to the source, parked, or answered here.
 //!
-//! A request arrives here after the ACL check, and leaves for the client's relay once the slot, the lease and the stage
-//! permit it. From then on it is the source's, and a hold waits for its reply.
+//! A request arrives here after the ACL check. It is passed to the client's relay once the slot, the lease and the
+//! migration stage permit it. From then on it is in flight at the source, and the hold before a cut-over waits for its
+//! reply.
 
 mod blocking;
 pub(super) mod translate;
@@ -31,7 +32,7 @@ use crate::state::following::{Permit, follows};
 /// Why a request is not sent to the source.
 pub(super) enum NotSent {
     Refused(&'static str),
-    /// It is parked or redirected.
+    /// The request is parked, forwarded or redirected instead.
     Diverted(RequestOutcome),
 }
 
@@ -41,13 +42,13 @@ impl From<&'static str> for NotSent {
     }
 }
 
-/// Returns None if the request is to be executed as in any other cluster.
+/// Routes one request. Returns `None` if it should be executed as in any other cluster.
 #[cold]
 pub(crate) fn request(mut call: Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     let Call { thread, spec, args, .. } = call;
     call.session.ignores_restore = false;
     if !follows(&call.topology()?.ring) {
-        // Requests without a lease may outlast the cut-over, and must not be overtaken.
+        // Requests that need no lease may still be in flight after the cut-over, and must not be overtaken.
         if call.session.relay.is_some() && call.session.shares.held_bytes() > 0 {
             return Some(RequestOutcome::Parked);
         }
@@ -82,7 +83,7 @@ pub(crate) fn request(mut call: Call<'_>, reply: &mut ReplyBuf) -> Option<Reques
 fn single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
     let Call { thread, spec, args, now, .. } = *call;
     let slot = slot_of(call.session.db, spec, args, thread.config.cluster_mode).map_err(|_| CROSS_SLOT)?;
-    // A script without keys is redirected to the primary by any slot of its shard.
+    // A script without keys is redirected to the primary using any slot of this shard.
     let slot = slot.or_else(|| dispatch::slot_of_primary(thread, now).filter(|_| spec.flags.has(Flags::SCRIPT)));
     let permit = match admit(call, slot, access_of(call, Queued { spec, args }), reply) {
         // Keys have to be watched by the connection that executes the transaction.
@@ -116,7 +117,7 @@ fn own_slots(call: &Call<'_>) -> Vec<SlotRange> {
     call.topology().and_then(|topology| Some(topology.my_shard()?.1.slots.clone())).unwrap_or_default()
 }
 
-/// None if any member may forward the command.
+/// The access that a command needs from the gate. `None` if any member may send it to the source.
 pub(super) fn access_of(call: &Call<'_>, command: Queued<'_>) -> Option<Access> {
     match command.spec.name {
         "watch" => Some(Access::Read),
@@ -125,7 +126,7 @@ pub(super) fn access_of(call: &Call<'_>, command: Queued<'_>) -> Option<Access> 
     }
 }
 
-/// Counts a request as in flight, and then checks the lease and the stage, in this order.
+/// Counts a request as in flight, and then checks the lease and the migration stage. The order matters.
 pub(super) fn admit(
     call: &Call<'_>,
     slot: Option<Slot>,
@@ -174,7 +175,7 @@ pub(super) fn send(
 }
 
 impl Session {
-    /// Opens once the source knows this client's subscriptions. None if the cluster follows no source.
+    /// Returns a barrier that opens once the source has this client's subscriptions. `None` if there is no source.
     pub(crate) fn barrier_at_source(&self, shared: &Shared) -> Option<Barrier> {
         shared.is_following().then(|| {
             let (barrier, client) = (Barrier::default(), Arc::clone(&self.client));

@@ -1,4 +1,4 @@
-//! FUNCTION: the libraries whose functions FCALL runs. `script` runs them.
+//! The FUNCTION command, which manages function libraries. FCALL is implemented in `script`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use super::{Call, RequestOutcome, script};
 use crate::state::REDIS_VERSION;
 use crate::state::thread::Thread;
 
-/// For how long the code of a library may run when it is loaded.
+/// How long a library's code may run while it is being loaded.
 const LOADING_MAX: Duration = Duration::from_millis(500);
 
-/// What a library runs against while it is loaded: it can only write to the log.
+/// The script host for loading a library. It only allows logging.
 #[derive(Default)]
 struct Loading {
     began: Option<Mono>,
@@ -45,7 +45,7 @@ impl Host for Loading {
     }
 }
 
-/// A function that a library registers, as this interpreter runs it.
+/// Looks up a library function by name, and loads it in this interpreter.
 pub(super) fn find(thread: &Thread, interpreter: &Interpreter, name: &[u8]) -> Result<Rc<Script>, String> {
     const NOT_FOUND: &str = "ERR Function not found";
     let library = thread.shared.engine.library_of(name).ok_or(NOT_FOUND)?;
@@ -69,7 +69,7 @@ pub(super) fn function(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutc
     })
 }
 
-/// The same in a transaction.
+/// FUNCTION inside a transaction.
 pub(super) fn run_queued(thread: &Thread, args: &[&[u8]], script: QueuedScript<'_, '_>, reply: &mut ReplyBuf) {
     if let Some((change, answer)) = answer_or_change(thread, args, reply) {
         let mark = reply.len();
@@ -78,14 +78,14 @@ pub(super) fn run_queued(thread: &Thread, args: &[&[u8]], script: QueuedScript<'
     }
 }
 
-/// The reply to a change that was made.
+/// The reply to a successful change of the libraries.
 enum ChangeReply {
     Done,
     Name(String),
 }
 
 impl ChangeReply {
-    /// Writes it, unless an error stands there.
+    /// Writes the reply, unless an error has already been written after `mark`.
     fn write(&self, mark: usize, reply: &mut ReplyBuf) {
         match self {
             _ if reply.len() > mark => {}
@@ -95,7 +95,7 @@ impl ChangeReply {
     }
 }
 
-/// Writes the reply, or says what is to be changed.
+/// Answers a subcommand that changes no library. For the others, returns the change and its reply.
 fn answer_or_change(thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Option<(LibraryChange, ChangeReply)> {
     let [_, subcommand, rest @ ..] = args else { return None };
     let engine = &thread.shared.engine;
@@ -158,10 +158,10 @@ fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChang
     Ok((change, ChangeReply::Name(name)))
 }
 
-/// Reads a library as FUNCTION LOAD does, in an interpreter of its own.
+/// Compiles a library as FUNCTION LOAD does, in a new interpreter.
 ///
 /// # Errors
-/// What FUNCTION LOAD would reply.
+/// The error that FUNCTION LOAD would reply with.
 pub fn compile_library(code: &[u8]) -> Result<Library, String> {
     const MEMORY_BYTES_MAX: usize = 128 << 20;
     let limits = Limits { memory_bytes_max: MEMORY_BYTES_MAX, redis_version: REDIS_VERSION, is_strict: false };
@@ -173,7 +173,7 @@ fn read_library(thread: &Thread, code: &[u8]) -> Result<Library, String> {
     run_library(&interpreter, code)
 }
 
-/// Runs the code once, to know its functions.
+/// Runs a library's code once, to find the functions that it registers.
 fn run_library(interpreter: &Interpreter, code: &[u8]) -> Result<Library, String> {
     let name = library_name(code)?;
     let registered = interpreter.library(&script_id(code), code, &mut Loading::default())?;

@@ -1,4 +1,4 @@
-//! AUTH and HELLO: who the client is and which protocol it speaks.
+//! AUTH and HELLO: authentication and protocol negotiation.
 
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_replica::Access;
@@ -36,7 +36,7 @@ pub(super) fn auth(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 /// `HELLO [version [AUTH user password] [SETNAME name]]`. On an error nothing has changed.
 pub(super) fn hello(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     match agree(call, reply) {
-        // The primary says who answers from now on. It is told what was agreed on here.
+        // The primary writes the reply, since it answers from now on. It receives the state negotiated here.
         Some(_) if is_for_primary(call.thread) => {
             return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
         }
@@ -46,7 +46,7 @@ pub(super) fn hello(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     RequestOutcome::Replied
 }
 
-/// Does what HELLO asks for. None if there is an error in the reply.
+/// Applies the arguments of HELLO. Returns `None` after writing an error reply.
 fn agree(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
     let protocol = match call.args.get(1) {
         None => reply.protocol(),
@@ -97,7 +97,7 @@ fn refuse(error: &str, reply: &mut ReplyBuf) -> Option<Protocol> {
     None
 }
 
-/// Says who answers.
+/// Writes the reply to HELLO, which describes the server.
 fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
     let text = |reply: &mut ReplyBuf, name: &str, value: &str| {
         reply.bulk(name.as_bytes());
@@ -120,13 +120,14 @@ fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
     }
 }
 
-/// Lets the client in, or says why not. A user without passwords (`nopass`) is let in with any, as in Valkey.
+/// Authenticates the client, or returns the error. As in Valkey, a `nopass` user accepts any password.
 fn admit(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'static str> {
     let acl = &call.shared().acl;
-    // Before the user is looked up: if users change in between, it is looked up again.
+    // Read the version first, so that a concurrent change of users causes another lookup.
     let version = acl.version();
     if let Some(found) = acl.authenticate(user, password) {
-        // Also where this member asks for none: the one that requests are forwarded to may, while a password is introduced.
+        // Keep the credentials even if this member needs none: while a password is being rolled out, the member that
+        // requests are forwarded to may already require it.
         let is_kept = !call.thread.config.cluster_mode;
         call.session.log_in((found, version), is_kept.then(|| (user.to_vec(), password.to_vec())));
         return None;

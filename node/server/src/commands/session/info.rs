@@ -1,7 +1,7 @@
-//! INFO: one function a section.
+//! The INFO command, with one function per section.
 //!
-//! Dashboards and exporters read many fields without asking whether they are there. What cannot happen here has the value that it has in a
-//! server to which it has not happened.
+//! Dashboards and exporters read many fields without checking that they exist. So a field about something that cannot
+//! happen here has the value that Redis reports when it has never happened.
 
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
@@ -36,7 +36,7 @@ const SECTIONS: [(&str, &str, bool, Section); 14] = [
     ("keyspace", "Keyspace", true, keyspace),
 ];
 
-/// What the clients of a bucket are told instead: nothing that others do changes it.
+/// The sections for a bucket's clients, which reveal nothing about the activity of other tenants.
 const OF_BUCKET: [(&str, &str, bool, Section); 8] = [
     ("server", "Server", true, server),
     ("memory", "Memory", true, memory_of_bucket),
@@ -59,19 +59,19 @@ impl Lines {
         let _ = write!(self.0, "{name}:{value}\r\n");
     }
 
-    /// Several fields with the same value.
+    /// Adds the same value under each of the space-separated `names`.
     pub(super) fn add_all(&mut self, value: impl Display, names: &str) {
         names.split_ascii_whitespace().for_each(|name| self.add(name, &value));
     }
 
-    /// A number of bytes, also as people read it.
+    /// Adds a byte count, and its human-readable form as `<name>_human`.
     fn add_bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.add(&format!("{name}_human"), human(bytes));
     }
 }
 
-/// `INFO [section…]`, where `all`, `everything` and `default` name several.
+/// `INFO [section…]`, where `all`, `everything` and `default` each select several sections.
 pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     let asked: Vec<String> =
         call.args_from(1).iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
@@ -100,8 +100,8 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.verbatim("txt", lines.0.as_bytes());
 }
 
-/// `INFO follow [TOKEN]`, for the bridge of a cluster that follows this one. Like all of `INFO`, it reaches every primary
-/// from the proxy port, so each of them sends the token as a barrier, and the reply says how many do.
+/// `INFO follow [TOKEN]`, for the bridge of a cluster that migrates from this one. Like any `INFO` at the proxy port,
+/// it reaches every primary. Each of them sends the token as a barrier, and the merged reply says how many did.
 fn follow(call: &Call<'_>, lines: &mut Lines) {
     let shared = call.shared();
     let Some(ring) = shared.ring().filter(|_| shared.can_be_followed()) else { return };
@@ -125,14 +125,14 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("multiplexing_api", "epoll");
     lines.add("process_id", std::process::id());
     lines.add("process_supervised", "no");
-    // As long as Redis's; new at each start of the process.
+    // 40 characters, as in Redis. It changes whenever the process restarts.
     lines.add("run_id", format_args!("{:0>40}", shared.holder.boot.to_string()));
     lines.add("tcp_port", config.client_port);
     lines.add("server_time_usec", ringmaster_runtime::env::wall_now_us());
     lines.add("uptime_in_seconds", uptime_s);
     lines.add("uptime_in_days", uptime_s / 86_400);
     lines.add_all(10, "hz configured_hz");
-    // Seconds in 24 bits.
+    // Unix seconds, truncated to 24 bits.
     lines.add("lru_clock", call.wall.0 / 1_000 % (1 << 24));
     lines.add("executable", std::env::current_exe().unwrap_or_default().display());
     lines.add("config_file", "");
@@ -159,7 +159,7 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     lines.add("paused_reason", if left_ms > 0 { "client_pause" } else { "none" });
     lines.add("paused_actions", actions);
     lines.add("paused_timeout_milliseconds", left_ms);
-    // To count them, each lane has to be locked.
+    // Counting these keys locks every lane, and a calling script holds some.
     if !call.session.holds_lanes {
         lines.add("total_blocking_keys", shared.engine.waiting());
     }
@@ -169,7 +169,7 @@ fn watched_keys(client: &std::sync::Arc<crate::state::registry::Client>) -> usiz
     client.shown.watched.load(Ordering::Relaxed)
 }
 
-/// The greatest of one number that is shown of each client.
+/// The maximum of one counter over all clients.
 fn largest(
     clients: &[std::sync::Arc<crate::state::registry::Client>],
     number: fn(&crate::state::registry::Shown) -> &std::sync::atomic::AtomicUsize,
@@ -187,7 +187,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_bytes("used_memory_rss", resident);
     lines.add_bytes("used_memory_peak", peak);
     lines.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
-    // The program and its threads, and what is held for clients and replicas.
+    // The overhead is the memory at startup, plus the buffers for clients and replicas.
     let backlog = engine.log().lag_after(engine.log().kept_after()).lacks_bytes as u64;
     let (startup, clients) = (shared.startup_bytes, shared.registry.memory_bytes() as u64);
     let overhead = startup.saturating_add(clients).saturating_add(backlog);
@@ -274,7 +274,7 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
         lines.add(&format!("acl_access_denied_{name}"), shared.stats.denials(reason));
     }
     lines.add("client_output_buffer_limit_disconnections", totals.slow_readers);
-    // What only members here have.
+    // Fields that only Ringmaster has.
     lines.add("moved_replies", totals.moved);
     lines.add("parked_requests", totals.parked);
     lines.add("rerun_reads", totals.rerun);
@@ -331,7 +331,7 @@ fn cluster(call: &Call<'_>, lines: &mut Lines) {
 fn keyspace(call: &Call<'_>, lines: &mut Lines) {
     let engine = &call.shared().engine;
     if call.session.holds_lanes {
-        // To count the keys of a lane it has to be locked.
+        // Counting keys locks every lane, and the calling script holds some.
         return;
     }
     for db in call.session.db.siblings() {
@@ -339,13 +339,13 @@ fn keyspace(call: &Call<'_>, lines: &mut Lines) {
     }
 }
 
-/// The line of a database with so many keys, if it has any.
+/// Adds the keyspace line of a database, unless it is empty.
 fn database(call: &Call<'_>, name: &str, (db, keys): (Database, u64), lines: &mut Lines) {
     if keys == 0 {
         return;
     }
     let engine = &call.shared().engine;
-    // Others write between the two counts.
+    // Other clients may write between the two counts, so cap the second.
     let expires = engine.volatile_in(db).min(keys);
     let mean_ms = if expires > 0 { engine.mean_ttl_ms(db, call.wall) } else { 0 };
     lines.add(name, format_args!("keys={keys},expires={expires},avg_ttl={mean_ms}"));

@@ -1,4 +1,4 @@
-//! LATENCY: what took long lately, and how the times of each command are spread.
+//! The LATENCY command: recent latency spikes, and a latency histogram for each command.
 
 use std::fmt::Write as _;
 
@@ -59,7 +59,7 @@ fn latest(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `LATENCY HISTOGRAM [command…]`: for each, how many calls took at most so many µs. Commands that nobody has sent are left out.
+/// `LATENCY HISTOGRAM [command…]`: a cumulative histogram in µs for each command that has been called.
 fn histogram(call: &Call<'_>, reply: &mut ReplyBuf) {
     let asked = call.args_from(2).iter().filter_map(|name| CommandId::find(&text_of(name)));
     let asked: Vec<&str> = asked.flat_map(CommandId::with_subcommands).map(CommandId::name).collect();
@@ -82,7 +82,7 @@ fn histogram(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// One column for each sample, as high as it took long, and below it how long ago that was.
+/// Draws one column per sample, whose height is the sample's latency, with its age below it.
 fn graph(Series { samples, max_ms }: &Series, now_s: u64) -> String {
     const COLUMNS: usize = 80;
     const ROWS: u64 = 4;

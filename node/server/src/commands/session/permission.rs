@@ -1,7 +1,8 @@
-//! Whether a connection's user may do what it asks for.
+//! Checks a connection's requests against its user's ACL rules.
 //!
-//! For a user who may do everything, the check costs one comparison: the session keeps the version of the users at which it found this out.
-//! Any other user is checked at each request. After a change of the users, every session looks its user up once.
+//! For an unrestricted user the check is one comparison: the session caches the ACL version at which the user was found
+//! to be unrestricted. Any other user is checked on every request. After the users change, every session looks its user
+//! up again, once.
 
 use std::sync::Arc;
 
@@ -18,15 +19,17 @@ use crate::state::registry::Client;
 #[derive(Debug)]
 pub(super) struct Identity {
     user: Arc<User>,
-    /// The version of the users at which `user` was looked up.
+    /// The ACL version at which `user` was looked up.
     looked_up: u64,
-    /// The same version if the user may do everything; otherwise 0, which is never a version.
+    /// Equal to `acl_version` if the user is unrestricted. Otherwise 0, which is never a version.
     unrestricted_at: u64,
-    /// The client has authenticated, or need not.
+    /// The client has authenticated, or does not need to.
     authenticated: bool,
-    /// The present request is parked while it changes users. It was permitted before that change, which is what counts.
+    /// The current request is parked while its own change of users is applied. It was permitted before that change, and
+    /// is not checked again.
     pub(super) awaits_own_change: bool,
-    /// The user name and the password that the client authenticated with. They are kept only if its requests may have to be forwarded.
+    /// The user name and the password that the client authenticated with. They are kept only if its requests may have
+    /// to be forwarded.
     credentials: Option<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -50,7 +53,8 @@ impl Identity {
     fn refresh(&mut self, acl: &Acl) {
         let version = acl.version();
         if self.looked_up != version {
-            // If the user was deleted, its connections are being closed. Those of a bucket may do nothing until then, and get nothing of a namesake.
+            // A deleted user's connections are being closed. Until then, those of a bucket's user have no permissions,
+            // and never inherit those of a new user with the same name.
             let user = match acl.user(self.user.name()) {
                 Some(user) if user.bucket() == self.user.bucket() => user,
                 None if self.user.bucket().is_none() => Arc::clone(&self.user),
@@ -61,7 +65,7 @@ impl Identity {
     }
 }
 
-/// What a script's commands are checked against, for a user who may not do everything.
+/// The permissions that a script's commands are checked against, if the user is restricted.
 #[derive(Clone, Debug)]
 pub(super) struct Rights {
     user: Arc<User>,
@@ -69,7 +73,7 @@ pub(super) struct Rights {
 }
 
 impl Rights {
-    /// Why a script may not call a command, as the script is told. Each refusal is logged.
+    /// Returns the error for the script if it may not call a command, and logs the denial.
     pub(super) fn refusal(&self, shared: &Shared, asked: &Asked<'_>) -> Option<String> {
         let denied = self.user.check(asked).err()?;
         let text = shortly(&denied, &self.user);
@@ -103,7 +107,7 @@ impl Session {
         self.identity.authenticated || !acl.is_authentication_required()
     }
 
-    /// As [`Self::is_authenticated`], without a check whether authentication has become unnecessary.
+    /// Like [`Self::is_authenticated`], but does not check whether authentication has since become unnecessary.
     pub(crate) fn has_authenticated(&self) -> bool {
         self.identity.authenticated
     }
@@ -116,23 +120,23 @@ impl Session {
         self.identity.user.full_name()
     }
 
-    /// The bucket whose user the client is.
+    /// The bucket that the client's user belongs to, if any.
     pub(crate) fn bucket(&self) -> Option<&OwnBucket> {
         self.identity.user.bucket()
     }
 
-    /// What the client authenticated with, if it had to.
+    /// The user name and password that the client authenticated with, if they were stored.
     pub(super) fn credentials(&self) -> Option<(&[u8], &[u8])> {
         self.identity.credentials.as_ref().map(|(user, password)| (user.as_slice(), password.as_slice()))
     }
 
-    /// Whether the user may do everything, as far as one comparison can tell.
+    /// Whether the user is known to be unrestricted. False after any change of users, until the next lookup.
     pub(crate) fn is_unrestricted(&self, acl: &Acl) -> bool {
         self.identity.unrestricted_at == acl.version()
     }
 
-    /// Takes over a user, as looked up at some version of the users. `credentials` are for another member, to which the client's requests
-    /// may have to be forwarded.
+    /// Logs in as `user`, which was looked up at ACL version `version`. `credentials` are stored for authenticating at
+    /// another member, in case requests are forwarded.
     pub(super) fn log_in(&mut self, (user, version): (Arc<User>, u64), credentials: Option<(Vec<u8>, Vec<u8>)>) {
         // The selected database stays, unless the client enters or leaves a bucket.
         let first = user.bucket_db().unwrap_or(Database::ZERO);
@@ -146,25 +150,25 @@ impl Session {
         self.show_user();
     }
 
-    /// Takes over a user in a session that only stands in for the client's own.
+    /// Sets the user of a temporary session that stands in for the client's real one.
     pub(super) fn act_as(&mut self, user: Arc<User>) {
         self.identity.become_user(user, self.identity.looked_up);
     }
 
-    /// Makes the identity that of a client that has just connected without a certificate.
+    /// Resets the identity to that of a new client without a certificate.
     pub(super) fn log_out(&mut self, acl: &Acl) {
         self.identity = Identity::new(acl);
         self.show_user();
     }
 
-    /// The same for a client of HTTP, each of whose requests may be of another user.
+    /// Resets the database and the login for an HTTP client, whose requests may each come from a different user.
     pub(crate) fn start_anew(&mut self, shared: &Shared) {
         self.set_db(Database::ZERO);
         self.log_out(&shared.acl);
         self.log_in_by_certificate(&shared.acl);
     }
 
-    /// Makes the client the user of an open bucket, without a password. Returns whether there is such a user.
+    /// Logs in as the user of an open bucket, without a password. Returns whether that user exists.
     pub(crate) fn enter_bucket(&mut self, name: &str, db: Database, shared: &Shared) -> bool {
         let version = shared.acl.version();
         let user = shared.acl.user(name.as_bytes()).filter(|user| user.bucket_db() == Some(db));
@@ -175,7 +179,7 @@ impl Session {
         self.client.names.lock().user = self.identity.user.name().to_vec();
     }
 
-    /// Why the user may not execute a request; `None` if the user may. Each refusal is logged.
+    /// Returns the reason if the user may not execute a request, and logs the denial.
     #[cold]
     pub(crate) fn denial(&mut self, shared: &Shared, spec: &'static CommandSpec, args: &[&[u8]]) -> Option<String> {
         self.identity.refresh(&shared.acl);
@@ -191,7 +195,7 @@ impl Session {
         Some(text)
     }
 
-    /// Why a command that MULTI queued may no longer be executed; `None` if it may.
+    /// At EXEC, returns the error for a queued command that is no longer permitted.
     pub(super) fn late_denial(&mut self, shared: &Shared, asked: &Asked<'_>) -> Option<String> {
         self.identity.refresh(&shared.acl);
         if self.is_unrestricted(&shared.acl) {
@@ -211,7 +215,8 @@ impl Session {
         ))
     }
 
-    /// Tells any thread whether a request that is permitted now still is, with the arguments that it waits with.
+    /// Returns a closure that any thread can call with a blocked request's arguments, to check that it is still
+    /// permitted.
     pub(crate) fn stays_permitted(
         &self,
         shared: &Arc<Shared>,
@@ -226,7 +231,7 @@ impl Session {
         }
     }
 
-    /// What the client's scripts are checked against; `None` if they may do everything.
+    /// The permissions that the client's scripts are checked against. `None` if the user is unrestricted.
     pub(super) fn rights(&mut self, shared: &Shared) -> Option<Rights> {
         if self.is_unrestricted(&shared.acl) {
             return None;
@@ -236,7 +241,7 @@ impl Session {
         restricted.then(|| Rights { user: Arc::clone(&self.identity.user), client: Arc::clone(&self.client) })
     }
 
-    /// Whether the user may hear everything that the client is subscribed to. To be asked after the users have changed.
+    /// Whether the user is still permitted all of the client's subscriptions. Call this after the users have changed.
     pub(crate) fn may_keep_subscriptions(&mut self, acl: &Acl) -> bool {
         if self.identity.looked_up == acl.version() {
             return true;
@@ -252,12 +257,13 @@ impl Session {
     }
 }
 
-/// A member that forwards a client's requests says so in the client's name. The client's user need not have the right to that command.
+/// Whether the request is CLIENT FORWARDED, which a member sends on behalf of a client. The client's user needs no
+/// permission for it.
 pub(crate) fn is_between_members(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     spec.name == "client" && args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(b"forwarded"))
 }
 
-/// The error for the client: it tells no more than the client must know.
+/// The error for the client. It reveals no more than necessary.
 fn shortly(denied: &Denied, user: &User) -> String {
     match denied {
         Denied::Command { .. } => fully(denied, user),
@@ -267,7 +273,7 @@ fn shortly(denied: &Denied, user: &User) -> String {
     }
 }
 
-/// The error for an administrator.
+/// The error for an administrator, which names the key, channel or database.
 pub(super) fn fully(denied: &Denied, user: &User) -> String {
     let user = String::from_utf8_lossy(user.name());
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -292,7 +298,7 @@ fn note(shared: &Shared, client: &Client, user: &User, denied: Denied, context: 
     note_refusal(shared, client, user.name(), (reason, object), context);
 }
 
-/// Adds a refusal to the log of refusals.
+/// Adds an entry to the ACL log.
 pub(super) fn note_refusal(
     shared: &Shared,
     client: &Client,

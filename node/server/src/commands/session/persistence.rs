@@ -1,4 +1,5 @@
-//! What clients ask of a member's disk: SAVE, BGSAVE, LASTSAVE, and the section of INFO. The log stands for Redis's AOF, a snapshot for its RDB.
+//! SAVE, BGSAVE, LASTSAVE and the persistence section of INFO. The log is reported as Redis's AOF, a snapshot as its
+//! RDB.
 
 use ringmaster_engine::ReplyBuf;
 use ringmaster_ring::{StorageState, StorageStatus, SyncMode};
@@ -49,7 +50,7 @@ pub(super) fn lastsave(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.integer(i64::try_from(last_save_s(call)).unwrap_or(i64::MAX));
 }
 
-/// When the last snapshot was taken. Without one it is when the process began, as in a server that has saved nothing since.
+/// The Unix time of the last snapshot. Without one, the start time of the process, as in Redis.
 fn last_save_s(call: &Call<'_>) -> u64 {
     let snapshot = call.shared().storage.get().and_then(|storage| storage.facts().snapshot);
     snapshot.map_or(call.wall.0.saturating_sub(call.shared().uptime_ms()), |(wall_ms, _)| wall_ms) / 1_000
@@ -60,7 +61,8 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     let (facts, status) = storage.map(|storage| (storage.facts(), storage.status(boot_now()))).unzip();
     let (facts, state) = (facts.unwrap_or_default(), status.as_ref().map(|status| status.state));
     let outcome = |has_failed| if has_failed { "err" } else { "ok" };
-    // Clients wait for `loading:0` before they send commands: so they do while this member knows no ring, and during a restore.
+    // Clients wait for `loading:0` before they send commands. Make them wait until this member has the ring, and during
+    // a restore.
     let lacks_data =
         call.topology().is_none_or(|topology| topology.ring.settings.restoring.is_some() && !follows(&topology.ring));
     lines.add("loading", u8::from(lacks_data || state == Some(StorageState::Loading)));

@@ -1,4 +1,4 @@
-//! What clients of a single server ask of its process: SHUTDOWN, MODULE, REPLICAOF. Here most of it is for the operator to do.
+//! Commands that manage a single server's process: SHUTDOWN, MODULE, REPLICAOF. Here the operator does most of that.
 
 use ringmaster_engine::ReplyBuf;
 
@@ -12,7 +12,7 @@ pub(super) fn replicaof(reply: &mut ReplyBuf) {
     reply.error(NOT_FOR_CLIENTS);
 }
 
-/// `MODULE`: libraries of clients and desktop tools ask for the list, to learn what they can use.
+/// `MODULE`: client libraries and desktop tools list the modules to detect features.
 pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
     match call.subcommand().as_str() {
         "LIST" => reply.array(0),
@@ -21,8 +21,9 @@ pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
     }
 }
 
-/// `SHUTDOWN [NOSAVE|SAVE] [NOW] [FORCE] [ABORT]`: as SIGTERM. The member asks to be replaced and serves until it is; the client waits, and is
-/// disconnected at the end. NOW and FORCE are about copies that lag, which is for the ring to judge.
+/// `SHUTDOWN [NOSAVE|SAVE] [NOW] [FORCE] [ABORT]`: acts like SIGTERM. The member asks to be replaced and keeps serving
+/// until then. The client waits, and is disconnected when the process exits. NOW and FORCE have no effect: they concern
+/// lagging replicas, which the ring decides about.
 pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let (mut save, mut nosave, mut hurried, mut abort) = (false, false, false, false);
     for option in call.args_from(1) {
@@ -45,7 +46,7 @@ pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         }
         _ if abort => reply.error("ERR No shutdown in progress."),
         (true, true) => reply.error("ERR syntax error"),
-        // A member with a disk closes its files at its end in any case.
+        // A member with a disk always closes its files on exit, so SAVE needs no extra work there.
         (true, false) if shared.storage.get().is_none() => reply.error(NO_SNAPSHOTS),
         _ if shared.control().leave() => return RequestOutcome::Parked,
         _ => reply.error("ERR Errors trying to SHUTDOWN. Check logs."),

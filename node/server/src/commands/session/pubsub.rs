@@ -1,6 +1,6 @@
-//! SUBSCRIBE, PUBLISH and their kin, and what happens to subscribers when the member's role changes.
+//! SUBSCRIBE, PUBLISH and related commands, and what happens to subscribers when the member's role changes.
 //!
-//! Each name that is subscribed to gets a confirmation of its own, and none of them a reply besides.
+//! A subscribe command sends one confirmation per channel or pattern, and no other reply.
 
 use std::sync::Arc;
 
@@ -28,8 +28,8 @@ impl Session {
         View::of(&self.client)
     }
 
-    /// To be called after the database has changed. A listener cannot take its subscriptions or its cache into or out
-    /// of a bucket, and is closed so that it notices their end.
+    /// Call after the database has changed. Subscriptions and tracking cannot move into or out of a bucket, so a client
+    /// that has any is disconnected, to make it notice that they have ended.
     pub(super) fn follow_namespace(&mut self) {
         if self.client.mail.set_namespace(self.db.bucket()) {
             if self.is_subscribed() || self.is_tracked() {
@@ -39,7 +39,8 @@ impl Session {
         }
     }
 
-    /// Whether only few commands are allowed, because replies could not be told from messages.
+    /// Whether the client is a RESP2 subscriber. It may use only a few commands, because it could not tell replies from
+    /// messages.
     pub(crate) fn is_confined(&self, protocol: Protocol) -> bool {
         protocol == Protocol::Resp2 && self.is_subscribed()
     }
@@ -48,23 +49,24 @@ impl Session {
         self.subscriptions.as_ref().is_some_and(|subscriptions| !subscriptions.is_empty())
     }
 
-    /// The member's role or its slots may be other ones. Ends the subscriptions to channels of slots that another shard has now, with a push
-    /// for each, as Valkey does.
+    /// Call when the member's role or slots may have changed. Ends the subscriptions to shard channels whose slots have
+    /// moved to another shard, with one push for each, as Valkey does.
     ///
-    /// Returns whether the client should connect to another member. It gets no pushes then: clients would take them for the end of
-    /// subscriptions that they ended themselves, and would not subscribe again.
+    /// Returns whether the client should reconnect to another member. No pushes are sent then: client libraries would
+    /// treat them as the result of their own unsubscribe, and would not subscribe again.
     ///
-    /// Subscribers of a retired member stay until its last call (`serve/last_call.rs`), since it hears all messages.
+    /// A retired member still receives all messages, so it keeps its subscribers until just before it exits
+    /// (`state/last_call.rs`).
     pub(crate) fn review_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
         if self.at_proxy_port && has_feed(thread) {
-            // It hears all shards, whatever this member's role is.
+            // A client of the proxy port receives messages from all shards, whatever this member's role is.
             return false;
         }
         let is_sent_on = last_call::sends_on(thread, &self.client);
         let Some(subscriptions) = &mut self.subscriptions else { return false };
         let topology = thread.rings.newest();
         let is_primary = topology.as_deref().is_some_and(|topology| routing::is_primary(thread, topology));
-        // What happens to keys is told where it is done.
+        // Keyspace notifications are emitted only by the primary that executes the write.
         let silenced = subscriptions.began_at_primary && !is_primary && subscriptions.hear_of_keys();
         let hears_ring = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
         if silenced || is_sent_on && hears_ring {
@@ -83,7 +85,7 @@ impl Session {
         false
     }
 
-    /// What the present reply waits for, if it is that of a transaction that has subscribed.
+    /// If the current reply is for a transaction that subscribed, takes the barrier that the reply must wait for.
     #[inline]
     pub(crate) fn take_unconfirmed(&mut self) -> Option<Barrier> {
         self.subscriptions.as_mut()?.unconfirmed.take()
@@ -93,8 +95,8 @@ impl Session {
         self.subscriptions = None;
     }
 
-    /// Whether what others have sent may go ahead of the present reply. Where that is not given, or is a part of another, it comes with the next
-    /// turn.
+    /// Whether queued messages may be written along with the current reply. If the reply is suppressed or is part of
+    /// EXEC's reply, they are delivered in the connection's next turn.
     fn may_take_mail(&self) -> bool {
         !self.in_transaction && self.reply_mode == ReplyMode::On
     }
@@ -118,7 +120,7 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         && let Some(name) = call.args.get(1)
     {
         dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
-        // Clients that overlook the error would take themselves for subscribed.
+        // A client that ignores the error would believe that it is subscribed, so close the connection.
         return RequestOutcome::Last;
     }
     let is_primary = call.is_master();
@@ -126,7 +128,7 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
     }
     let session = &mut *call.session;
-    // Before the role is looked at next: whoever is subscribed hears of its loss.
+    // Register for role changes before the next role check, so that no subscriber misses the loss of the role.
     session.client.listen_to_role();
     let pubsub = &call.thread.shared.pubsub;
     let (client, namespace, is_announced) = (&session.client, session.db.bucket(), call.thread.config.cluster_mode);
@@ -139,7 +141,8 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
         subscriptions.add(kind, name);
         confirm(confirmation, Some(name), subscriptions.count(kind), reply);
     }
-    // Users may have changed since this was permitted, when it was not yet known as a subscriber.
+    // The users may have changed after the ACL check but before the client was registered as a subscriber. Wake it to
+    // check again.
     client.poke();
     if session.at_proxy_port {
         return confirmed(call);
@@ -150,18 +153,18 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     RequestOutcome::Confirmed(barrier)
 }
 
-/// Whether members announce their listeners to each other.
+/// Whether the ring's feature level lets members announce their subscribers to each other.
 pub(super) fn has_feed(thread: &Thread) -> bool {
     thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::OneServer))
 }
 
-/// At the proxy port, confirmations wait until the other members know of the change.
+/// The outcome of a subscription change. At the proxy port, confirmations wait until the other members know of it.
 fn confirmed(call: &Call<'_>) -> RequestOutcome {
     let client = call.session.at_proxy_port.then(|| Arc::clone(&call.session.client));
     RequestOutcome::Confirmed(client.and_then(|client| call.shared().pubsub.announcer.barrier(move || client.poke())))
 }
 
-/// `UNSUBSCRIBE [name…]`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`: without names all of the kind.
+/// `UNSUBSCRIBE [name…]`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`. Without names, ends all subscriptions of that kind.
 pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
     remove(call, kind, reply);
     confirmed(call)
@@ -189,7 +192,7 @@ fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
     for name in names {
         subscriptions.remove(kind, &name);
         if may_take_mail {
-            // What was sent before the end comes before its confirmation.
+            // Messages that were published before the unsubscribe must precede its confirmation.
             session.client.take_mail(reply);
         }
         confirm(confirmation, Some(&name), subscriptions.count(kind), reply);
@@ -212,12 +215,12 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
 
 /// Publishes the request's message.
 fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
-    // Some clients only publish.
+    // Publishing counts as use of this member, since some clients do nothing else.
     call.shared().note_use(call.now);
     let (pubsub, view) = (&call.shared().pubsub, call.session.pubsub_view());
     let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
     if call.session.in_transaction {
-        // It goes out once the transaction is executed.
+        // The message is published once the transaction has been executed.
         reply.count(pubsub.receivers(view, &message));
         call.session.unpublished.push(message);
         return;
@@ -228,7 +231,7 @@ fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
     }
 }
 
-/// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`. Scripts may ask, too.
+/// `PUBSUB CHANNELS|NUMSUB|NUMPAT|SHARDCHANNELS|SHARDNUMSUB`. Scripts can call it too.
 pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut ReplyBuf) {
     if view.is_global && !Kind::ALL.into_iter().all(|kind| pubsub.followers.is_complete(view.namespace, kind)) {
         return reply.error(TOO_MANY_NAMES);
@@ -268,15 +271,16 @@ pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut Re
     }
 }
 
-/// Whether this member is retired, and hears what is published in the shard of a request's channels until it ends. Redisson may ask it before it has read
-/// the topology again, and takes no redirection for an answer to SSUBSCRIBE.
+/// Whether this member is retired from the shard of the request's channels, whose messages it receives until it exits.
+/// Redisson may subscribe here before it has refreshed the topology, and does not follow a redirect in reply to
+/// SSUBSCRIBE.
 fn hears_shard_of(call: &Call<'_>) -> bool {
     let Some(topology) = call.topology().filter(|topology| topology.is_retired()) else { return false };
     let Ok(Some(slot)) = routing::slot_of(call.session.db, call.spec, call.args, true) else { return false };
     topology.my_shard().is_some_and(|(_, shard)| shard.slots.iter().any(|range| range.contains(slot)))
 }
 
-/// What refuses or redirects a request about channels of shards: unlike other sessions' commands they have slots.
+/// Refuses or redirects a request whose shard channels are not served here. Unlike other channels, they have slots.
 fn elsewhere(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     // SPUBLISH has one channel, and then the message.
     let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, call.thread.config.cluster_mode) else {

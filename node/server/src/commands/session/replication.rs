@@ -1,4 +1,4 @@
-//! ROLE, WAIT and the replication section of INFO: all offsets are sequences of the shard's one log.
+//! ROLE, WAIT and the replication section of INFO. All offsets are sequence numbers in the shard's log.
 
 use std::fmt::Write as _;
 
@@ -19,7 +19,8 @@ impl Call<'_> {
         self.topology().is_some_and(|topology| routing::is_primary(self.thread, &topology))
     }
 
-    /// A script gets what the ring says: the control plane may be waiting for a lane that the script holds.
+    /// The replication status. For a script it is derived from the ring, because the control plane may be waiting for a
+    /// lane that the script holds.
     fn replication(&self) -> Replication {
         if !self.session.holds_lanes {
             return self.shared().control().replication();
@@ -66,7 +67,7 @@ pub(super) fn role(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.integer(offset);
 }
 
-/// `WAIT replicas timeout-ms`: 0 waits without an end.
+/// `WAIT replicas timeout-ms`. A timeout of 0 waits forever.
 pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let (Some(copies), Some(timeout_ms)) = (parse::<usize>(call.arg(1)), parse::<i64>(call.arg(2))) else {
         reply.error("ERR value is not an integer or out of range");
@@ -79,13 +80,13 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     if !call.is_master()
         && let Some(slot) = call.session.detoured.last.filter(|_| call.session.may_be_lent())
     {
-        // Another member has executed its last writes.
+        // The client's last writes were forwarded, so forward WAIT to the same primary.
         return RequestOutcome::Forward(Some(slot));
     }
-    // A client that wrote here is told what became of its writes, whoever is the primary by now.
+    // A cluster client that wrote here gets the outcome of its writes, even if another member is the primary by now.
     if !call.is_master() && (call.session.wrote.is_none() || !call.thread.config.cluster_mode) {
         if !call.thread.config.cluster_mode {
-            // The client does not know that there are several members.
+            // The client does not know that there are several members, so forward WAIT to the primary.
             return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
         }
         reply.error(
@@ -95,8 +96,8 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         return RequestOutcome::Replied;
     }
     if call.session.is_proxied || call.session.is_forwarded && call.session.wrote.is_none() {
-        // WAIT is also about what the client wrote at earlier primaries, or over pooled connections. A primary that
-        // serves has all of that in its log.
+        // WAIT must also cover the client's writes at earlier primaries and over pooled connections. A serving primary
+        // has all of them in its log, so wait for the end of the log.
         let (gate, log) = (&call.shared().gate, call.shared().engine.log());
         if gate.may_execute(Access::Write, call.now) == Admission::Park {
             return RequestOutcome::Parked;
@@ -146,7 +147,8 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
         out.push_str("slave_read_only:1\r\nconnected_slaves:0\r\n");
     }
     let name = topology.as_deref().and_then(|topology| topology.my_shard().map(|(shard, _)| topology.shard_id(shard)));
-    // Lettuce never reads at a replica that it has found at 0. The offsets of Redis leave 0 without a write, by its pings.
+    // Lettuce never reads from a replica that it has seen at offset 0. In Redis, pings advance the offset even without
+    // writes.
     let follows = !call.is_master() && link_state(&replication) == "connected";
     let offset = if follows { end.seq.max(Seq(1)) } else { end.seq };
     let _ = write!(
@@ -158,7 +160,7 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
     );
 }
 
-/// How many replicas hold what a connection wrote last, and go on following.
+/// How many replicas have a connection's last write and are still replicating.
 pub(crate) fn copies_holding(thread: &Thread, wrote: Option<(Ticket, Seq)>) -> usize {
     let seq = wrote.map_or(Seq(0), |(_, seq)| seq);
     let copies = thread.shared.control().replication().copies;
@@ -171,8 +173,8 @@ struct Copy {
     acknowledged: Seq,
 }
 
-/// The replicas in sync, with their addresses where the ring knows them. Some clients read from every replica that is named, and wait for as many
-/// replicas as there are.
+/// The in-sync replicas, with their addresses if the ring has them. Others are omitted, because some clients read from
+/// every listed replica, and WAIT for as many replicas as are listed.
 fn copies(call: &Call<'_>, topology: Option<&Topology>, replication: &Replication) -> Vec<Copy> {
     let copies = replication.copies.iter().filter(|status| status.in_sync).map(|status| {
         let address = topology.and_then(|topology| address_of(call, topology, status.copy.member));
@@ -182,7 +184,7 @@ fn copies(call: &Call<'_>, topology: Option<&Topology>, replication: &Replicatio
     copies.collect()
 }
 
-/// The address by which the other replies name a member, too: clients compare them.
+/// A member's address. It must match the one in other replies, because clients compare them.
 fn address_of(call: &Call<'_>, topology: &Topology, member: MemberId) -> Option<(String, u16)> {
     let told = topology.told_of(member, call.thread.tls_of(&call.session.client))?;
     Some((told.ip.to_owned(), told.port))
@@ -192,7 +194,7 @@ fn primary_address(call: &Call<'_>, topology: &Topology) -> Option<(String, u16)
     address_of(call, topology, topology.my_shard()?.1.primary.member)
 }
 
-/// As ROLE says it.
+/// The state of the replication stream, in the words of ROLE.
 fn link_state(replication: &Replication) -> &'static str {
     match (replication.sync.is_some(), replication.linked) {
         (true, _) => "sync",

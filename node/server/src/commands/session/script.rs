@@ -1,4 +1,4 @@
-//! EVAL, FCALL and their kin, and SCRIPT: scripts against the data, as one record each.
+//! EVAL, FCALL and related commands. Each run of a script is replicated as one record.
 
 mod cache;
 mod confinement;
@@ -34,27 +34,28 @@ use crate::state::thread::Thread;
 
 pub(super) const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
 
-/// A request to run a script, with everything found out that can be refused.
+/// A validated request to run a script or a function.
 struct Wanted<'a> {
     script: Rc<Script>,
-    /// EVAL brought a body that is not known yet.
+    /// The body that EVAL sent, if it is not in the script cache yet.
     new_body: Option<&'a [u8]>,
     read_only: bool,
-    /// It names no key, and runs at a replica: there it gets no data, and if it asks for some, the primary is to run it.
+    /// The script declares no key and runs on a replica. It may not access data there: if it tries to, the primary runs
+    /// it instead.
     gets_no_data: bool,
     keys: &'a [&'a [u8]],
     args: &'a [&'a [u8]],
     interpreter: Lent<'a>,
-    /// None if its user may do everything.
+    /// `None` if the user is unrestricted.
     rights: Option<Rights>,
-    /// Whose reads they are, if that is to be noted.
+    /// The client whose reads are tracked, if it uses CLIENT TRACKING.
     reader: Option<Reader>,
-    /// The request, if it is for a function of a library.
+    /// The request's arguments, if it calls a library function.
     function: Option<&'a [&'a [u8]]>,
     bucket: Option<BucketId>,
     /// The user of that bucket.
     bucket_user: Option<Arc<User>>,
-    /// Its client came by the proxy port, and takes the cluster for one server.
+    /// The client is connected to a proxy port, and sees the cluster as one server.
     is_proxied: bool,
 }
 
@@ -96,11 +97,11 @@ impl<'a> Wanted<'a> {
                 slices.limit(session.db.bucket());
                 let id = if by_id { parse_id(script).ok_or(NO_SCRIPT)? } else { script_id(script) };
                 let compile = |body: &[u8]| compile(&interpreter, bucket, (&id, body), slices);
-                // A body that does not compile is neither kept nor recorded.
+                // A body that does not compile is neither cached nor replicated.
                 let (script, new_body) = match interpreter.compiled(&id).filter(|_| bucket.is_none()) {
                     Some(known) if by_id => (known, None),
                     None if by_id => (compile(&engine.script(bucket, &id).ok_or(NO_SCRIPT)?)?, None),
-                    // It may have been compiled for a request that was not permitted then.
+                    // A compiled body may still be missing from the cache, if the earlier request was not permitted.
                     _ => (compile(script)?, engine.script(bucket, &id).is_none().then_some(*script)),
                 };
                 engine.note_script_use(bucket, &id);
@@ -135,7 +136,7 @@ impl<'a> Wanted<'a> {
         }
     }
 
-    /// Says whether the script came to its end; if not, it has changed nothing.
+    /// Runs the script. Returns false if it was abandoned, in which case it has changed nothing.
     fn run(
         &self,
         thread: &Thread,
@@ -181,7 +182,7 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// Whether a script may not write: it says so itself, or `reads` does.
+/// Whether a script must not write, because it declares `no-writes` or was called by a `_RO` command.
 fn is_read_only(script: &Script, reads: bool) -> Result<bool, String> {
     let declared = script.declared();
     if reads && declared.flags && !declared.no_writes {
@@ -190,16 +191,16 @@ fn is_read_only(script: &Script, reads: bool) -> Result<bool, String> {
     Ok(reads || declared.no_writes)
 }
 
-/// What a script has published: it goes out once the script was executed.
+/// A script's messages and flushes, which take effect elsewhere only after the script has been executed.
 #[derive(Debug, Default)]
 struct Published {
     messages: Vec<Message>,
     bytes: usize,
-    /// What it has flushed of this shard.
+    /// The databases that the script has flushed in this shard.
     flushed: Option<Flush>,
 }
 
-/// The commands that a script calls.
+/// Executes the commands that a script calls.
 struct Commands<'a, 's, 't, 'e> {
     thread: &'a Thread,
     confinement: Confinement,
@@ -211,9 +212,9 @@ struct Commands<'a, 's, 't, 'e> {
     gets_no_data: bool,
     rights: Option<&'a Rights>,
     reader: Option<Reader>,
-    /// It was ended because it is to be executed again, or elsewhere.
+    /// The script was stopped in order to be executed again, here or on another member.
     is_abandoned: bool,
-    /// What TIME says in all of the script, once it was asked: in µs.
+    /// The result of the script's first TIME call, in µs. Later calls return the same value.
     time_us: Option<u64>,
     calls: ScriptCalls,
 }
@@ -246,12 +247,12 @@ impl Commands<'_, '_, '_, '_> {
             reply.error(&format!("ERR ACL failure in script: {denial}"));
             return HostReply::Replied;
         }
-        // Counting may write in the field, and so says the error; telling others is for who may write.
+        // These commands count as writes: PFCOUNT may update its key, and only a script that may write may publish.
         let may_replicate = matches!(spec.name, "pfcount" | "publish" | "spublish");
         if self.gets_no_data
             && (may_replicate || spec.flags.has(Flags::WRITE) || self.asks_for_data_of_mine(spec, args))
         {
-            // The client may have missed a handover: the primary executes the script from its beginning.
+            // The client may have missed a handover. The primary runs the script again from the start.
             self.is_abandoned = true;
             return HostReply::Abandon;
         }
@@ -279,11 +280,11 @@ impl Commands<'_, '_, '_, '_> {
                 let mark = reply.len();
                 let called = self.txn.call(spec, args, reply);
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
-                    // Slots move only with cluster mode on, where scripts have no other database.
+                    // Slots migrate only in cluster mode, where a script cannot select another database.
                     self.published.flushed = Some(Flush::of(spec, self.txn.db()).and(self.published.flushed));
                 }
                 note(true);
-                // A bucket's script can be rolled back, so it can be ended at any time.
+                // A bucket's script can be rolled back, so it can be killed even after a write.
                 if self.txn.has_written() && self.bucket_user.is_none() {
                     self.watch.note_write();
                 }
@@ -333,11 +334,11 @@ impl Host for Commands<'_, '_, '_, '_> {
 
 type Answer = fn(&Call<'_>, &mut ReplyBuf);
 
-/// What answers a command about the member, if a script may call it.
+/// The handler of a command about this member, if scripts may call it.
 fn about_member(command: SessionCommand, args: &[&[u8]]) -> Option<Answer> {
     let is = |word: &[u8]| args.get(1).is_some_and(|given| given.eq_ignore_ascii_case(word));
     match command {
-        // These lock a lane, and the script may hold it.
+        // These subcommands lock a lane, which the script may already hold.
         SessionCommand::Cluster if is(b"countkeysinslot") || is(b"getkeysinslot") || is(b"slot-stats") => None,
         SessionCommand::Cluster => Some(super::cluster::cluster),
         SessionCommand::Commandlog => Some(super::command_log::commandlog),
@@ -348,7 +349,7 @@ fn about_member(command: SessionCommand, args: &[&[u8]]) -> Option<Answer> {
     }
 }
 
-/// What a script logs.
+/// Writes a script's `redis.log` message to the member's log.
 pub(super) fn log(level: u8, text: &str) {
     match level {
         0 => tracing::debug!(script = text),
@@ -362,7 +363,7 @@ impl Commands<'_, '_, '_, '_> {
         matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if dispatch::is_mine(self.thread, slot))
     }
 
-    /// Whether a key, or the channel of a shard, is at another member.
+    /// Whether the command's key or shard channel belongs to another shard.
     fn asks_for_others(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
         matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if !dispatch::is_mine(self.thread, slot))
     }
@@ -381,7 +382,7 @@ impl Commands<'_, '_, '_, '_> {
         self.published.bytes = bytes;
     }
 
-    /// Answers a command as if a connection of its own asked.
+    /// Runs a command's handler in a temporary session.
     fn ask(&self, answer: Answer, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
         let mut session = Session::new(Arc::clone(self.watch.client()), &self.thread.shared.acl);
         session.holds_lanes = true;
@@ -415,10 +416,11 @@ impl Commands<'_, '_, '_, '_> {
     }
 }
 
-/// Scripts are executed where they can be left half-way. Breaks with what becomes of the request if this is not there.
+/// Scripts run on a fiber, so that they can be suspended. Continues if the caller is on one, and otherwise breaks with
+/// the request's outcome.
 pub(super) fn go_to_fiber(thread: &Thread, session: &mut Session, reply: &mut ReplyBuf) -> ControlFlow<RequestOutcome> {
     if let Some(bucket) = session.bucket() {
-        // One bucket must not take all stacks of a thread.
+        // One bucket must not occupy all of a thread's fibers.
         if thread.scripts.is_running(bucket.id) {
             return ControlFlow::Break(RequestOutcome::Parked);
         }
@@ -459,11 +461,11 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     {
         return dispatch::send_to_primary(thread, call.session, slot, reply);
     }
-    // Without a key, any slot of the shard leads to its primary.
+    // Without a key, any slot of the shard routes the request to its primary.
     let leads_to = slot.or_else(|| dispatch::slot_of_primary(thread, call.now));
     let terms = (call.session.rights(&thread.shared), call.session.reader(reply.protocol()));
     let reads_at_copies = call.session.readonly && call.spec.flags.has(Flags::READONLY);
-    // Dropped once its lanes are free.
+    // `slices` must be dropped only after the script's lanes have been released.
     let (mut slices, client) = (Slices::new(&thread.shared), Arc::clone(&call.session.client));
     let mut wanted = match Wanted::find(thread, call.spec, call.args, terms, call.session, &mut slices) {
         Ok(wanted) => wanted,
@@ -496,7 +498,7 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         if has_ended {
             return executed.into();
         }
-        // Asked once more, so that the request is parked or redirected by what the gate says now.
+        // Ask the gate again, so that its current answer decides whether the request is parked or redirected.
         let _refused = (ctx.permit)(if wanted.gets_no_data { DataAccess::Write } else { wanted.call().access });
         dispatch::Gated::NotPermitted
     });
@@ -509,8 +511,8 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     outcome
 }
 
-/// Refuses a request whose script was not found, or is wrong. Only a member that may answer reads can say so: others may have dropped their scripts,
-/// or not have received them yet.
+/// Refuses a request whose script is unknown or invalid. Only a member that may serve reads can be sure of that: others
+/// may have dropped their scripts, or not have received them yet.
 fn refuse(
     call: &Call<'_>,
     error: &str,
@@ -526,7 +528,7 @@ fn refuse(
     RequestOutcome::Replied
 }
 
-/// A command of a transaction that runs a script, or is about scripts; what it publishes is added to what the transaction does.
+/// Runs a transaction's command that calls or manages scripts. A script's messages are added to the transaction's.
 pub(super) fn run_queued(
     thread: &Thread,
     queued: &Queued<'_>,
@@ -552,7 +554,7 @@ pub(super) fn run_queued(
     };
     let mut published = Published::default();
     let mut run = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-        // What was queued before it has been executed: it comes to its end.
+        // The earlier commands of the transaction have been executed, so this script cannot be abandoned.
         wanted.run(thread, Watch::new(&session.client, slices, access, false), txn, &mut published, reply);
     };
     script.run(&wanted.call(), &mut run, reply);
@@ -560,7 +562,7 @@ pub(super) fn run_queued(
     session.flushed = published.flushed.map(|flush| flush.and(session.flushed)).or(session.flushed);
 }
 
-/// Whether only writes are paused, and this is a request about scripts that Valkey does not count as one.
+/// Whether only writes are paused, and this is a scripting request that Valkey does not count as a write.
 #[cold]
 pub(in crate::commands) fn is_exempt_from_pause(
     thread: &Thread,

@@ -1,7 +1,7 @@
-//! The ring's shards in the three forms in which clients ask for them: CLUSTER SLOTS, CLUSTER SHARDS and CLUSTER NODES.
+//! CLUSTER SLOTS, CLUSTER SHARDS and CLUSTER NODES: three formats of the ring's shards.
 //!
-//! All of them name the members that clients may use: primaries, and replicas in sync. SHARDS and NODES also name addresses that no member has now, as
-//! replicas that have failed, and NODES the member that is asked.
+//! All three list the members that clients may use: primaries and in-sync replicas. SHARDS and NODES also list
+//! unassigned stable addresses, as failed replicas. NODES also lists the member that replies.
 
 use std::fmt::Write as _;
 
@@ -12,15 +12,15 @@ use crate::state::registry::Client;
 use crate::state::tls::Tls;
 use crate::state::topology::{Told, Topology};
 
-/// `CLUSTER SLOTS`: for each run of slots its ends, then host, port, id and metadata of the primary and of each copy. Like Redis it leaves out replicas
-/// that have failed: it has no word for them.
+/// `CLUSTER SLOTS`: for each slot range, its bounds and the host, port, ID and metadata of the primary and each
+/// replica. As in Redis, failed replicas are omitted, since the format cannot mark them.
 pub(super) fn slots(topology: &Topology, tls: Option<&Tls>, reply: &mut ReplyBuf) {
     let mut ranges: Vec<(SlotRange, usize)> = Vec::new();
     let mut shards: Vec<Vec<Told<'_>>> = Vec::new();
     for (&id, shard) in &topology.ring.shards {
         let mut told = topology.told(id, tls);
         told.retain(|told| told.member.is_some());
-        // The first one named is the primary: without its address the range cannot be told.
+        // The primary must be listed first, so a range is omitted if its primary has no address.
         told.sort_by_key(|told| !is_primary(shard, told));
         if told.first().is_some_and(|first| is_primary(shard, first)) {
             ranges.extend(shard.slots.iter().map(|range| (*range, shards.len())));
@@ -44,7 +44,8 @@ pub(super) fn slots(topology: &Topology, tls: Option<&Tls>, reply: &mut ReplyBuf
     }
 }
 
-/// `CLUSTER SHARDS`. Offsets are sequences; `mine` is this member's own, those of others it does not know exactly.
+/// `CLUSTER SHARDS`. `own_position` gives this member's offset. The offsets of others are not known exactly, and are
+/// reported as 0.
 pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, reply: &mut ReplyBuf) {
     reply.array(topology.ring.shards.len());
     for (&id, shard) in &topology.ring.shards {
@@ -74,7 +75,7 @@ pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, rep
     }
 }
 
-/// `CLUSTER NODES`: a line for each member, and for each address that no member has now.
+/// `CLUSTER NODES`: one line for each member, and for each unassigned stable address.
 pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> String {
     let mut listed: Vec<(&Shard, Told<'_>)> = Vec::new();
     for (&id, shard) in &topology.ring.shards {
@@ -87,15 +88,16 @@ pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> 
     lines.chain(myself.is_none().then(|| unlisted_line(topology, tls))).map(|line| line + "\n").collect()
 }
 
-/// Whether a member that is not listed answers in the name of one that is, as a Service before them would. Lettuce discards the replies of all
-/// members if one has no usable line with `myself`. With such a line of its own, this member would get connections until it ends.
+/// Whether an unlisted member should flag a listed one as `myself`, as if a Service had routed the request there.
+/// Lettuce discards the replies of all members if one has no usable `myself` line. If this member listed itself
+/// instead, it would get connections until it exits.
 fn needs_stand_in(client: &Client) -> bool {
     let names = client.names.lock();
-    // Versions that do not name their library name the connection on which they ask.
+    // Lettuce versions that do not report a library name still name the connection that they use for this command.
     names.lib_name.starts_with("Lettuce") || names.name.starts_with("lettuce#")
 }
 
-/// The line of a member that clients are not to use, in its own reply. All clients leave out a primary without slots that has no address.
+/// The `myself` line of a member that clients should not use. All clients ignore a `noaddr` primary without slots.
 fn unlisted_line(topology: &Topology, tls: Option<&Tls>) -> String {
     let address = topology.told_of(topology.me, tls).map_or_else(|| ":0@0".to_owned(), |told| reached_at(&told));
     format!("{} {address} myself,master,noaddr - 0 0 0 connected", topology.node_id(topology.me))
@@ -128,7 +130,7 @@ pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>, mys
     line
 }
 
-/// `ip:port@bus`, and the host's name for those who look for it in a certificate.
+/// Formats `ip:port@bus`, followed by the host name for clients that check it against a certificate.
 fn reached_at(told: &Told<'_>) -> String {
     let Told { ip, port, peer_port, name, .. } = told;
     let name = name.as_ref().map(|name| format!(",{name}"));

@@ -11,14 +11,14 @@ const SEVERAL_SHARDS: &str = "ERR SYNC covers one shard, and this port covers se
                               use `ringmaster export`, or `valkey-cli --cluster backup` on port 6379";
 const TOO_OLD: &str = "ERR some members are too old to pass on an RDB file: connect to the primary";
 
-/// What a client has said with REPLCONF, and the file that it is owed.
+/// A client's REPLCONF options, and its pending RDB transfer.
 #[derive(Debug, Default)]
 pub(crate) struct SyncState {
     /// The client has announced a port, as every replica does.
     listens: bool,
     rdb_only: bool,
     functions_only: bool,
-    /// The connection sends this after its last reply.
+    /// The RDB transfer that the connection starts after its last reply.
     pub(crate) transfer: Option<Transfer>,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn sync(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
 }
 
 fn refusal(call: &mut Call<'_>) -> Option<String> {
-    // A replica ignores errors of REPLCONF. If its user may not send that, it would look like a tool.
+    // A replica ignores errors from REPLCONF. If its user may not send REPLCONF, it would be mistaken for a tool.
     let shared = call.shared();
     if let Some(denial) = lookup(b"replconf").and_then(|spec| call.session.denial(shared, spec, &[b"replconf"])) {
         return Some(format!("NOPERM {denial}"));

@@ -1,4 +1,4 @@
-//! A client's part in the disk tier: its requests are parked while their values are read, and the reads' end pokes it.
+//! A session's reads from the disk tier. A request is parked while its values are read, and then the client is woken.
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -8,7 +8,7 @@ use ringmaster_engine::Fetches;
 use super::Session;
 use crate::state::registry::Client;
 
-/// What was read for a client counts as its memory, so a pipeline keeps no more than this from one request to the next.
+/// Values read from disk count as the client's memory, so a pipeline retains at most this much between requests.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 
 struct Poke(Arc<Client>);
@@ -20,18 +20,18 @@ impl Wake for Poke {
 }
 
 impl Session {
-    /// Where the values are collected that are read for this client.
+    /// The collection of values that are read from disk for this client.
     pub(crate) fn fetches(&mut self) -> Fetches {
         let waking = || Fetches::waking(Waker::from(Arc::new(Poke(Arc::clone(&self.client)))));
         self.fetches.get_or_insert_with(waking).clone()
     }
 
-    /// Whether one of the requests that were parsed together has had to wait for the tier.
+    /// Whether any request of the current batch has had to wait for the disk tier.
     pub(crate) fn waits_for_tier(&self) -> bool {
         self.fetches.as_ref().is_some_and(Fetches::has_waited)
     }
 
-    /// To be called after each request.
+    /// Frees the fetched values if they exceed the limit. Call after each request.
     #[inline]
     pub(crate) fn forget_large_fetched(&self) {
         if let Some(fetches) = self.fetches.as_ref().filter(|fetches| fetches.held_bytes() > KEPT_BYTES_MAX) {
@@ -39,7 +39,7 @@ impl Session {
         }
     }
 
-    /// To be called once these requests are executed.
+    /// Frees the fetched values. Call once the batch of requests has been executed.
     #[inline]
     pub(crate) fn forget_fetched(&self) {
         if let Some(fetches) = &self.fetches {

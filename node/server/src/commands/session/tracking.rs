@@ -1,4 +1,5 @@
-//! CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR; and noting what a connection reads.
+//! Client-side caching: CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR, and recording the keys that a client
+//! reads.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -16,19 +17,19 @@ use crate::state::tracking::{Audience, Options, Tracker};
 
 const NO_REDIRECT: &str = "ERR REDIRECT is not supported on this port, where connections may reach different members: \
     use RESP3 without REDIRECT, or a cluster client on port 6379";
-/// The limit of the BCAST prefixes of one connection to a bucket.
+/// The maximum total length of the BCAST prefixes of one connection to a bucket.
 const PREFIX_BYTES_MAX: usize = 16 << 10;
 
-/// A connection's part in tracking. It ends when this is dropped.
+/// A connection's tracking state. Dropping it turns tracking off.
 #[derive(Debug)]
 pub(super) struct Tracked {
     shared: Arc<Shared>,
     tracker: Arc<Tracker>,
-    /// At the proxy port, it keeps the other members' changes coming.
+    /// At the proxy port: makes the other members send their invalidations for as long as it is held.
     _interest: Option<Interest>,
-    /// What CLIENT CACHING said of the next command, or of the one that runs.
+    /// The CLIENT CACHING choice for the next or the running command.
     next: Option<bool>,
-    /// The requests that began it, as the client sent them.
+    /// The CLIENT TRACKING requests that enabled tracking, as the client sent them.
     asked: Requests,
 }
 
@@ -41,7 +42,8 @@ impl Drop for Tracked {
 }
 
 impl Tracked {
-    /// The requests with which another member does the same. None if it cannot: the client that is told is connected to this one.
+    /// The requests that set up the same tracking on another member. `None` with REDIRECT, whose target is connected to
+    /// this member.
     pub(super) fn as_requests(&self) -> Option<Requests> {
         let mut requests = self.asked.clone();
         if let Some(next) = self.next {
@@ -130,7 +132,7 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     }
     let shared = &call.thread.shared;
     let client = &call.session.client;
-    // What is asked for comes to what the connection hears of already.
+    // New prefixes are added to those that the connection already has.
     let mut all = call.session.tracked.as_ref().map(|tracked| tracked.tracker.prefixes.clone()).unwrap_or_default();
     let bytes: usize = all.iter().chain(&prefixes).map(|prefix| prefix.len()).sum();
     if audience.namespace.is_some() && bytes > PREFIX_BYTES_MAX {
@@ -145,7 +147,7 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     all.extend(prefixes);
     client.listen_to_role();
     if options.no_loop && call.session.writer == 0 {
-        // It is random so that no other client can pass its writes off as this one's.
+        // The ID is random, so that no other client can pass its writes off as this client's.
         call.session.writer = RandomState::new().hash_one(client.id) | 1;
     }
     *client.mail.tracking.lock() = Some(options);
@@ -170,7 +172,7 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     reply.ok();
 }
 
-/// What is wrong with these prefixes, if one is the beginning of another: each change is told once.
+/// Returns an error if one prefix starts with another, because each change must be reported only once.
 fn overlap(present: &BTreeSet<Box<[u8]>>, given: &[Box<[u8]>]) -> Option<String> {
     given.iter().enumerate().find_map(|(at, prefix)| {
         let overlaps = |other: &&[u8]| other.starts_with(prefix) || prefix.starts_with(other);
@@ -246,7 +248,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     prefixes.iter().for_each(|prefix| reply.bulk(prefix));
 }
 
-/// Keys with longer names are not remembered.
+/// Keys with longer names are not tracked.
 const NAME_BYTES_MAX: usize = 4 << 10;
 
 impl Session {
@@ -254,7 +256,8 @@ impl Session {
         self.tracked.is_some()
     }
 
-    /// Who is to hear of changes of what the next command reads, if this connection wants that, and can be told.
+    /// The handle for tracking the next command's reads, if the client wants them tracked and can receive
+    /// invalidations.
     pub(crate) fn reader(&self, protocol: Protocol) -> Option<Reader> {
         let Tracked { tracker, next, .. } = self.tracked.as_deref()?;
         let options = tracker.options;
@@ -265,7 +268,7 @@ impl Session {
         (wanted && can_hear).then_some(Reader { audience: tracker.audience, client: self.client.id })
     }
 
-    /// Notes what a command reads, as [`Reader::note`] does.
+    /// Tracks the keys that a command reads. See [`TrackedReader::track`].
     pub(crate) fn note_reads(
         &self,
         thread: &Thread,
@@ -276,7 +279,8 @@ impl Session {
         if let Some(reader) = self.reader(protocol) {
             reader.note(thread, request, was_executed);
         }
-        // The feed may bring a client's own change later than the reply, and the client would read its old value.
+        // At the proxy port, the invalidation for a client's own write may arrive after the reply, and the client would
+        // read its stale cached value. So invalidate the keys now.
         let (spec, args) = request;
         if was_executed
             && self.at_proxy_port
@@ -289,8 +293,8 @@ impl Session {
         }
     }
 
-    /// Adds what [`Self::note_reads`] misses of a command that the source executes: a script's declared keys, and the
-    /// client's own changes, whose invalidation could otherwise arrive well after the reply.
+    /// For a command that the migration source executes, covers what [`Self::track_reads`] misses: a script's declared
+    /// keys, and the client's own writes, whose invalidation could otherwise arrive well after the reply.
     pub(super) fn note_forwarded(&self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), protocol: Protocol) {
         let Some(Tracked { tracker, .. }) = self.tracked.as_deref() else { return };
         let (tracking, id) = (&thread.shared.tracking, self.client.id);
@@ -306,7 +310,7 @@ impl Session {
         }
     }
 
-    /// What CLIENT CACHING said holds for one command, or for one transaction.
+    /// Resets the CLIENT CACHING choice, which applies to one command or one transaction.
     pub(crate) fn end_caching(&mut self) {
         if !self.is_queueing()
             && let Some(tracked) = &mut self.tracked
@@ -315,7 +319,7 @@ impl Session {
         }
     }
 
-    /// Has the client drop its cache, because it may have missed an invalidation.
+    /// Makes the client drop its cache, because it may have missed an invalidation.
     pub(crate) fn forget_tracked(&self) {
         if let Some(tracked) = &self.tracked {
             tracked.tracker.flush();
@@ -323,7 +327,7 @@ impl Session {
     }
 }
 
-/// A connection whose reads are noted.
+/// Identifies a connection whose reads are tracked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader {
     audience: Audience,
@@ -331,8 +335,9 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Notes what a command is about to read. To be called again once it was executed: keys with long names are not remembered, since they
-    /// could fill the memory, and the client is told at once not to rely on them. Of scripts the commands count that they call.
+    /// Tracks the keys that a command is about to read. Call it again after execution, with `was_executed`: keys with
+    /// long names could fill the memory, so they are invalidated at that point instead of tracked. For a script, the
+    /// commands that it calls are tracked.
     pub(crate) fn note(self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), was_executed: bool) {
         // A proxied script runs at another member, so only its declared keys are known here.
         let reads =

@@ -1,7 +1,8 @@
 //! MULTI, EXEC, DISCARD, WATCH: requests that are queued and then executed as one.
 //!
-//! Owns the queue. In cluster mode all its keys are in one slot. If the member loses its role before EXEC, the transaction is redirected as
-//! a whole. A transaction that only read is executed again from its queue, like any read.
+//! This file owns the queue. In cluster mode all of a transaction's keys are in one slot. If the member loses its role
+//! before EXEC, the transaction is redirected as a whole. A read-only transaction can be rerun from its queue, like any
+//! read.
 
 pub(super) mod forwarded;
 mod proxied;
@@ -34,7 +35,7 @@ use crate::state::traffic::Execution;
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 const TOO_LONG: &str = "ERR the transaction is longer than a client may keep here";
 
-/// About how many bytes a watched key takes, here and in its lane.
+/// Approximate memory per watched key, in the session and in the key's lane.
 const WATCH_BYTES: usize = 128;
 /// A transaction of more commands is executed in slices, so that other clients are served meanwhile.
 const COMMANDS_IN_ONE_GO: usize = 512;
@@ -43,11 +44,11 @@ const COMMANDS_IN_ONE_GO: usize = 512;
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     commands: Vec<Kept>,
-    /// The arguments of all commands one after another, and where each argument ends: there may be a million of them.
+    /// The arguments of all commands, concatenated, and the end offset of each. There may be a million of them.
     args: Vec<u8>,
     ends: Vec<usize>,
     watches: Vec<Watch>,
-    /// The database that the queued commands have selected, if they have.
+    /// The database that a queued SELECT has chosen, if any.
     db: Option<Database>,
     /// The slot of the keys so far, and whether a key was in another one.
     slot: Option<Slot>,
@@ -59,7 +60,7 @@ pub(crate) struct Transaction {
 #[derive(Debug)]
 struct Kept {
     spec: &'static CommandSpec,
-    /// How many arguments it has.
+    /// The number of arguments.
     args: usize,
 }
 
@@ -68,11 +69,11 @@ struct Kept {
 pub(super) struct Watched {
     keys: Vec<Watch>,
     names: BTreeSet<(Database, Box<[u8]>)>,
-    /// The length of all their names together, in bytes.
+    /// The total length of the keys' names, in bytes.
     name_bytes: usize,
-    /// The epoch in which the connection began to watch. Changes in other epochs were not noticed.
+    /// The epoch in which the first key was watched. Changes made in other epochs cannot be detected.
     epoch: ShardEpoch,
-    /// Keys were watched at the source that the cluster follows, or followed then.
+    /// Keys were watched at the migration source, which the cluster may have stopped following since.
     is_at_source: bool,
 }
 
@@ -146,12 +147,12 @@ impl Transaction {
         requests
     }
 
-    /// Whether another member can execute it for a connection that stays here.
+    /// Whether the transaction can be forwarded while the connection stays on this member.
     fn may_be_lent(&self) -> bool {
         self.watches.is_empty() && self.is_about_data()
     }
 
-    /// Whether it leaves nothing behind at the connection.
+    /// Whether the transaction leaves the connection's state unchanged.
     fn is_about_data(&self) -> bool {
         self.commands.iter().all(|kept| match kept.spec.handler {
             Handler::Data(_) | Handler::Session(SessionCommand::Ping | SessionCommand::Publish) => true,
@@ -175,14 +176,14 @@ impl Transaction {
         args.capacity().saturating_add(fixed).saturating_add(watches.capacity() * WATCH_BYTES)
     }
 
-    /// All arguments of all commands.
+    /// The arguments of all commands, as one list.
     fn args(&self) -> Vec<&[u8]> {
         let mut start = 0;
         let arg = |end: &usize| self.args.get(std::mem::replace(&mut start, *end)..*end).unwrap_or_default();
         self.ends.iter().map(arg).collect()
     }
 
-    /// The commands, given [`args`](Self::args).
+    /// Splits the result of [`args`](Self::args) into commands.
     fn queued<'a>(&self, args: &'a [&'a [u8]]) -> Vec<Queued<'a>> {
         let mut rest = args;
         let queued = |kept: &Kept| {
@@ -236,7 +237,7 @@ pub(crate) fn keep(
     refused
 }
 
-/// What becomes of a request that cannot be queued; its reply says why. If it can be queued: the slot of its keys.
+/// Checks whether a request can be queued. Continues with the slot of its keys, or writes an error and breaks.
 fn refusal(
     thread: &Thread,
     session: &Session,
@@ -271,7 +272,7 @@ fn refusal(
     let (Some(at), Some(access)) = (slot, dispatch::access_of(spec, session, thread.config.cluster_mode)) else {
         return ControlFlow::Continue(slot);
     };
-    // This is only an early hint, since EXEC asks again. If the role is about to change, EXEC waits for that.
+    // This is only an early check, which EXEC repeats. If the role is about to change, EXEC waits for the change.
     let served_here =
         dispatch::is_mine(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
     if served_here {
@@ -323,7 +324,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     if let Some(slot) = slot {
         let verdict = dispatch::admission(thread, Some(slot), Access::Read, call.now);
         if !dispatch::is_mine(thread, slot) || verdict == Admission::Elsewhere {
-            // What is watched has to be watched by the connection that executes the transaction.
+            // Keys have to be watched by the connection that executes the transaction.
             return match call.session.is_forwarded {
                 true => dispatch::send_to_primary(thread, call.session, slot, reply),
                 false => dispatch::redirect(thread, &call.session.client, slot, reply),
@@ -351,7 +352,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         if !watched.names.contains(&name) {
             watched.keys.push(thread.shared.engine.watch(db, key, call.wall)?);
             watched.names.insert(name);
-            // The name is held here and in its lane.
+            // The name is stored twice: here and in the key's lane.
             watched.name_bytes += 2 * key.len();
         }
         Ok(())
@@ -386,7 +387,7 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
             _ if transaction.refused => reply.error(ABORTED),
             Some(error) => reply.error(error),
             None if transaction.crosses_slots => reply.error(routing::CROSS_SLOT),
-            // The others are executed by other members: nobody knows whether a watched key has changed.
+            // At the proxy port a valid transaction gets here only if its watch was lost, so a key may have changed.
             None => reply.null_array(),
         }
         drop(call.session.discard());
@@ -469,7 +470,7 @@ pub(crate) fn execute(
     let mut found = found.into_iter();
     session.unpublished.clear();
     let engine = &thread.shared.engine;
-    // Dropped once the transaction's lanes are free.
+    // `slices` must be dropped only after the transaction's lanes have been released.
     let slices = RefCell::new(Slices::new(&thread.shared));
     let mark = reply.len();
     let (began, mut times, mut db) = (boot_now(), Vec::new(), session.db);
@@ -499,7 +500,7 @@ pub(crate) fn execute(
                 let mut slices = slices.borrow_mut();
                 if slices.is_over(boot_now()) {
                     may_rest();
-                    // A transaction that has begun comes to its end, whatever waits for that.
+                    // A transaction that has started always runs to completion, whatever is waiting for it.
                     slices.rest();
                 }
             };
@@ -557,8 +558,8 @@ pub(crate) fn execute(
     }
 }
 
-/// Checks the queued commands once more if the user may not do everything, because the users may have changed since. A command that is no
-/// longer permitted is replaced by one that is not about data. Returns the replies to these commands, by their place.
+/// Checks the queued commands of a restricted user again, because the users may have changed since they were queued.
+/// Replaces each denied command with PING, which touches no data. Returns the errors for those commands, by index.
 fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -> BTreeMap<usize, String> {
     let mut denials = BTreeMap::new();
     if session.is_unrestricted(&thread.shared.acl) {
@@ -578,14 +579,15 @@ fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -
     denials
 }
 
-/// Whether a command is executed at its turn. Such a command does something that must not happen if the transaction is not executed. It
-/// never asks the engine for lanes, since the transaction holds some at that time. All other commands are answered beforehand.
+/// Whether a session command runs at its position in the transaction. Such a command has an effect that must not happen
+/// if the transaction is not executed. It never locks lanes, since the transaction holds some by then. The replies to
+/// all other session commands are computed beforehand.
 fn runs_at_its_turn(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
         Client, Psubscribe, Publish, Punsubscribe, Select, Spublish, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe,
     };
     match command {
-        // CLIENT TRACKING has to wait until no execution is in a lane.
+        // CLIENT TRACKING has to wait until no command is running in any lane.
         Client => !args.get(1).is_some_and(|what| what.eq_ignore_ascii_case(b"tracking")),
         Psubscribe | Publish | Punsubscribe | Select | Spublish | Ssubscribe | Subscribe | Sunsubscribe
         | Unsubscribe => true,
@@ -593,7 +595,8 @@ fn runs_at_its_turn(command: SessionCommand, args: &[&[u8]]) -> bool {
     }
 }
 
-/// For each command that is neither about data nor about scripts: its reply, if that has to be known before lanes are locked.
+/// Returns one entry per session command that does not involve scripts: its reply, if that must be computed before
+/// lanes are locked.
 fn find_beforehand(
     thread: &Thread,
     session: &mut Session,
@@ -610,7 +613,7 @@ fn find_beforehand(
         if queued.spec.flags.has(Flags::SCRIPT) || is_about_scripts {
             continue;
         }
-        // If all replies together are too long, the connection ends as it does after any reply of that length.
+        // If the replies are too long in total, the connection is closed, as for any reply of that length.
         let mut answer = ReplyBuf::new(reply.protocol());
         answer.limit(room);
         if let Some(denial) = denials.remove(&at) {
@@ -629,7 +632,7 @@ fn find_beforehand(
     found
 }
 
-/// Executes a command of a transaction that is neither about data nor about scripts.
+/// Executes a transaction's session command that does not involve scripts.
 fn run(
     thread: &Thread,
     session: &mut Session,

@@ -1,4 +1,5 @@
-//! `CLUSTER SLOT-STATS`: the keys of this shard's slots and, with `cluster-slot-stats-enabled`, their traffic here.
+//! `CLUSTER SLOT-STATS`: key counts for this shard's slots and, with `cluster-slot-stats-enabled`, their traffic on
+//! this member.
 
 use ringmaster_engine::{LaneBusy, ReplyBuf, SubcommandError, parse_int};
 use ringmaster_ring::{SLOT_COUNT, Slot, SlotRange};

@@ -1,5 +1,5 @@
-//! Commands that wait at the source. A blocking command goes there in slices, and is dispatched anew after each, so a
-//! hold or a handover never has to cancel it.
+//! Blocking commands during a migration. Such a command is sent to the source repeatedly with a short timeout (a
+//! slice), and is dispatched again after each slice, so a hold or a handover never has to cancel it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::proxy::source::request::Request;
 use crate::proxy::source::waits::{ReplicaWait, SLICE};
 use crate::state::following::Permit;
 
-/// Some servers round a millisecond down to 0, which means for ever.
+/// Some servers round a timeout of one millisecond down to 0, which means no timeout.
 const SLICE_MIN: Duration = Duration::from_millis(2);
 const NEGATIVE: &str = "ERR timeout is negative";
 
@@ -28,30 +28,30 @@ pub(crate) struct SourceWait {
     pub(crate) then: Then,
 }
 
-/// What becomes of a reply that is no error.
+/// What to do with the source's reply, unless it is an error.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Then {
     Reply,
-    /// After a null, the request is dispatched again until its deadline.
+    /// If the reply is null, dispatch the request again until its deadline.
     Repeat {
         deadline: Option<Mono>,
         is_read: bool,
     },
-    /// The reply is the request to dispatch instead.
+    /// The reply is a rewritten request. Dispatch it instead of the original.
     Replace,
-    /// The reply is that of a transaction which selects this database.
+    /// The reply belongs to a transaction that selects this database.
     Select(Database),
 }
 
 pub(super) struct Timeout {
-    /// Its index among the arguments.
+    /// The index of the timeout among the arguments.
     index: usize,
     unit: Unit,
-    /// None for ever.
+    /// `None` if the command waits forever.
     span: Option<Duration>,
 }
 
-/// None if the request does not block.
+/// Parses the timeout of a blocking request. `None` if the request does not block.
 pub(super) fn timeout_in(call: &Call<'_>) -> Result<Option<Timeout>, &'static str> {
     let Some((index, unit)) = timeout_of(call.args).filter(|_| call.spec.flags.has(Flags::BLOCKING)) else {
         return Ok(None);

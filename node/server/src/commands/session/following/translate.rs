@@ -1,4 +1,4 @@
-//! Which commands the source executes, and in which form.
+//! Decides which commands the migration source executes, and rewrites them for it.
 
 use ringmaster_engine::{
     Access, CacheChange, Ctx, Executed, Flags, Group, Handler, Protocol, Queued, SessionCommand, lookup, script_id,
@@ -23,12 +23,12 @@ const NO_SCRIPTS: &str =
     "NOPERM Until the cut-over, scripts need access to all keys, because the source cannot check this user's rules";
 
 pub(in crate::commands::session) enum Class {
-    /// It is about the connection or this member.
+    /// The command is about the connection or this member.
     Local,
-    /// The same, but it passes the gate, which refuses everything else during a restore.
+    /// Like `Local`, but the command passes through the gate, which refuses all other commands during a restore.
     LocalInEngine,
     Refused(&'static str),
-    /// One server of the source executes it.
+    /// A single server of the source executes the command.
     Single,
     Keyspace(Action),
     Exec,
@@ -46,7 +46,7 @@ pub(in crate::commands::session) fn classify(call: &Call<'_>, command @ Queued {
             Function | Script if subcommand(args) == "KILL" => Class::Keyspace(Action::Kill),
             Function if command.changes_scripts() => Class::Keyspace(Action::ChangeFunctions),
             Script => Class::LocalInEngine,
-            // Cluster clients add up the answers of all members.
+            // Cluster clients add up the answers of all members themselves.
             Pubsub if call.sees_cluster() || subcommand(args).starts_with("SHARD") => Class::Local,
             Watch if call.session.is_queueing() => Class::Local,
             Function | Publish | Pubsub | Spublish | Watch => Class::Single,
@@ -73,7 +73,7 @@ fn classify_data(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Class {
         "randomkey" => Class::Keyspace(Action::Random),
         "flushdb" => Class::Keyspace(Action::FlushDatabase),
         "flushall" => Class::Keyspace(Action::FlushAll),
-        // Following would stop at a key in a database that this cluster lacks.
+        // The migration would stop if the source got a key in a database that this cluster does not have.
         "move" => refusal_of_db(args.get(2)).map_or(Class::Single, Class::Refused),
         "swapdb" => refusal_of_db(args.get(1)).or(refusal_of_db(args.get(2))).map_or(Class::Single, Class::Refused),
         "copy" => {
@@ -92,7 +92,8 @@ fn classify_data(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Class {
     }
 }
 
-/// Adds a command to a request, and returns the edit of its reply. After an error the request is unchanged.
+/// Adds a command to a request for the source, and returns how to edit its reply. An error leaves the request
+/// unchanged.
 pub(in crate::commands::session) fn append(
     call: &mut Call<'_>,
     command @ Queued { spec, args }: Queued<'_>,
@@ -133,7 +134,8 @@ fn edit_of(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Edit {
     }
 }
 
-/// The source does not replicate its script cache. So the cache is this shard's, and the source always gets the body.
+/// Adds a script call. The source does not replicate its script cache, so this shard keeps the cache and always sends
+/// the script's body.
 fn append_script(
     call: &mut Call<'_>,
     Queued { spec, args }: Queued<'_>,
@@ -165,7 +167,7 @@ fn append_script(
 }
 
 fn may_use_all_keys(call: &mut Call<'_>, only_reads: bool) -> bool {
-    /// No pattern but `*` is meant to match this.
+    /// A key that only the pattern `*` is expected to match.
     const ANY_KEY: &[u8] = b"\0\x01\0";
     let Some(rights) = call.session.rights(&call.thread.shared) else { return true };
     let permits = |name: &[u8]| {

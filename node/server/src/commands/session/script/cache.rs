@@ -48,15 +48,15 @@ pub(in crate::commands::session) fn script(call: &mut Call<'_>, reply: &mut Repl
         return RequestOutcome::Replied;
     };
     let engine = &thread.shared.engine;
-    // A former primary has the next one run this client's scripts, so that one has to know them.
+    // A former primary forwards this client's scripts to the new primary, which must therefore get the change too.
     if call.asks_copy() && detour_without_keys(thread, call.session).is_none() {
-        // Clients tell every member, one after the other. What the shard knows is the primary's to say.
+        // Clients send the command to every member in turn. Only the primary changes the shard's replicated cache.
         if let CacheChange::Insert { body, .. } = wanted {
             engine.keep_script(bucket, body);
         }
         return RequestOutcome::Replied;
     }
-    // Whether it is done is not known yet.
+    // Discard the reply for now, since the change may not be permitted.
     reply.truncate(mark);
     change(call, reply, |ctx, reply| {
         match wanted {
@@ -67,7 +67,7 @@ pub(in crate::commands::session) fn script(call: &mut Call<'_>, reply: &mut Repl
     })
 }
 
-/// Writes the reply to SCRIPT, and says what is to be changed in whose cache, if anything is.
+/// Writes the reply to SCRIPT. If the subcommand changes a cache, returns the cache's bucket and the change.
 pub(super) fn answer_or_change<'a>(
     thread: &Thread,
     session: &Session,
@@ -123,7 +123,7 @@ pub(super) fn answer_or_change<'a>(
     None
 }
 
-/// Ends the scripts and functions that take long.
+/// Kills the long-running scripts and functions.
 pub(in crate::commands::session) fn kill(thread: &Thread, reply: &mut ReplyBuf) {
     match thread.shared.scripts.kill() {
         Ok(()) => reply.ok(),
@@ -135,14 +135,15 @@ pub(in crate::commands::session) fn kill(thread: &Thread, reply: &mut ReplyBuf) 
     }
 }
 
-/// Changes the scripts or libraries that are known: a write like any other.
+/// Changes the script cache or the libraries. This passes through the gate like any other write.
 pub(in crate::commands::session) fn change(
     call: &mut Call<'_>,
     reply: &mut ReplyBuf,
     execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> dispatch::Gated,
 ) -> RequestOutcome {
     let moment = Moment { now: call.now, wall: call.wall };
-    // The proxy sends a change to the only shard of a bucket, so the change has to follow the bucket's slot.
+    // For a single-shard bucket the proxy sends the change only to that shard, so it must be routed by the bucket's
+    // slot.
     let slot = call.session.db.slot().filter(|_| call.session.is_proxied && call.thread.config.cluster_mode);
     dispatch::gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
 }

@@ -1,5 +1,5 @@
-//! When a running script is stopped and rolled back: it exceeds a limit of its bucket, or it came by the proxy port and
-//! would see only this shard's part of the data.
+//! Stops and rolls back a script that exceeds a limit of its bucket, or that was sent through the proxy port and would
+//! see only this shard's part of the data.
 
 use ringmaster_engine::{Called, CommandSpec, Keys, ScriptTxn};
 use ringmaster_script::OUT_OF_MEMORY;
@@ -18,7 +18,7 @@ pub(super) struct Confinement {
     /// The client expects one server, but other shards have keys too.
     is_partial: bool,
     has_keys: bool,
-    /// The reply to a script that has to stop.
+    /// The error to reply with, once the script has to stop.
     violation: Option<String>,
 }
 
@@ -50,7 +50,7 @@ impl Confinement {
         !self.is_violated()
     }
 
-    /// To be called after each write or message.
+    /// Checks the memory limits. Call after each write or published message.
     pub(super) fn note_write(&mut self, called: Called, txn: &ScriptTxn<'_, '_>, published_bytes: usize) {
         let Some(bytes_max) = self.write_bytes_max else { return };
         if called == Called::OutOfMemory {
@@ -64,7 +64,7 @@ impl Confinement {
         self.violation.is_some()
     }
 
-    /// The error of a script that has to be rolled back. `ended` is why the interpreter ended it, if it did.
+    /// The error for a script that has to be rolled back. `abort_reason` is set if the interpreter stopped the script.
     pub(super) fn verdict(&mut self, txn: &ScriptTxn<'_, '_>, ended: Option<&str>) -> Option<String> {
         let error = self.violation.take().or_else(|| match self.write_bytes_max.and(ended)? {
             OUT_OF_MEMORY => Some(TOO_LARGE.into()),

@@ -1,4 +1,5 @@
-//! Transactions until the cut-over: this member queues them, and EXEC sends them to the source as a whole.
+//! Transactions while the cluster follows a migration source. This member queues the commands, and EXEC sends them to
+//! the source together.
 //!
 //! Queued commands about the connection or the member are executed here beforehand, and never reach the source.
 
@@ -16,7 +17,7 @@ use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request, Watch, error
 use crate::proxy::upstream::MOVED_ON;
 
 impl Session {
-    /// Notes a WATCH that the source executes.
+    /// Records a WATCH that the source executes.
     pub(in crate::commands::session) fn watch_at_source(&mut self, epoch: ShardEpoch) -> Watch {
         if std::mem::replace(&mut self.watched.is_at_source, true) {
             return Watch::Further;
@@ -26,7 +27,7 @@ impl Session {
     }
 }
 
-/// Whether EXEC would execute anything. Otherwise it fails as in any other cluster.
+/// Whether EXEC would execute anything. If not, EXEC fails locally, as in any other cluster.
 pub(in crate::commands::session) fn is_executable(call: &Call<'_>) -> bool {
     let Session { transaction, watched, at_proxy_port, .. } = &*call.session;
     let has_lost_watch = watched.is_at_source && watched.epoch != call.shared().gate.ticket(Access::Read).epoch;

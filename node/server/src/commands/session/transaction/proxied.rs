@@ -18,7 +18,7 @@ const COVERS_ALL: &str = "ERR this command covers all shards, and cannot be a pa
 const NOT_ABOUT_DATA: &str = "ERR on this port a transaction can only change data and publish messages";
 const SELECTS: &str = "ERR on this port a transaction cannot use SELECT after WATCH: select the database first";
 
-/// The slot of a request that MULTI queues, if it has just one, or why it cannot be a part of a transaction.
+/// Checks whether a request can be queued at the proxy port. Returns its slot if it has exactly one.
 pub(super) fn slot_to_queue(
     thread: &Thread,
     session: &Session,
@@ -37,7 +37,7 @@ pub(super) fn slot_to_queue(
 }
 
 impl Session {
-    /// How EXEC reaches the primaries. It stays local if its reply is known already.
+    /// How EXEC is sent to the primaries. `Local` if its reply is already known.
     pub(in crate::commands) fn transport_of_transaction(&self, thread: &Thread) -> Transport {
         let Some(transaction) = &self.transaction else { return Transport::Local };
         if transaction.refused || self.refusal_by_proxy(thread, transaction).is_some() || self.detoured.has_lost_watch()
@@ -68,7 +68,7 @@ impl Session {
             .is_some_and(|it| it.commands.iter().any(|command| command.spec.flags.has(Flags::PUBSUB)))
     }
 
-    /// Why no other member can execute the transaction.
+    /// The error for a transaction that cannot be proxied.
     pub(super) fn refusal_by_proxy(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
         let (watched, specs) = (self.detoured.watched(), || transaction.commands.iter().map(|command| command.spec));
         let may_split = || {
@@ -84,7 +84,7 @@ impl Session {
         (watched.is_some() && transaction.db.is_some()).then_some(SELECTS)
     }
 
-    /// The database that the connection has once its transaction is executed, if that selects one.
+    /// The database that the open transaction selects, if it has a SELECT.
     pub(crate) fn selected_in_transaction(&self) -> Option<Database> {
         self.transaction.as_ref()?.db
     }
@@ -95,14 +95,14 @@ impl Session {
         let Some(transaction) = self.transaction.take_if(|_| is_tracked) else { return };
         for Queued { spec, args } in transaction.queued(&transaction.args()) {
             self.note_reads(thread, (spec, args), protocol, false);
-            // Any invalidation from this queues behind the reply.
+            // Any invalidation that this call causes is queued behind the reply.
             self.note_reads(thread, (spec, args), protocol, true);
         }
         self.transaction = Some(transaction);
     }
 }
 
-/// Whether a queued command needs nothing of the client's own connection but its database.
+/// Whether a queued command depends on no connection state other than the selected database.
 fn runs_at_primary(spec: &CommandSpec) -> bool {
     matches!(spec.handler, Handler::Data(_))
         || spec.flags.has(Flags::SCRIPT)
