@@ -1,60 +1,62 @@
-//! A Bloom filter as the bytes of a string: a chain of layers, each larger and stricter than the one before (Almeida, Baquero, Preguiça and
-//! Hutchison: scalable Bloom filters).
+//! A scalable Bloom filter stored in the bytes of a string: a chain of layers, each with a larger capacity and a lower
+//! error rate than the previous one (Almeida, Baquero, Preguiça and Hutchison: scalable Bloom filters).
 //!
-//! In: any string, and items. Out: what the string says, and the few bytes that are to change in it. `docs/internals/formats.md` has the layout.
+//! The functions here parse a string as a filter, test items against it, and produce the few bytes that an insertion
+//! changes. `docs/internals/formats.md` describes the layout.
 
 use crate::keyspace::sip;
 
-/// Its last byte is the version of the layout.
+/// The last byte is the version of the layout.
 const MAGIC: [u8; 8] = *b"RMBLOOM\x01";
 const HEAD_BYTES: usize = 48;
 const LAYER_HEAD_BYTES: usize = 32;
-/// These two bound the work for one item, whatever a string claims.
+/// This limit and `HASHES_MAX` bound the work per item, even if the string's headers are forged.
 const LAYERS_MAX: usize = 128;
 const HASHES_MAX: u64 = 128;
 
-/// What a filter is made with, beside its first capacity.
+/// The parameters that a filter is created with, apart from its initial capacity.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Settings {
-    /// The rate of false positives of all layers together.
+    /// The false positive rate of all layers together.
     pub(crate) error: f64,
-    /// A layer's rate is that of the one before, times this.
+    /// Each layer's error rate is the previous layer's rate times this factor.
     pub(crate) tightening: f64,
-    /// A layer's capacity is that of the one before, times this. 0 if the filter does not scale.
+    /// Each layer's capacity is the previous layer's capacity times this factor. 0 if the filter does not scale.
     pub(crate) expansion: u64,
     pub(crate) seed: [u64; 2],
 }
 
-/// All of a filter but its bits, which stay in the string.
+/// A filter's settings and layer headers. The bits stay in the string.
 #[derive(Clone, Debug)]
 pub(crate) struct Filter {
     pub(crate) settings: Settings,
     full: Vec<Layer>,
-    /// The layer that takes new items.
+    /// The layer that new items are added to.
     last: Layer,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Layer {
-    /// Where its head begins in the string.
+    /// The offset of the layer's header in the string.
     at: usize,
     items: u64,
     capacity: u64,
     hashes: u64,
-    /// How many bytes of bits follow the head.
+    /// The size in bytes of the bit array that follows the header.
     bytes: usize,
 }
 
-/// Why a filter gets no further layer.
+/// The reason why a filter cannot add another layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     NonScaling,
     Bytes,
-    /// There would be too many layers, or the rate would need too many hashes.
+    /// There would be too many layers, or the error rate would need too many hashes.
     Work,
 }
 
-/// Writes bytes into the filter's string at an offset. A gap before them is filled with zeros.
+/// A callback that writes bytes into the filter's string at an offset. If the string is shorter than the offset, the
+/// gap is filled with zeros.
 pub(crate) type Splice<'a> = &'a mut dyn FnMut(usize, &[u8]);
 
 impl Settings {
@@ -64,14 +66,14 @@ impl Settings {
         [0, 1].map(|half| sip::<1, 3>([0, half], secret))
     }
 
-    /// The rates of the layers are a geometric series whose sum is the filter's rate.
+    /// The layers' error rates form a geometric series whose sum is the filter's error rate.
     fn error_of_layer(&self, number: usize) -> f64 {
         let first = if self.expansion == 0 { self.error } else { self.error * (1.0 - self.tightening) };
         (0..number).fold(first, |error, _| error * self.tightening)
     }
 }
 
-/// Whether a number can be a rate of errors, or the ratio between two.
+/// Whether `number` is valid as an error rate or as a tightening ratio.
 pub(crate) fn is_ratio(number: f64) -> bool {
     0.0 < number && number < 1.0
 }
@@ -82,7 +84,7 @@ impl Filter {
         Ok(Self { settings, full: Vec::new(), last })
     }
 
-    /// `None` if the string is no filter of this version.
+    /// Parses a filter. Returns `None` if the string is not a filter of this layout version.
     pub(crate) fn read(string: &[u8]) -> Option<Self> {
         let [error, tightening, expansion, k0, k1] = read_words(string.strip_prefix(&MAGIC)?)?;
         let (error, tightening) = (f64::from_bits(error), f64::from_bits(tightening));
@@ -95,7 +97,7 @@ impl Filter {
         (last.end() == string.len() && is_ratio(error) && is_ratio(tightening)).then_some(Self { settings, full, last })
     }
 
-    /// Writes a new filter where there is no string.
+    /// Writes a new filter to a key that does not exist yet.
     pub(crate) fn write_new(&self, splice: Splice<'_>) {
         let Settings { error, tightening, expansion, seed: [k0, k1] } = self.settings;
         self.write_last_layer(splice);
@@ -103,7 +105,8 @@ impl Filter {
         splice(0, head.map(u64::to_le_bytes).as_flattened());
     }
 
-    /// Writes the layer that [`grow`](Self::grow) has added. Its last byte stands for all its zeros.
+    /// Writes the layer that [`grow`](Self::grow) has added. Only the header and the last byte are written, since
+    /// `splice` fills the gap with zeros.
     pub(crate) fn write_last_layer(&self, splice: Splice<'_>) {
         let Layer { at, items, capacity, hashes, bytes } = self.last;
         splice(self.last.end() - 1, &[0]);
@@ -116,7 +119,7 @@ impl Filter {
 
     pub(crate) fn contains(&self, string: &[u8], hash: u64) -> bool {
         let is_set = |(at, mask): (usize, u8)| string.get(at).is_some_and(|byte| byte & mask != 0);
-        // Later layers have more items.
+        // Check the later layers first, since they hold more items.
         self.layers().rev().any(|layer| layer.bits_of(hash).all(is_set))
     }
 
@@ -149,7 +152,7 @@ impl Filter {
         Ok(())
     }
 
-    /// What the filter would be once it has this capacity, or once a limit stops it before.
+    /// Returns a copy of the filter grown to at least `capacity`, and the limit that stopped it earlier, if any.
     pub(crate) fn grown_to(&self, capacity: u64, bytes_max: usize) -> (Self, Option<Limit>) {
         let (mut grown, mut limit) = (self.clone(), None);
         while limit.is_none() && grown.capacity() < capacity {
@@ -166,7 +169,7 @@ impl Filter {
         self.layers().map(|layer| layer.items).sum()
     }
 
-    /// How many bits an item has in the layer where it has most.
+    /// The largest number of bits that an item sets in any layer.
     pub(crate) fn hashes_max(&self) -> usize {
         self.layers().map(|layer| layer.hashes as usize).max().unwrap_or(0)
     }
@@ -191,8 +194,8 @@ impl Layer {
         if hashes > HASHES_MAX as f64 {
             return Err(Limit::Work);
         }
-        // False positives are not counted, so more items have been added than a full layer counts. One more makes up for the usual formula,
-        // which promises too much for few items.
+        // An item that is a false positive is not counted, so a full layer has received more items than its count
+        // shows. The extra item corrects the usual formula, which is too optimistic for small capacities.
         let added = capacity as f64 / (1.0 - error) + 1.0;
         let bits = -hashes * added / (1.0 - error.powf(hashes.recip())).ln();
         let bytes = ((bits / 64.0).ceil() as usize).saturating_mul(8);
@@ -206,7 +209,7 @@ impl Layer {
         let (head, rest) = string.get(at..)?.split_at_checked(LAYER_HEAD_BYTES)?;
         let [items, capacity, hashes, bytes] = read_words(head)?;
         let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= rest.len())?;
-        // Each item takes a bit at least, so no sum of capacities overflows.
+        // Each item takes at least one bit, so the sum of valid capacities cannot overflow.
         let is_sound =
             (1..=8 * bytes as u64).contains(&capacity) && items <= capacity && (1..=HASHES_MAX).contains(&hashes);
         is_sound.then_some(Self { at, items, capacity, hashes, bytes })
@@ -216,7 +219,8 @@ impl Layer {
         self.at + LAYER_HEAD_BYTES + self.bytes
     }
 
-    /// SplitMix64 gives each bit a number of its own. Steps of one length (double hashing) would miss low rates in small layers.
+    /// Derives each bit position independently with SplitMix64. Double hashing, with its fixed stride, would not reach
+    /// low error rates in small layers.
     fn bits_of(self, hash: u64) -> impl Iterator<Item = (usize, u8)> {
         (1..=self.hashes).map(move |step| {
             let mixed = hash.wrapping_add(step.wrapping_mul(0x9e37_79b9_7f4a_7c15));

@@ -1,8 +1,8 @@
-//! What commands do, one file a family.
+//! The implementations of the data commands, with one file per command family.
 //!
-//! A command gets its arguments, name included, arity and subcommand checked, and a [`Txn`] that holds the lanes of its keys. It first
-//! finds out what can be refused, then changes keys through [`Txn::apply`], then replies. A refusal is a [`CommandError`], whose text is the
-//! reply.
+//! A command receives its arguments, including its name, and a [`Txn`] that holds the lanes of its keys. Arity and
+//! subcommand have already been checked. The command first runs every check that can fail, then changes keys through
+//! [`Txn::apply`], then replies. It fails by returning a [`CommandError`], whose text becomes the reply.
 
 mod bits;
 mod blocking;
@@ -56,7 +56,8 @@ pub use ringmaster_ring::DATABASES;
 pub use scan::slot_of_scan;
 pub use sort::sort_refusal_in_cluster;
 
-/// A command on data, as the table holds it. Only [`Engine::execute`](crate::Engine::execute) can call it.
+/// The handler of a data command, as stored in the command table. Only [`Engine::execute`](crate::Engine::execute) can
+/// call it.
 #[derive(Clone, Copy)]
 pub struct DataCommand(pub(crate) DataFn);
 
@@ -69,7 +70,7 @@ impl fmt::Debug for DataCommand {
     }
 }
 
-/// The functions that the table names.
+/// The handlers that the command table refers to.
 pub(crate) mod run {
     pub(crate) use super::bits::*;
     pub(crate) use super::blocking::*;

@@ -1,4 +1,4 @@
-//! HyperLogLog in the byte layout of Redis, so that a value may come from, and go to, any Redis or Valkey.
+//! HyperLogLog in Redis's byte layout, so that values can be exchanged with any Redis or Valkey.
 //!
 //! ```text
 //! value  = "HYLL" encoding:u8 0 0 0 cardinality:u64 registers      encoding 0 is dense, 1 sparse; a cardinality with its top bit
@@ -8,8 +8,9 @@
 //!          | 01nnnnnn nnnnnnnn    n+1 registers of 0
 //!          | 1vvvvvnn )*          n+1 registers of v+1
 //! ```
-//! Source: the layout and the way in which runs are split and joined are those of `hyperloglog.c`, so that the same additions give the
-//! same bytes; the estimate is Otmar Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches", 2017).
+//! Source: the layout, and the way runs are split and joined, follow `hyperloglog.c`, so that the same additions give
+//! the same bytes. The estimator is Otmar Ertl's ("New cardinality estimation algorithms for HyperLogLog sketches",
+//! 2017).
 
 const MAGIC: &[u8; 4] = b"HYLL";
 const HEADER_BYTES: usize = 16;
@@ -19,7 +20,7 @@ const RANK_BITS: usize = 64 - INDEX_BITS as usize;
 const REGISTERS: usize = 1 << INDEX_BITS;
 const REGISTER_BITS: usize = 6;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
-/// A sparse value beyond this becomes dense (`hll-sparse-max-bytes`).
+/// A sparse value that would grow beyond this size becomes dense (`hll-sparse-max-bytes`).
 const SPARSE_BYTES_MAX: usize = 3000;
 /// The highest rank that the sparse form can hold.
 const SPARSE_RANK_MAX: u8 = 32;
@@ -27,11 +28,11 @@ const SHORT_ZEROS_MAX: usize = 64;
 const VALUES_MAX: usize = 4;
 const HASH_SEED: u64 = 0xadc8_3b19;
 
-/// These bytes begin like a HyperLogLog, but are not a valid one.
+/// The error for bytes that begin like a HyperLogLog but are not a valid one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Corrupt;
 
-/// A value, owned while it is changed.
+/// An owned copy of a HyperLogLog value, which can be modified.
 #[derive(Clone, Debug)]
 pub(crate) struct HyperLogLog {
     bytes: Vec<u8>,
@@ -48,7 +49,7 @@ impl Default for HyperLogLog {
 }
 
 impl HyperLogLog {
-    /// `None` if these bytes are another kind of string.
+    /// Returns `None` if the bytes are not a HyperLogLog.
     pub(crate) fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
         let fits = bytes.len() >= HEADER_BYTES
             && bytes.starts_with(MAGIC)
@@ -76,7 +77,7 @@ impl HyperLogLog {
         self.raise(index, rank)
     }
 
-    /// Takes over what another value counted: each register keeps the higher of the two ranks.
+    /// Merges `registers` into this value: each register keeps the higher of the two ranks.
     pub(crate) fn merge(&mut self, registers: &Registers) -> Result<(), Corrupt> {
         for (index, &rank) in registers.0.iter().enumerate().filter(|(_, rank)| **rank > 0) {
             self.raise(index, rank)?;
@@ -85,7 +86,7 @@ impl HyperLogLog {
         Ok(())
     }
 
-    /// Notes that the estimate in the header is out of date.
+    /// Marks the cached estimate in the header as out of date.
     pub(crate) fn note_change(&mut self) {
         if let Some(top) = self.bytes.get_mut(HEADER_BYTES - 1) {
             *top |= 0x80;
@@ -138,7 +139,8 @@ impl HyperLogLog {
         true
     }
 
-    /// Raises a register of the sparse form. `None`: the sparse form cannot hold the result, and nothing was changed.
+    /// Raises a register of the sparse form, and returns whether it changed. Returns `None`, without changing anything,
+    /// if the sparse form cannot hold the result.
     fn raise_sparse(&mut self, index: usize, rank: u8) -> Result<Option<bool>, Corrupt> {
         if rank > SPARSE_RANK_MAX {
             return Ok(None);
@@ -168,7 +170,7 @@ impl HyperLogLog {
         Ok(Some(true))
     }
 
-    /// Joins neighbouring runs of the same rank, among the few runs that a change can have made.
+    /// Joins neighbouring runs of the same rank. Only checks the few runs that one change can have created.
     fn join_runs(&mut self, mut at: usize) {
         for _ in 0..5 {
             let Some(run) = self.bytes.get(at..).and_then(Run::read) else { return };
@@ -231,7 +233,7 @@ fn dense_register(registers: &[u8], index: usize) -> u8 {
     ((byte(at) | byte(at + 1) << 8) >> shift) as u8 & ((1 << REGISTER_BITS) - 1)
 }
 
-/// Registers of one value or of several, a byte each.
+/// The decoded registers of one value or of a union of values, one byte each.
 pub(crate) struct Registers(Vec<u8>);
 
 impl Default for Registers {
@@ -241,7 +243,8 @@ impl Default for Registers {
 }
 
 impl Registers {
-    /// What a value has counted, whatever its encoding and its cached estimate. `None` for another kind of string.
+    /// Decodes a value's registers, which do not depend on its encoding or its cached estimate. Returns `None` if the
+    /// string is not a valid HyperLogLog.
     pub(crate) fn of(value: &[u8]) -> Option<Vec<u8>> {
         let value = value.starts_with(MAGIC).then(|| value.to_vec()).and_then(HyperLogLog::from_bytes)?;
         let mut registers = Self::default();
@@ -266,11 +269,11 @@ impl Registers {
             }
             rest = rest.get(run.bytes..).unwrap_or_default();
         }
-        // Every register is there, or the value is cut off.
+        // If the runs do not cover every register, the value is truncated.
         if registers.next().is_some() { Err(Corrupt) } else { Ok(()) }
     }
 
-    /// About how many different elements were added: the estimate is within 0.81% as a rule.
+    /// Estimates the number of distinct elements that were added. The standard error is 0.81%.
     pub(crate) fn estimate(&self) -> u64 {
         const ALPHA: f64 = 0.721_347_520_444_481_7;
         let mut counts = [0.0f64; RANK_BITS + 2];

@@ -1,7 +1,9 @@
-//! The table of commands: the one source of dispatch, of arity and key checks, of `COMMAND` and of the reference in the docs.
+//! The command table: the single source for dispatch, arity and key checks, the replies of `COMMAND`, and the command
+//! reference in the docs.
 //!
-//! Owns what is known about each command without executing it. In: a name. Out: its [`CommandSpec`]. Commands that act on data carry
-//! their function; those that act on a connection, the ring or the process carry a [`SessionCommand`], which the node's shell executes.
+//! It maps a command name to its [`CommandSpec`], the command's static metadata. A data command's spec holds its
+//! handler function. A command that acts on a connection, the ring or the process holds a [`SessionCommand`], which the
+//! server executes.
 
 mod acl;
 mod key_flags;
@@ -24,7 +26,7 @@ pub use reply::{
 pub use routing::{Merge, Routing};
 pub use subcommands::SubcommandError;
 
-/// All that is known about one command.
+/// The metadata and handler of one command.
 #[derive(Clone, Debug)]
 pub struct CommandSpec {
     /// In lower case.
@@ -32,7 +34,8 @@ pub struct CommandSpec {
     pub arity: Arity,
     pub flags: Flags,
     pub keys: Keys,
-    /// Further ACL categories; those that follow from the flags are added by [`CommandSpec::acl_categories`].
+    /// The command family, which also gives an ACL category. [`CommandSpec::acl_categories`] adds the categories that
+    /// follow from the flags.
     pub group: Group,
     pub since: &'static str,
     pub complexity: &'static str,
@@ -40,12 +43,13 @@ pub struct CommandSpec {
     pub handler: Handler,
 }
 
-/// Who executes a command, and how.
+/// The component that executes a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Handler {
-    /// [`Engine::execute`](crate::Engine::execute): on the lanes of its keys, or over all lanes if it has none.
+    /// Executed by [`Engine::execute`](crate::Engine::execute), on the lanes of the command's keys, or on all lanes if
+    /// it has no keys.
     Data(DataCommand),
-    /// The node's shell.
+    /// Executed by the server, outside the engine.
     Session(SessionCommand),
 }
 
@@ -131,32 +135,35 @@ impl Arity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keys {
     None,
-    /// From `first` to `last` in steps; a negative `last` counts from the end, -1 being the last argument.
+    /// Every `step`th argument from `first` to `last`. A negative `last` counts from the end, so -1 is the last
+    /// argument.
     Range {
         first: usize,
         last: isize,
         step: usize,
     },
-    /// The argument at `count_at` says how many keys follow it, in steps; `also` is one more key (a destination), or 0.
+    /// The argument at `count_at` is the number of keys, which follow it `step` apart. `extra_key` is the index of one
+    /// more key (a destination), or 0 if there is none.
     Counted {
         count_at: usize,
         also: usize,
         step: usize,
     },
-    /// The first argument, and the one behind the option STORE or STOREDIST, which is looked for from `from` on.
+    /// The first argument, and the argument after a STORE or STOREDIST option. The search for that option starts at
+    /// index `from`.
     Stored {
         from: usize,
     },
-    /// The argument behind a subcommand, where there is one: `OBJECT HELP` has none.
+    /// The argument after the subcommand, if there is one. `OBJECT HELP` has none.
     Subcommand,
-    /// The first half of what follows the word STREAMS, which comes behind the options; the second half are ids. `COMMAND` tells clients to
-    /// look for the word from `from` on.
+    /// The first half of the arguments after the keyword STREAMS, which follows the options. The second half are IDs.
+    /// `COMMAND` reports `from` as the index at which clients should start searching for the keyword.
     Streams {
         from: usize,
     },
 }
 
-/// What a family of commands is called in `COMMAND DOCS`, and which ACL category it makes.
+/// A command family. It determines the group in `COMMAND DOCS` and an ACL category.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
     Cluster,
@@ -189,7 +196,7 @@ impl Flags {
     pub const WRITE: Self = Self(1);
     /// Reads data and changes none.
     pub const READONLY: Self = Self(1 << 1);
-    /// May use more memory: refused when there is none left.
+    /// May increase memory usage, so it is refused when no memory is left.
     pub const DENYOOM: Self = Self(1 << 2);
     /// Constant or logarithmic time.
     pub const FAST: Self = Self(1 << 3);
@@ -207,15 +214,16 @@ impl Flags {
     /// ACL category `keyspace`.
     pub const KEYSPACE: Self = Self(1 << 11);
 
-    /// May keep a connection waiting.
+    /// May block the connection.
     pub const BLOCKING: Self = Self(1 << 12);
-    /// Runs a script, which may write unless it is READONLY.
+    /// Runs a script, which may write unless the command is also READONLY.
     pub const SCRIPT: Self = Self(1 << 14);
-    /// About channels and their messages.
+    /// A Pub/Sub command.
     pub const PUBSUB: Self = Self(1 << 13);
-    /// Each request has a subcommand.
+    /// A container of subcommands, such as CONFIG.
     pub const CONTAINER: Self = Self(1 << 15);
-    /// May keep a connection waiting if a request has the option WAIT. Clients and ACL rules do not know the command as a blocking one.
+    /// May block the connection if the request has the WAIT option. The command is not reported as blocking to clients
+    /// or to ACL rules.
     pub const WAIT_OPTION: Self = Self(1 << 16);
 
     #[must_use]
@@ -257,7 +265,7 @@ impl Flags {
     }
 }
 
-/// A request whose keys cannot be found.
+/// The reason why a request's keys cannot be determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeysError {
     #[error("ERR The command has no key arguments")]
@@ -267,7 +275,8 @@ pub enum KeysError {
 }
 
 impl CommandSpec {
-    /// Whether a request of this many arguments, its name included, may be executed. If not, reply [`wrong_arity`](Self::wrong_arity).
+    /// Whether `args` is a valid number of arguments, including the command's name. If not, reply with
+    /// [`wrong_arity`](Self::wrong_arity).
     #[must_use]
     pub fn accepts(&self, args: usize) -> bool {
         self.arity.accepts(args)
@@ -279,18 +288,18 @@ impl CommandSpec {
         format!("ERR wrong number of arguments for '{}' command", self.name)
     }
 
-    /// Which argument is the timeout behind the option WAIT, if the command has that option and the request uses it.
+    /// The index of the timeout argument after WAIT, if the command supports that option and the request uses it.
     #[inline]
     #[must_use]
     pub fn wait_option(&self, args: &[&[u8]]) -> Option<usize> {
         if !self.flags.has(Flags::WAIT_OPTION) {
             return None;
         }
-        // Each option behind the key has one argument.
+        // Each option after the key takes exactly one argument.
         (3..args.len()).step_by(2).find(|at| args.get(at - 1).is_some_and(|word| word.eq_ignore_ascii_case(b"WAIT")))
     }
 
-    /// Whether a request may keep its connection waiting.
+    /// Whether a request may block its connection.
     #[inline]
     #[must_use]
     pub fn may_block(&self, args: &[&[u8]]) -> bool {
@@ -307,7 +316,8 @@ impl CommandSpec {
         Ok(also.into_iter().chain(args.get(range).unwrap_or_default().iter().step_by(step)).copied())
     }
 
-    /// The first pattern of keys that a request reads and does not name: SORT makes such names from each element and what is behind BY or GET.
+    /// The first BY or GET pattern through which SORT reads keys that the request does not name. SORT builds those key
+    /// names from the pattern and each element.
     #[must_use]
     pub fn unnamed_keys<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
         let Keys::Stored { from } = self.keys else { return None };
@@ -315,7 +325,7 @@ impl CommandSpec {
         patterns.filter_map(|(_, at)| args.get(at).copied()).find(|pattern| pattern.contains(&b'*'))
     }
 
-    /// A single further key, the range that holds the others, and the step between them.
+    /// Returns the index of one separate key, if any, the index range of the other keys, and the step between them.
     fn key_positions(&self, args: &[&[u8]]) -> Result<(Option<usize>, Range<usize>, usize), KeysError> {
         match self.keys {
             Keys::None => Ok((None, 0..0, 1)),
@@ -344,11 +354,11 @@ impl CommandSpec {
     }
 }
 
-/// An option of SORT or GEORADIUS that is about keys.
+/// An option of SORT or GEORADIUS whose argument refers to keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyOption {
     Store,
-    /// BY or GET: the argument behind it is a pattern of keys.
+    /// BY or GET, whose argument is a key pattern.
     Pattern,
 }
 
@@ -358,7 +368,7 @@ impl KeyOption {
     }
 }
 
-/// The options that are about keys, each with the place of the argument behind it.
+/// Yields each option that refers to keys, with the index of its argument.
 fn options_with_keys(args: &[&[u8]], from: usize) -> impl Iterator<Item = (KeyOption, usize)> {
     let mut at = from;
     std::iter::from_fn(move || {
@@ -382,7 +392,8 @@ fn options_with_keys(args: &[&[u8]], from: usize) -> impl Iterator<Item = (KeyOp
     })
 }
 
-/// Where the keys of XREAD and XREADGROUP are. A group or a consumer may be named as an option is.
+/// The index range of the keys of XREAD or XREADGROUP. Options are skipped one by one, because a group or consumer may
+/// have the same name as a keyword.
 fn stream_keys(args: &[&[u8]]) -> Option<Range<usize>> {
     const OPTIONS: [(&[u8], usize); 5] = [(b"COUNT", 2), (b"CLAIM", 2), (b"BLOCK", 2), (b"GROUP", 3), (b"NOACK", 1)];
     let mut at = 1;
@@ -443,12 +454,12 @@ impl Group {
     }
 }
 
-/// Every command, by name.
+/// All commands, sorted by name.
 pub fn commands() -> impl ExactSizeIterator<Item = &'static CommandSpec> {
     rows::ROWS.iter()
 }
 
-/// Finds a command, whatever the case of its letters.
+/// Finds a command by name, ignoring case.
 #[must_use]
 pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     let mut at = name_hash(name);
@@ -456,7 +467,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
         let index = INDEX.get(at & (INDEX_SIZE - 1)).copied().flatten()?;
         let spec = rows::ROWS.get(usize::from(index))?;
         let own = spec.name.as_bytes();
-        // Byte by byte: names are shorter than what `eq_ignore_ascii_case` is made for.
+        // Compare byte by byte, because `eq_ignore_ascii_case` is optimized for longer strings than command names.
         if own.len() == name.len() && own.iter().zip(name).all(|(own, byte)| *own == byte.to_ascii_lowercase()) {
             return Some(spec);
         }
@@ -464,7 +475,8 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
     }
 }
 
-/// A power of two, several times the number of commands: most names are found at the first try.
+/// The size of the hash index of names. It is a power of two and several times the number of commands, so most lookups
+/// need one probe.
 const INDEX_SIZE: usize = 2048;
 
 static INDEX: LazyLock<Vec<Option<u16>>> = LazyLock::new(|| {
@@ -481,8 +493,8 @@ static INDEX: LazyLock<Vec<Option<u16>>> = LazyLock::new(|| {
     index
 });
 
-/// Multiplies the name's first and last eight bytes, whatever the case of their letters (Fibonacci hashing). Names are few and ours, so nobody
-/// can make them collide.
+/// A case-insensitive Fibonacci hash of the name's first and last eight bytes. The index holds only a small, fixed set
+/// of names, so clients cannot cause collisions in it.
 fn name_hash(name: &[u8]) -> usize {
     const LOWER_CASE: u64 = u64::from_ne_bytes([0x20; 8]);
     let word = match (name.first_chunk::<8>(), name.last_chunk::<8>()) {

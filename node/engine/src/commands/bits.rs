@@ -1,4 +1,4 @@
-//! Strings as arrays of bits, counted from the most significant bit of the first byte.
+//! Bitmap commands, which treat a string as an array of bits. Bit 0 is the most significant bit of the first byte.
 
 use super::options::{byte_range, clamped_byte_range, int, is};
 use super::{CommandError, CommandResult};
@@ -7,7 +7,7 @@ use crate::keyspace::{Key, STRING_BYTES_MAX};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
 
-/// The bytes of a string, none if the key is absent.
+/// Returns a copy of a string's bytes, or an empty vector if the key is absent.
 pub(super) fn string(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Vec<u8>, CommandError> {
     match txn.entry(key) {
         None => Ok(Vec::new()),
@@ -15,7 +15,7 @@ pub(super) fn string(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Vec<u8>, Comman
     }
 }
 
-/// As [`string`], without a copy.
+/// Like [`copy_string`], but passes the bytes to `read` without copying them.
 fn with_string<R>(txn: &mut Txn<'_>, key: &Key<'_>, read: impl FnOnce(&[u8]) -> R) -> Result<R, CommandError> {
     match txn.entry(key) {
         None => Ok(read(&[])),
@@ -23,7 +23,7 @@ fn with_string<R>(txn: &mut Txn<'_>, key: &Key<'_>, read: impl FnOnce(&[u8]) -> 
     }
 }
 
-/// Where a bit is. It must be within the longest string.
+/// Parses a bit offset, which must lie within the maximum string length.
 fn bit_offset(arg: &[u8]) -> Result<usize, CommandError> {
     let wrong = CommandError::Other("ERR bit offset is not an integer or out of range");
     let offset = parse_int(arg).and_then(|offset| usize::try_from(offset).ok());
@@ -62,7 +62,8 @@ pub(crate) fn setbit(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     Ok(())
 }
 
-/// A stretch of a string in bits, from `start` up to, not including, `end`; `ranks` finds that of the bytes.
+/// Converts `start` and `end` to a half-open range of bit offsets. `to_range` resolves negative and out-of-range
+/// indexes.
 fn bit_range(
     ranks: fn(i64, i64, usize) -> std::ops::Range<usize>,
     bytes: &[u8],
@@ -77,7 +78,7 @@ fn bit_range(
     }
 }
 
-/// `[start [end [BIT|BYTE]]]`: where a stretch begins, where it ends if that is said, and whether both are counted in bits.
+/// Parses `[start [end [BIT|BYTE]]]`. Returns the start, the end if given, and whether both are counted in bits.
 fn stretch(options: &[&[u8]]) -> Result<(i64, Option<i64>, bool), CommandError> {
     match options {
         [] => Ok((0, None, false)),
@@ -85,7 +86,7 @@ fn stretch(options: &[&[u8]]) -> Result<(i64, Option<i64>, bool), CommandError> 
         [start, end] => Ok((int(start)?, Some(int(end)?), false)),
         [start, end, unit] => {
             let start = int(start)?;
-            // The unit is looked at before the end is.
+            // An invalid unit is reported before an invalid end.
             let in_bits = is(unit, "BIT");
             if !in_bits && !is(unit, "BYTE") {
                 return Err(CommandError::Syntax);
@@ -129,7 +130,7 @@ pub(crate) fn bitpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         let (is_empty, after) = (range.is_empty(), range.end);
         let mut at = range.start;
         while at < range.end {
-            // A whole byte that cannot hold it is passed over at once.
+            // Skip a whole byte if it cannot contain the bit.
             if at.is_multiple_of(8) && at + 8 <= range.end && bytes.get(at / 8) == Some(&skipped) {
                 at += 8;
             } else if bit_at(bytes, at) == bit {
@@ -138,7 +139,7 @@ pub(crate) fn bitpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
                 at += 1;
             }
         }
-        // Without an end, zeros go on for ever.
+        // If no end was given, the string counts as padded with zeros on the right.
         (bit == 0 && end.is_none() && !is_empty).then_some(after)
     })?;
     reply.integer(match found {
@@ -155,13 +156,13 @@ enum Combination {
     Or,
     Xor,
     Not,
-    /// The bits of the first source that no other has.
+    /// The bits that are set in the first source and in no other.
     Diff,
-    /// The bits of the other sources that the first lacks.
+    /// The bits that are set in some other source but not in the first.
     Diff1,
-    /// The bits of the first source that some other has.
+    /// The bits that are set in the first source and in at least one other.
     AndOr,
-    /// The bits that exactly one source has.
+    /// The bits that are set in exactly one source.
     One,
 }
 
@@ -194,7 +195,7 @@ impl Combination {
         result
     }
 
-    /// Whether it compares the first source with the union of the others.
+    /// Whether the operation compares the first source with the union of the others.
     fn compares_first(self) -> bool {
         matches!(self, Self::Diff | Self::Diff1 | Self::AndOr)
     }
@@ -202,7 +203,7 @@ impl Combination {
 
 fn merge(result: &mut [u8], source: &[u8], combine: impl Fn(u8, u8) -> u8) {
     result.iter_mut().zip(source).for_each(|(byte, other)| *byte = combine(*byte, *other));
-    // Each operation either keeps or clears the bytes that meet padding.
+    // Past the end of `source`, the operand is zero padding, so each operation either keeps or clears those bytes.
     if combine(u8::MAX, 0) == 0 {
         result.get_mut(source.len()..).unwrap_or_default().fill(0);
     }
@@ -249,7 +250,7 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     Ok(())
 }
 
-/// An integer of some bits within a string, as BITFIELD names it: `i16`, `u5`.
+/// A BITFIELD integer type, such as `i16` or `u5`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Field {
     signed: bool,
@@ -293,7 +294,7 @@ impl Field {
         Ok(Self { signed, bits })
     }
 
-    /// `#n` is the `n`th field of this width.
+    /// Parses a bit offset. `#n` means `n` times the field's width.
     fn offset(self, text: &[u8]) -> Result<usize, CommandError> {
         let wrong = || CommandError::Other("ERR bit offset is not an integer or out of range");
         let (text, factor) = match text {
@@ -315,7 +316,7 @@ impl Field {
         self.wrap(i128::from(raw))
     }
 
-    /// The low bits of a number, as this field understands them.
+    /// Truncates `value` to the field's width, and sign-extends it if the field is signed.
     fn wrap(self, value: i128) -> i64 {
         let shift = 64 - self.bits;
         #[allow(clippy::cast_possible_truncation, reason = "the low bits are what is asked for")]
@@ -323,7 +324,8 @@ impl Field {
         if self.signed { low.cast_signed() >> shift } else { (low >> shift).cast_signed() }
     }
 
-    /// What becomes of a number that should be stored: nothing, if it does not fit and must.
+    /// Applies the overflow policy to a value that is about to be stored. Returns `None` if the value does not fit and
+    /// the policy is FAIL.
     fn fit(self, value: i128, overflow: Overflow) -> Option<i64> {
         let (min, max) = self.range();
         if (min..=max).contains(&value) {
@@ -336,7 +338,8 @@ impl Field {
         }
     }
 
-    /// The bytes around the field with this value in it, and where they begin.
+    /// Returns the offset of the first byte that the field overlaps, and a copy of the overlapped bytes with `value`
+    /// written into the field.
     fn write(self, bytes: &[u8], offset: usize, value: i64) -> (usize, Vec<u8>) {
         let (first, end) = (offset / 8, (offset + self.bits).div_ceil(8));
         let mut part: Vec<u8> = (first..end).map(|at| bytes.get(at).copied().unwrap_or(0)).collect();
@@ -407,7 +410,7 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
     }
     with_string(txn, &key, |_| ())?;
     txn.name_command("setbit");
-    // A write makes the string long enough for all writes, even one that overflows and fails.
+    // Grow the string to fit all writes first, including any write that will overflow and fail.
     let writes = steps.iter().filter(|step| step.action != Action::Get);
     let len = writes.map(|step| (step.offset + step.field.bits).div_ceil(8)).max().unwrap_or(0);
     if len > STRING_BYTES_MAX {
@@ -423,10 +426,11 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
         let (new, shown) = match action {
             Action::Get => (None, Some(old)),
             Action::Set(value) => {
-                // A negative number for an unsigned field is taken for the large one of the same bits.
+                // For an unsigned field, a negative number is reinterpreted as the `u64` with the same bits.
                 let wide = if field.signed { i128::from(value) } else { i128::from(value.cast_unsigned()) };
                 let (_, max) = field.range();
-                // Valkey subtracts in 64 bits: what is so far below comes out above.
+                // Valkey computes `max - value` in 64 bits, which wraps around for a very negative value. Such a value
+                // therefore saturates to the maximum.
                 let is_far = overflow == Overflow::Saturate && wide < 0 && max - wide > i128::from(i64::MAX);
                 let new = field.fit(if is_far && field.bits < 64 { max } else { wide }, overflow);
                 (new, new.map(|_| old))

@@ -1,5 +1,5 @@
-//! Commands that wait for data: BLPOP and its kin. Each does what its plain form does with the first of its keys that has something;
-//! if none has, it says what it waits for and what the reply would be if it did not.
+//! Blocking commands: BLPOP and similar. Each runs its non-blocking form on the first of its keys that has data. If no
+//! key has data, it sets `Txn::wait` and writes the reply that the client gets if it cannot block.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) fn brpop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     pop_element(txn, args, lists::rpop, reply)
 }
 
-/// `key… timeout`: the key and its element.
+/// Takes `key… timeout`, and replies with the key and the popped element.
 fn pop_element(txn: &mut Txn<'_>, args: &[&[u8]], pop: super::DataFn, reply: &mut ReplyBuf) -> CommandResult {
     let [name, keys @ .., timeout] = args else { return Err(CommandError::Syntax) };
     let timeout = self::timeout(timeout)?;
@@ -76,7 +76,7 @@ pub(crate) fn bzpopmax(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     pop_member(txn, args, true, reply)
 }
 
-/// `key… timeout`: the key, the member and its score.
+/// Takes `key… timeout`, and replies with the key, the popped member and its score.
 fn pop_member(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ .., timeout] = args else { return Err(CommandError::Syntax) };
     let timeout = self::timeout(timeout)?;
@@ -119,8 +119,8 @@ pub(crate) fn zmpop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     pop_many(txn, args.get(1..).unwrap_or_default(), 2, None, Kind::SortedSet, reply)
 }
 
-/// Pops several elements of the first key that has any. `first_key` is that key's place among all arguments; a request that may wait
-/// comes with its timeout.
+/// Pops several elements from the first key that has any. `first_key` is the index of the request's first key among all
+/// its arguments. `timeout` is `Some` for the blocking commands.
 fn pop_many(
     txn: &mut Txn<'_>,
     args: &[&[u8]],
@@ -183,14 +183,15 @@ fn pop_many(
     Ok(())
 }
 
-/// A timeout in seconds, with a fraction; 0 for none. Never ends early: it is rounded up to milliseconds.
+/// Parses a timeout in seconds, which may have a fraction. 0 means no timeout. The value is rounded up to whole
+/// milliseconds, so the wait never ends early.
 pub(super) fn timeout(arg: &[u8]) -> Result<Option<Duration>, CommandError> {
     let seconds = parse_double(arg).filter(|seconds| !seconds.is_nan()).ok_or(CommandError::BadTimeout)?;
     if seconds < 0.0 {
         return Err(CommandError::NegativeTimeout);
     }
     let ms = (seconds * 1000.0).ceil();
-    // As many as an instant of the wall clock in ms leaves room for.
+    // Leave room to add the current Unix time in milliseconds without overflow.
     if ms > i64::MAX as f64 / 2.0 {
         return Err(CommandError::TimeoutOutOfRange);
     }

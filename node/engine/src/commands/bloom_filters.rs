@@ -1,6 +1,8 @@
-//! Bloom filters: `BF.*`. They are strings to all other commands, and their records hold only the bytes that change.
+//! Bloom filter commands (`BF.*`). All other commands see a filter as a string. The replication records contain only
+//! the bytes that change.
 //!
-//! Where RedisBloom and valkey-bloom reply differently, the reply is RedisBloom's: client libraries are written for that.
+//! Where RedisBloom and valkey-bloom reply differently, these commands follow RedisBloom, because client libraries are
+//! written for it.
 
 use super::options::is;
 use super::{CommandError, CommandResult};
@@ -13,7 +15,7 @@ use crate::resp::{Protocol, ReplyBuf, parse_double, parse_int};
 const NOT_FOUND: CommandError = CommandError::Other("ERR not found");
 const DEFAULT_CAPACITY: u64 = 100;
 const SEED_BYTES: usize = 32;
-/// What a record takes at most for one bit. An item's count takes twice as much.
+/// The maximum number of bytes that setting one bit adds to a record. Updating the item count takes twice as much.
 const RECORDED_BIT_BYTES: usize = 8;
 
 impl From<Limit> for CommandError {
@@ -104,7 +106,7 @@ pub(crate) fn bf_info(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
                 reply_number(number, reply);
             }
         }
-        // Only valkey-bloom has these three, and it replies with the bare value.
+        // The next three options exist only in valkey-bloom, which replies with the bare value.
         [word] if is(word, "ERROR") => reply.double(error),
         [word] if is(word, "TIGHTENING") && scales => reply.double(tightening),
         [word] if is(word, "MAXSCALEDCAPACITY") && scales => {
@@ -127,7 +129,8 @@ pub(crate) fn bf_info(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     Ok(())
 }
 
-/// Whether each item was new. The list ends at the first item for which there is no room.
+/// Adds items to a filter, and returns for each item whether it was new. The list ends at the first item that the
+/// filter has no room for.
 fn add_all(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
@@ -137,7 +140,7 @@ fn add_all(
     let (found, bytes_max) = (read(txn, key)?, txn.string_bytes_max());
     let is_absent = found.is_none();
     let mut filter = found.map_or_else(|| options.new_filter(bytes_max), Ok)?;
-    // The record of short items is many times as long as their request.
+    // With short items, the record is many times longer than the request, so reserve its space first.
     let (grown, _) = filter.grown_to(filter.capacity() + items.len() as u64, bytes_max);
     txn.reserve_record(items.len().saturating_mul((grown.hashes_max() + 2) * RECORDED_BIT_BYTES))?;
     if is_absent {
@@ -205,7 +208,7 @@ fn reply_number(number: Option<u64>, reply: &mut ReplyBuf) {
     }
 }
 
-/// Whether and how a filter is made if its key is absent.
+/// Whether and how a filter is created if its key is absent.
 struct Options {
     creates: bool,
     settings: Settings,
@@ -218,7 +221,7 @@ impl Options {
     const DEFAULT: Self =
         Self { creates: true, settings: Settings::DEFAULT, capacity: DEFAULT_CAPACITY, scales_to: None };
 
-    /// Reads the options of BF.INSERT, or the two of BF.RESERVE. Returns the items behind them.
+    /// Parses the options of BF.INSERT, or the two options of BF.RESERVE. Returns the items that follow the options.
     fn parse<'w>(&mut self, words: &'w [&'w [u8]], is_insert: bool) -> Result<&'w [&'w [u8]], CommandError> {
         let (mut words, mut expansion, mut scales) = (words.iter(), None, true);
         while let Some(word) = words.next() {

@@ -1,4 +1,4 @@
-//! INCREX: an increment that respects bounds and sets an expiry, as rate limiters need it.
+//! INCREX: an increment with optional bounds and an expiry, for rate limiters.
 
 use super::expiry::ExpiryOption;
 use super::options::{float, int, is};
@@ -45,7 +45,7 @@ struct Options<'a> {
     upper: Option<&'a [u8]>,
     saturates: bool,
     expiry: Option<ExpiryOption<'a>>,
-    /// ENX: an existing expiry stays.
+    /// ENX: keep the key's expiry if it already has one.
     keeps_expiry: bool,
 }
 
@@ -102,7 +102,7 @@ impl<'a> Options<'a> {
         Ok(sum.map(|sum| sum.to_string().into_bytes()))
     }
 
-    /// The same in the decimal arithmetic of INCRBYFLOAT.
+    /// Like `add_integer`, but with the decimal arithmetic of INCRBYFLOAT.
     fn add_float(&self, old: Option<&[u8]>, reply: &mut ReplyBuf) -> Result<Option<Vec<u8>>, CommandError> {
         let number = |name: &str, text: &[u8]| {
             parse_double(text).ok_or_else(|| CommandError::Said(format!("ERR {name} is not a valid float")))

@@ -1,10 +1,11 @@
-//! CLUSTERSCAN: the keys of a whole cluster, slot by slot.
+//! CLUSTERSCAN: iterates over the keys of a whole cluster, slot by slot.
 //!
 //! ```text
-//! cursor = fingerprint-{tag}-place
+//! cursor = fingerprint-{tag}-offset
 //! ```
-//! The tag is a text of the slot in which the scan goes on, so clients find the member to ask as they do for a key. The place is one in hash order,
-//! which means something only to members whose tables have the order that the fingerprint names: another member begins the slot anew.
+//! The tag is a hash tag of the slot in which the scan continues, so clients route a cursor as they route a key. The
+//! offset is a position in hash order, and the fingerprint identifies that order. A member with a different fingerprint
+//! cannot use the offset, and restarts the slot.
 
 use std::sync::LazyLock;
 
@@ -17,7 +18,7 @@ use crate::engine::{Ctx, Engine, Executed, Txn};
 use crate::keyspace::SCAN_SHIFT;
 use crate::resp::ReplyBuf;
 
-/// For each slot a text that is in it.
+/// For each slot, a hash tag that maps to it.
 static TAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let mut tags = vec![String::new(); usize::from(SLOT_COUNT)];
     let letters = || (b'0'..=b'9').chain(b'A'..=b'Z').chain(b'a'..=b'z').map(char::from);
@@ -42,10 +43,10 @@ pub struct ClusterCursor {
 }
 
 impl ClusterCursor {
-    /// Reads a cursor; none where the scan begins.
+    /// Parses a cursor. Returns `None` for `0`, which starts a scan.
     ///
     /// # Errors
-    /// It is none.
+    /// The text is not a valid cursor.
     pub fn parse(text: &[u8]) -> Result<Option<Self>, &'static str> {
         const INVALID: &str = "ERR Invalid cursor";
         if text == b"0" {
@@ -58,14 +59,15 @@ impl ClusterCursor {
         Ok(Some(Self { slot: Slot::of_key(text), fingerprint, place }))
     }
 
-    /// Where the next slot begins, or the end.
+    /// The cursor for the start of `slot`, or `0` if `slot` is past the last slot.
     fn at(slot: u16) -> String {
         TAGS.get(usize::from(slot)).map_or_else(|| "0".to_owned(), |tag| format!("0-{{{tag}}}-0"))
     }
 }
 
 impl Engine {
-    /// `CLUSTERSCAN cursor [MATCH …] [COUNT …] [TYPE …] [SLOT …]`, where this member holds the slots from the cursor's up to `last`.
+    /// Executes `CLUSTERSCAN cursor [MATCH …] [COUNT …] [TYPE …] [SLOT …]`. This member holds the slots from the
+    /// cursor's slot up to `last`.
     pub fn cluster_scan(&self, args: &[&[u8]], last: Slot, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         self.read_lanes(ctx, reply, |txn, reply| scan(txn, args, last, reply))
     }
@@ -105,7 +107,7 @@ fn scan(txn: &mut Txn<'_>, args: &[&[u8]], last: Slot, reply: &mut ReplyBuf) -> 
     Ok(())
 }
 
-/// The options that SCAN has, too, and the slot that is to be scanned alone.
+/// Splits the options into those that SCAN also has and the value of SLOT, which limits the scan to one slot.
 fn split_slot<'a>(options: &[&'a [u8]]) -> Result<(Vec<&'a [u8]>, Option<Slot>), CommandError> {
     let (mut others, mut only) = (Vec::new(), None);
     let (pairs, rest) = options.as_chunks::<2>();

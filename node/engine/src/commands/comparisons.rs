@@ -29,7 +29,7 @@ impl<'a> Comparison<'a> {
         Some(Self { operand, by_digest, wants_equal })
     }
 
-    /// A missing value equals nothing.
+    /// Whether the condition holds for `value`. A missing value is unequal to every operand.
     pub(super) fn holds_for(self, value: Option<&[u8]>) -> Result<bool, CommandError> {
         let is_equal = match value {
             None => false,

@@ -1,4 +1,4 @@
-//! DUMP and RESTORE: a key's value as bytes that other servers and tools read, and back.
+//! DUMP and RESTORE: convert a key's value to and from the serialized format that other servers and tools use.
 
 use ringmaster_ring::Feature;
 
@@ -61,7 +61,7 @@ impl RestoreOptions {
 pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, ttl, payload, options @ ..] = args else { return Err(CommandError::Syntax) };
     let options = RestoreOptions::parse(options)?;
-    // RESTORE-ASKING causes the same events.
+    // RESTORE-ASKING emits the same keyspace events as RESTORE.
     txn.name_command("restore");
     let key = txn.key(key);
     let is_there = txn.peek(&key).is_some();
@@ -70,7 +70,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     }
     let wrong = |_| CommandError::Other("ERR Invalid TTL value, must be >= 0");
     let ttl = u64::try_from(int(ttl)?).map_err(wrong)?;
-    // All of it is read before anything is changed.
+    // Decode the whole payload before changing anything.
     let (mut description, mut elements) = (RecordWriter::default(), 0);
     let (bytes_max, too_large) = txn.result_bytes_max();
     let mut describe = |change: Change<'_>| {

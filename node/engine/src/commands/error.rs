@@ -1,11 +1,11 @@
-//! Why a command was refused. The texts are those of Redis: clients and test suites match on them.
+//! The errors of commands. The texts are the same as in Redis, because clients and test suites match on them.
 
 use crate::table::SubcommandError;
 
-/// A command's refusal. It did nothing.
+/// The reason why a command was refused. A refused command has had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// Not a reply: the execution's permit was refused while it went over lanes.
+    /// The gate refused access while the command was visiting lanes. This is never sent as a reply.
     #[error("not permitted")]
     NotPermitted,
     #[error("ERR wrong number of arguments for '{0}' command")]
@@ -82,10 +82,10 @@ pub(crate) enum CommandError {
     BucketDeleted,
     #[error("IOERR the value cannot be read from the disk tier: see the status of the cluster")]
     Unreadable,
-    /// One that a single command gives, with what it was given.
+    /// An error of a single command, with a message that is built at run time.
     #[error("{0}")]
     Said(String),
-    /// One that a single command gives.
+    /// An error of a single command, with a fixed message.
     #[error("{0}")]
     Other(&'static str),
 }

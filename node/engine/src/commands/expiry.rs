@@ -1,11 +1,12 @@
-//! Expiries as commands give them: an amount in one of four units, as an argument or as an option, and the conditions it may hang on.
+//! Parsing of expiry times, which commands take as an argument or an option in one of four units, and of the conditions
+//! NX, XX, GT and LT.
 
 use super::CommandError;
 use super::options::{int, is};
 use crate::resp::text_of;
 use crate::time::UnixMs;
 
-/// Which way an expiry is written.
+/// The unit in which a command gives an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpiryUnit {
     Seconds,
@@ -15,7 +16,8 @@ pub(super) enum ExpiryUnit {
 }
 
 impl ExpiryUnit {
-    /// The instant that an amount means, in milliseconds; it may be in the past, or before 1970. Errors name the command.
+    /// Converts an amount to Unix milliseconds. The result may be in the past, or negative. `command` is the name for
+    /// error messages.
     pub(super) fn instant(self, arg: &[u8], now: UnixMs, command: &'static str) -> Result<i64, CommandError> {
         let amount = int(arg)?;
         let ms = match self {
@@ -29,7 +31,7 @@ impl ExpiryUnit {
         ms.and_then(|ms| ms.checked_add(base)).ok_or(CommandError::InvalidExpire(command))
     }
 
-    /// The same where the amount must be positive.
+    /// Like `instant`, but the amount must be positive.
     pub(super) fn positive_instant(
         self,
         arg: &[u8],
@@ -44,7 +46,8 @@ impl ExpiryUnit {
     }
 }
 
-/// What an option of SET or GETEX says about the expiry. An amount is read once all options have been, as their order is free.
+/// An expiry option of SET or GETEX. The amount is parsed only after all options have been read, since options may come
+/// in any order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpiryOption<'a> {
     /// SET's KEEPTTL.
@@ -55,7 +58,8 @@ pub(super) enum ExpiryOption<'a> {
 }
 
 impl<'a> ExpiryOption<'a> {
-    /// Reads an option at the front of `words`, and gives what is behind it; `None` if there is another word, or no amount.
+    /// Parses an expiry option at the start of `words`, and returns it with the remaining words. Returns `None` if the
+    /// first word is not an expiry option, or if the amount is missing.
     pub(super) fn parse<'b>(words: &'b [&'a [u8]]) -> Option<(Self, &'b [&'a [u8]])> {
         let (word, behind) = words.split_first()?;
         let unit = match () {
@@ -72,7 +76,7 @@ impl<'a> ExpiryOption<'a> {
     }
 }
 
-/// The conditions of EXPIRE and its kin.
+/// The conditions NX, XX, GT and LT of EXPIRE and similar commands.
 #[derive(Debug, Default)]
 pub(super) struct ExpireConditions {
     without: bool,
@@ -103,7 +107,7 @@ impl ExpireConditions {
         Ok(conditions)
     }
 
-    /// A key without expiry counts as one that expires last of all.
+    /// Whether the conditions allow changing the expiry from `before` to `at`. No expiry counts as infinitely late.
     pub(super) fn hold(&self, before: Option<UnixMs>, at: i64) -> bool {
         let before = before.map(|UnixMs(before)| i64::try_from(before).unwrap_or(i64::MAX));
         !(self.without && before.is_some()

@@ -1,4 +1,4 @@
-//! Places in sorted sets: their scores are geohashes.
+//! Geospatial commands. They store points as members of a sorted set, with geohashes as scores.
 
 use super::geohash::{Area, LATITUDE_MAX, LONGITUDE_MAX, Point, Shape, distance_m, place_of, score_of, text_of_place};
 use super::options::{float, int, is};
@@ -46,7 +46,7 @@ pub(crate) fn geohash(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     })
 }
 
-/// Replies for each member with what `show` makes of its place, if it is there.
+/// Calls `write_point` for each requested member, with the member's point or with `None` if it is not in the set.
 fn reply_places(
     txn: &mut Txn<'_>,
     args: &[&[u8]],
@@ -104,10 +104,10 @@ pub(crate) fn geosearchstore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut Repl
     search(txn, args, Form::SearchStore, reply)
 }
 
-/// How a search is written.
+/// The syntax of a search command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
-    /// GEORADIUS and its kin: centre and radius come first.
+    /// GEORADIUS and its variants: the centre and the radius come first.
     Radius {
         by_member: bool,
         may_store: bool,
@@ -116,26 +116,26 @@ enum Form {
     SearchStore,
 }
 
-/// What a search is asked for.
+/// The parsed arguments of a search.
 #[derive(Debug)]
 struct Search<'a> {
     centre: Option<Point>,
-    /// None, too, where the key is not there, so that nothing can be found.
+    /// Also `None` if the key does not exist, in which case the search finds nothing.
     shape: Option<Shape>,
-    /// What distances are given in, in metres.
+    /// The length in metres of the unit that distances are given in.
     unit_m: f64,
     with_distance: bool,
     with_score: bool,
     with_place: bool,
     descending: Option<bool>,
     count: Option<usize>,
-    /// The first places that are found are good enough.
+    /// ANY: stop after the first `count` matches instead of looking for the nearest ones.
     any: bool,
     store: Option<&'a [u8]>,
     stores_distance: bool,
 }
 
-/// The place of a member. None if the whole set is not there.
+/// Looks up a member's point. Returns `None` if the key does not exist.
 type Locate<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Point>, CommandError>;
 
 impl<'a> Search<'a> {
@@ -187,7 +187,8 @@ impl<'a> Search<'a> {
         Ok(search)
     }
 
-    /// Reads the options that all forms have, and has `other` read each of the others: it returns what is behind that one.
+    /// Parses the options that all forms share. Passes every other option to `other`, which returns the words that
+    /// follow that option.
     fn parse_common<'b>(
         &mut self,
         mut rest: &'b [&'a [u8]],
@@ -297,7 +298,7 @@ impl<'a> Search<'a> {
         }))
     }
 
-    /// Whether the reply has more than members.
+    /// Whether the reply contains more than the members' names.
     fn shows_more(&self) -> bool {
         self.with_distance || self.with_score || self.with_place
     }
@@ -312,7 +313,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// What it finds in a set, in the order of the reply.
+    /// Returns the matching members of `set`, in the order of the reply.
     fn find<'s>(&self, set: &'s SortedSet) -> Vec<Found<'s>> {
         let (Some(centre), Some(shape)) = (self.centre, self.shape.clone()) else { return Vec::new() };
         let area = Area { centre, shape };
@@ -327,7 +328,7 @@ impl<'a> Search<'a> {
             });
             found.extend(within.take(enough - found.len()));
         }
-        // The nearest are wanted if not all are.
+        // COUNT without ANY returns the nearest matches, so it implies ascending order.
         let descending = self.descending.or((self.count.is_some() && !self.any).then_some(false));
         if let Some(descending) = descending {
             found.sort_by(|a: &Found<'_>, b| {
@@ -402,7 +403,7 @@ fn parse_place(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError>
     Ok(place)
 }
 
-/// The corners of a polygon behind their count, and what is behind them.
+/// Parses `count` polygon corners from `rest`. Returns the corners and the remaining arguments.
 fn parse_corners<'a, 'b>(count: &[u8], rest: &'b [&'a [u8]]) -> Result<(Vec<Point>, &'b [&'a [u8]]), CommandError> {
     let count = int(count).ok().and_then(|count| i32::try_from(count).ok());
     let count = count.ok_or(CommandError::Other("ERR invalid number of vertices"))?;
@@ -414,7 +415,7 @@ fn parse_corners<'a, 'b>(count: &[u8], rest: &'b [&'a [u8]]) -> Result<(Vec<Poin
     Ok((corners.collect::<Result<_, _>>()?, behind))
 }
 
-/// How long a unit is, in metres.
+/// Parses a unit, and returns its length in metres.
 fn parse_unit(unit: &[u8]) -> Result<f64, CommandError> {
     match () {
         () if is(unit, "M") => Ok(1.0),
@@ -425,12 +426,12 @@ fn parse_unit(unit: &[u8]) -> Result<f64, CommandError> {
     }
 }
 
-/// A distance has four digits behind its point.
+/// Replies with a distance rounded to four decimal places.
 fn reply_distance(distance: f64, reply: &mut ReplyBuf) {
     reply.bulk(format!("{:.4}", (distance * 10_000.0).round_ties_even() / 10_000.0).as_bytes());
 }
 
-/// Longitude and latitude, with 17 digits behind their points.
+/// Replies with the longitude and latitude, each with up to 17 decimal places.
 fn reply_place(place: Point, reply: &mut ReplyBuf) {
     reply.array(2);
     for degrees in [place.longitude, place.latitude] {

@@ -1,14 +1,15 @@
-//! Places on Earth as the scores of a sorted set, and which scores lie around a place.
+//! Geohashes: encodes points on Earth as sorted set scores, and finds the score ranges around a point.
 //!
-//! A score has 52 bits. They halve the range of longitudes and that of latitudes in turns, so places of a square cell have scores that follow each
-//! other, and a search looks at the nine cells around its centre. This is Redis's form of a geohash: its latitudes end at ±85.05112878, as
-//! those of Web Mercator (EPSG:3857) do. Distances are those on a sphere (haversine).
+//! A score has 52 bits, which alternately halve the longitude range and the latitude range. The points in one grid cell
+//! therefore have consecutive scores, and a search scans the nine cells around its centre. This is Redis's variant of a
+//! geohash: latitudes end at ±85.05112878, as in Web Mercator (EPSG:3857). Distances are measured on a sphere
+//! (haversine).
 
-/// How often each range is halved for a score.
+/// How many times each coordinate's range is halved to compute a score.
 const STEPS_MAX: u32 = 26;
 pub(super) const LONGITUDE_MAX: f64 = 180.0;
 pub(super) const LATITUDE_MAX: f64 = 85.051_128_78;
-/// The radius that distances are worked out with, in metres.
+/// The Earth's radius for computing distances, in metres.
 const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
 /// Half of the equator on the Mercator map, in metres.
 const MERCATOR_MAX_M: f64 = 20_037_726.37;
@@ -27,7 +28,7 @@ struct Cell {
     row: u32,
 }
 
-/// Least and greatest longitudes and latitudes.
+/// A bounding box of longitudes and latitudes.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     west: f64,
@@ -37,7 +38,7 @@ struct Bounds {
 }
 
 const WORLD: Bounds = Bounds { west: -LONGITUDE_MAX, south: -LATITUDE_MAX, east: LONGITUDE_MAX, north: LATITUDE_MAX };
-/// The world of geohashes as other programs write them.
+/// The bounds of a standard geohash, whose latitudes reach the poles.
 const WHOLE_WORLD: Bounds = Bounds { south: -90.0, north: 90.0, ..WORLD };
 
 impl Cell {
@@ -71,8 +72,8 @@ impl Cell {
         }
     }
 
-    /// The cell so many columns and rows away, around the world if need be. The world's last longitude and latitude have cells of their own, which
-    /// are not on the map: these stay there.
+    /// The cell that is `columns` and `rows` away, wrapping around at the edges of the map. The maximum longitude and
+    /// latitude map to cells just outside the grid, so an index that does not move is not wrapped.
     fn neighbour(self, columns: i32, rows: i32) -> Self {
         let go = |index: u32, by: i32| match by {
             0 => index,
@@ -81,14 +82,14 @@ impl Cell {
         Self { column: go(self.column, columns), row: go(self.row, rows), ..self }
     }
 
-    /// The scores of places in the cell: from the first up to the second, which is not in it.
+    /// The half-open range of scores of the points in the cell.
     fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS_MAX - self.steps);
         ((self.bits() << shift) as f64, ((self.bits() + 1) << shift) as f64)
     }
 }
 
-/// Puts a zero before each bit.
+/// Inserts a zero before each bit.
 fn spread(bits: u32) -> u64 {
     let mut bits = u64::from(bits);
     for (shift, mask) in [
@@ -103,7 +104,7 @@ fn spread(bits: u32) -> u64 {
     bits
 }
 
-/// Every other bit, from the lowest on.
+/// Extracts every other bit, starting with the lowest. This is the inverse of `spread`.
 fn gather(bits: u64) -> u32 {
     let mut bits = bits & 0x5555_5555_5555_5555;
     for (shift, mask) in [
@@ -118,15 +119,16 @@ fn gather(bits: u64) -> u32 {
     bits as u32
 }
 
-/// The score of a place.
+/// Encodes a point as a score.
 pub(super) fn score_of(place: Point) -> u64 {
     Cell::of(place, STEPS_MAX, WORLD).bits()
 }
 
-/// The place in the middle of a score's cell. Scores that stand for no place have one all the same: negative ones count down from 2^64.
+/// Decodes a score to the centre of its cell. A score that is not a valid geohash still yields a point: negative scores
+/// wrap around from 2^64.
 pub(super) fn place_of(score: f64) -> Point {
     let bits = if score < 0.0 { score as i64 as u64 } else { score as u64 };
-    // What is beyond 64 bits has none.
+    // A score that does not fit in 64 bits counts as 0.
     let bits = if score >= 2_f64.powi(64) { 0 } else { bits };
     let Bounds { west, south, east, north } = Cell::of_bits(bits).bounds();
     Point {
@@ -135,7 +137,7 @@ pub(super) fn place_of(score: f64) -> Point {
     }
 }
 
-/// The geohash that other programs know, of 11 characters. The last one says nothing: there are but 52 bits.
+/// The standard 11-character geohash of a point. The last character is always `0`, because there are only 52 bits.
 pub(super) fn text_of_place(place: Point) -> [u8; 11] {
     const DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
     let bits = Cell::of(place, STEPS_MAX, WHOLE_WORLD).bits();
@@ -146,7 +148,7 @@ pub(super) fn text_of_place(place: Point) -> [u8; 11] {
     text
 }
 
-/// How far two places are from each other, in metres.
+/// The distance between two points, in metres.
 pub(super) fn distance_m(a: Point, b: Point) -> f64 {
     let v = ((b.longitude.to_radians() - a.longitude.to_radians()) / 2.0).sin();
     if v == 0.0 {
@@ -161,7 +163,7 @@ fn latitude_distance_m(a: f64, b: f64) -> f64 {
     EARTH_RADIUS_M * (b.to_radians() - a.to_radians()).abs()
 }
 
-/// What a search looks for. Lengths are in metres.
+/// The shape of a search area. Lengths are in metres.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Shape {
     Circle { radius_m: f64 },
@@ -169,7 +171,7 @@ pub(super) enum Shape {
     Polygon(Vec<Point>),
 }
 
-/// A shape around a place.
+/// A shape and its centre.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Area {
     pub(super) centre: Point,
@@ -177,7 +179,7 @@ pub(super) struct Area {
 }
 
 impl Area {
-    /// A polygon, whose centre is the mean of its corners in space.
+    /// A polygon, whose centre is the mean of its corners in 3D coordinates.
     pub(super) fn polygon(corners: Vec<Point>) -> Self {
         let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
         for corner in &corners {
@@ -193,7 +195,7 @@ impl Area {
         Self { centre, shape: Shape::Polygon(corners) }
     }
 
-    /// The distance of a place from the centre, in metres, if it is within the shape.
+    /// The distance of a point from the centre, in metres, or `None` if the point is outside the shape.
     pub(super) fn distance_within_m(&self, place: Point) -> Option<f64> {
         let is_within = match &self.shape {
             Shape::Circle { radius_m } => {
@@ -209,7 +211,7 @@ impl Area {
         is_within.then(|| distance_m(self.centre, place))
     }
 
-    /// The ranges of scores in which the shape's places are, in the order in which they are searched.
+    /// The score ranges that cover the shape, in the order in which they are searched.
     pub(super) fn scores(&self) -> Vec<(f64, f64)> {
         let bounds = self.bounds();
         let mut steps = steps_for(self.reach_m(bounds), self.centre.latitude);
@@ -237,7 +239,7 @@ impl Area {
         let around = around.into_iter().filter(|(columns, rows)| needed(*columns, *rows));
         let mut cells: Vec<Cell> =
             std::iter::once(middle).chain(around.map(|(columns, rows)| middle.neighbour(columns, rows))).collect();
-        // Where cells are large, two neighbours can be the same one.
+        // If the cells are large, two neighbours can be the same cell.
         cells.dedup();
         cells.into_iter().map(Cell::scores).collect()
     }
@@ -264,7 +266,7 @@ impl Area {
         Bounds { west: longitude - width, south: latitude - height, east: longitude + width, north: latitude + height }
     }
 
-    /// How far the shape goes from its centre, in metres.
+    /// The maximum distance from the centre to the shape's edge, in metres.
     fn reach_m(&self, bounds: Bounds) -> f64 {
         match &self.shape {
             Shape::Circle { radius_m } => *radius_m,
@@ -280,7 +282,7 @@ impl Area {
     }
 }
 
-/// How often the world is halved so that nine cells hold whatever is so near to a place.
+/// The number of times to halve the map so that nine cells cover everything within `reach_m` of a point.
 fn steps_for(reach_m: f64, latitude: f64) -> u32 {
     if reach_m == 0.0 {
         return STEPS_MAX;
@@ -295,7 +297,7 @@ fn steps_for(reach_m: f64, latitude: f64) -> u32 {
     steps.clamp(1, STEPS_MAX as i32).unsigned_abs()
 }
 
-/// Whether a ray from the place to the east crosses an odd number of sides.
+/// Whether a ray going east from the point crosses an odd number of the polygon's sides.
 fn is_in_polygon(place: Point, corners: &[Point]) -> bool {
     let Point { longitude: x, latitude: y } = place;
     let before = corners.last().into_iter().chain(corners);
@@ -328,7 +330,7 @@ mod tests {
             reach_m in 1.0..1_000_000.0_f64,
             part in 0.0..0.99_f64,
         ) {
-            // Beyond these, a circle leaves the map.
+            // Outside these bounds, a circle could cross the edge of the map.
             prop_assume!(centre.latitude.abs() < 70.0 && centre.longitude.abs() < 150.0);
             let (north_m, east_m) = (reach_m * part * angle.sin(), reach_m * part * angle.cos());
             let latitude = centre.latitude + (north_m / EARTH_RADIUS_M).to_degrees();

@@ -1,27 +1,28 @@
-//! Glob patterns as Redis matches them (`stringmatchlen`): `*`, `?`, `[a-z]`, `[^a-z]`, and `\` before any of these. Keys, channels and rights are
-//! matched byte by byte; names of settings and commands in any case.
+//! Glob matching as in Redis (`stringmatchlen`): `*`, `?`, `[a-z]`, `[^a-z]`, and `\` as an escape. Keys, channels and
+//! ACL patterns are matched case-sensitively, and the names of settings and commands case-insensitively.
 
-/// Whether a text matches a pattern, in time proportional to the product of their lengths at most.
+/// Whether `text` matches `pattern`. The worst-case time is proportional to the product of their lengths.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     Matcher { fold: |byte: u8| byte }.matches(pattern, text)
 }
 
-/// The same for ASCII letters of either case.
+/// Like `matches`, but ignores ASCII case.
 #[must_use]
 pub fn matches_any_case(pattern: &[u8], text: &[u8]) -> bool {
     Matcher { fold: |byte: u8| byte.to_ascii_lowercase() }.matches(pattern, text)
 }
 
 struct Matcher<F> {
-    /// Bytes are equal if this makes the same of them.
+    /// Normalizes a byte before it is compared.
     fold: F,
 }
 
 impl<F: Fn(u8) -> u8> Matcher<F> {
     fn matches(&self, pattern: &[u8], text: &[u8]) -> bool {
         let (mut pattern, mut text) = (pattern, text);
-        // After a star: the pattern behind it, and the text from which it was last tried.
+        // The backtracking state of the last `*`: the pattern after it, and the text at which that pattern was last
+        // tried.
         let mut retry: Option<(&[u8], &[u8])> = None;
         loop {
             if let [b'*', behind @ ..] = pattern {
@@ -49,7 +50,7 @@ impl<F: Fn(u8) -> u8> Matcher<F> {
         (self.fold)(a) == (self.fold)(b)
     }
 
-    /// What follows the pattern's first element, if that matches a byte.
+    /// If the pattern's first element matches `byte`, returns the rest of the pattern.
     fn match_one<'p>(&self, pattern: &'p [u8], byte: u8) -> Option<&'p [u8]> {
         match pattern {
             [b'?', behind @ ..] => Some(behind),
@@ -59,7 +60,8 @@ impl<F: Fn(u8) -> u8> Matcher<F> {
         }
     }
 
-    /// What follows a class, if it holds the byte. A class that is not closed ends with the pattern.
+    /// If the character class matches `byte`, returns the pattern after the class. An unclosed class extends to the end
+    /// of the pattern.
     fn match_class<'p>(&self, class: &'p [u8], byte: u8) -> Option<&'p [u8]> {
         let (negated, mut rest) = match class {
             [b'^', rest @ ..] => (true, rest),

@@ -1,4 +1,4 @@
-//! Fields of hashes that expire: when they do, and the commands that read, write or delete fields and say so at once.
+//! Expiry of hash fields: the commands that set and report it, and HGETEX, HSETEX and HGETDEL.
 
 use ringmaster_ring::Feature;
 
@@ -28,19 +28,19 @@ pub(crate) fn hpexpireat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     expire_fields(txn, args, ExpiryUnit::UnixMilliseconds, "hpexpireat", reply)
 }
 
-/// What becomes of a field's expiry.
+/// The new expiry of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expiry {
-    /// It expires then.
+    /// The field expires at this time.
     At(UnixMs),
-    /// That time is over: the field is deleted.
+    /// The time has already passed, so the field is deleted.
     Over,
-    /// It stays.
+    /// The field does not expire.
     Never,
 }
 
 impl Expiry {
-    /// The time that an amount means, which may be none before 1970, nor before now if it counts from now.
+    /// Converts an amount to an expiry. A negative amount is an error, whether it is absolute or relative.
     fn parse(txn: &Txn<'_>, unit: ExpiryUnit, amount: &[u8], command: &'static str) -> Result<Self, CommandError> {
         if int(amount)? < 0 {
             return Err(CommandError::InvalidExpire(command));
@@ -55,7 +55,7 @@ impl Expiry {
         Ok(Self::At(at))
     }
 
-    /// Changes a field, which must be there.
+    /// Applies the expiry to a field, which must exist.
     fn apply(self, txn: &mut Txn<'_>, key: &Key<'_>, field: &[u8]) {
         match self {
             Self::At(at) => txn.apply(key, &Change::HashExpire { field, at: Some(at) }),
@@ -68,13 +68,14 @@ impl Expiry {
     }
 }
 
-/// The arguments behind the word FIELDS and a count, which must be so many, `width` for each field. Those before are options.
+/// Returns the arguments after `FIELDS count`, of which there must be `width` per field. The arguments before FIELDS
+/// are options, and are passed to `check_options`.
 fn split_fields<'a, 'b>(
     rest: &'b [&'a [u8]],
     width: i64,
     check_options: impl FnOnce(&'b [&'a [u8]]) -> CommandResult,
 ) -> Result<&'b [&'a [u8]], CommandError> {
-    // As the last argument it is no such word.
+    // FIELDS does not count as a keyword if it is the last argument.
     let at = rest.iter().position(|word| is(word, "FIELDS")).filter(|at| at + 1 < rest.len());
     let (options, counted) = at.and_then(|at| rest.split_at_checked(at)).ok_or(CommandError::WrongFieldCount)?;
     check_options(options)?;
@@ -133,7 +134,8 @@ pub(crate) fn hpersist(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     })
 }
 
-/// Replies for each field with -2 if it is not there, else with what `change` says, which is given the field's expiry.
+/// Replies for each field with -2 if it does not exist, or else with the result of `change`, which receives the field's
+/// current expiry.
 fn change_fields(
     txn: &mut Txn<'_>,
     key: &[u8],
@@ -146,7 +148,7 @@ fn change_fields(
     txn.hash(&key)?;
     reply.array(fields.len());
     for field in fields {
-        // An earlier field may have been the last one of the hash.
+        // Look up the hash again, since deleting an earlier field may have removed the whole key.
         let hash = txn.hash(&key)?;
         if hash.is_none_or(|hash| hash.get(seed, field).is_none()) {
             reply.integer(-2);
@@ -174,7 +176,8 @@ pub(crate) fn hpexpiretime(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyB
     reply_expiries(txn, args, |at, _| at, reply)
 }
 
-/// For each field -2 if it is not there, -1 if it stays, else what `show` makes of its expiry, which is later than the time.
+/// Replies for each field with -2 if it does not exist, -1 if it has no expiry, or else `convert(expiry, now)`. The
+/// expiry is always later than `now`.
 fn reply_expiries(txn: &mut Txn<'_>, args: &[&[u8]], show: fn(u64, u64) -> u64, reply: &mut ReplyBuf) -> CommandResult {
     let (key, fields) = match counted_fields(args) {
         Err(CommandError::WrongFieldCount) => return Err(CommandError::Syntax),
@@ -252,7 +255,7 @@ pub(crate) fn hgetdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     Ok(())
 }
 
-/// What must hold for HSETEX to set anything.
+/// A condition that must hold for HSETEX to set any field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     KeyAbsent,

@@ -1,4 +1,4 @@
-//! Hashes.
+//! Hash commands.
 
 use super::options::{int, is, random_count, random_pair_count};
 use super::{CommandError, CommandResult};
@@ -20,7 +20,7 @@ pub(crate) fn hmset(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     Ok(())
 }
 
-/// Returns how many fields were not there before.
+/// Sets the fields, and returns how many of them are new.
 fn set_fields(txn: &mut Txn<'_>, args: &[&[u8]], command: &'static str) -> Result<i64, CommandError> {
     let [_, key, pairs @ ..] = args else { return Err(CommandError::Syntax) };
     let (pairs, []) = pairs.as_chunks::<2>() else { return Err(CommandError::Arity(command)) };
@@ -184,12 +184,12 @@ pub(crate) fn hincrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyB
     Ok(())
 }
 
-/// When a field expires that is about to get another value.
+/// A field's expiry, if it has one in the future. Callers read it before they overwrite the field.
 pub(super) fn expiry_of(hash: Option<HashRef<'_>>, field: &[u8], now: UnixMs) -> Option<UnixMs> {
     hash.and_then(|hash| hash.expiry(field)).filter(|at| *at > now)
 }
 
-/// A field's new value had it stay: now it expires as before.
+/// Restores a field's expiry after a write, since setting a value clears the expiry.
 pub(super) fn keep_expiry(txn: &mut Txn<'_>, key: &Key<'_>, field: &[u8], at: Option<UnixMs>) {
     if at.is_some() {
         txn.apply(key, &Change::HashExpire { field, at });
@@ -220,7 +220,7 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     };
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<(&[u8], &[u8])> = if count < 0 {
-        // The count comes from the client: no more than fits a reply.
+        // The client chooses the count, so cap it to bound the size of the reply.
         (0..wanted.min(RANDOM_COUNT_MAX)).filter_map(|_| hash.sample(&mut rng)).collect()
     } else {
         super::sets::choose(hash.iter(), |rng| hash.sample(rng), (hash.len(), wanted), &mut rng)
@@ -239,5 +239,5 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     Ok(())
 }
 
-/// How many elements a command gives that may give the same one several times.
+/// The maximum number of random elements returned for a negative count, which allows duplicates.
 pub(super) const RANDOM_COUNT_MAX: usize = 1 << 20;

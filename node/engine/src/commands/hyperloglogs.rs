@@ -1,4 +1,5 @@
-//! HyperLogLogs: counting different elements in 12 KB at most. They are strings to all other commands.
+//! HyperLogLog commands, which estimate the number of distinct elements in at most 12 KB. All other commands see a
+//! HyperLogLog as a string.
 
 use super::bits::string;
 use super::{CommandError, CommandResult};
@@ -8,7 +9,7 @@ use crate::keyspace::Key;
 use crate::record::Change;
 use crate::resp::ReplyBuf;
 
-/// Differences of a value that are closer than this are recorded as one.
+/// Changed bytes that are at most this far apart are recorded as one splice.
 const GAP_BYTES_MAX: usize = 8;
 
 impl From<Corrupt> for CommandError {
@@ -27,7 +28,7 @@ pub(crate) fn pfadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         changed |= after.add(element)?;
         Ok(())
     });
-    // What was added before damage was noticed stays, as in Valkey.
+    // Elements that were added before the corruption was detected are kept, as in Valkey.
     if changed {
         after.note_change();
         write(txn, &key, before.as_ref(), &after);
@@ -37,7 +38,8 @@ pub(crate) fn pfadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     Ok(())
 }
 
-/// The estimate is worked out anew each time: a read must not write it into the value, as copies serve reads too.
+/// Recomputes the estimate on every call. A read must not cache the estimate in the value, because replicas serve reads
+/// too.
 pub(crate) fn pfcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let mut registers = Registers::default();
@@ -85,7 +87,7 @@ fn read(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Option<HyperLogLog>, Command
     HyperLogLog::from_bytes(string(txn, key)?).map(Some).ok_or(wrong)
 }
 
-/// Records only the bytes that differ where the length did not change: a dense value has 12 KB.
+/// Stores `after`. If the length is unchanged, records only the bytes that differ, since a dense value has 12 KB.
 fn write(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<&HyperLogLog>, after: &HyperLogLog) {
     let after = after.as_bytes();
     let before = before.map(HyperLogLog::as_bytes).filter(|before| before.len() == after.len());
@@ -100,7 +102,7 @@ fn write(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<&HyperLogLog>, after: 
         }
     }
     if runs.is_empty() {
-        // PFMERGE may add nothing, and is a change to who watches the key all the same.
+        // PFMERGE may add nothing, but clients that watch the key must still see a change.
         runs.push(0..1);
     }
     for run in runs {

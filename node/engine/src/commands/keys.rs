@@ -1,4 +1,4 @@
-//! Keys of any type: deleting, expiring, renaming, counting, flushing.
+//! Commands for keys of any type: deleting, expiring, renaming, counting and flushing.
 
 use std::ops::ControlFlow;
 
@@ -75,7 +75,8 @@ fn expire_at(
     let conditions = ExpireConditions::parse(options)?;
     let at = unit.instant(amount, txn.now, command)?;
     let key = txn.key(key);
-    // A writer may shorten the expiry instead of deleting: the database has changed, whatever becomes of the key.
+    // A writer may invalidate a key by shortening its expiry instead of deleting it. The backing database has then
+    // changed, so void the refill tokens even if the key stays as it is.
     txn.void_tokens(&key);
     let Some(before) = txn.entry(&key).map(|entry| entry.expires_at()) else {
         reply.integer(0);
@@ -108,7 +109,7 @@ pub(crate) fn pexpiretime(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     reply_expiry(txn, args, |at, _| at, reply)
 }
 
-/// -2 for no key, -1 for no expiry, else what `show` makes of the expiry and the time.
+/// Replies with -2 if the key does not exist, -1 if it has no expiry, or else `convert(expiry, now)`.
 fn reply_expiry(txn: &Txn<'_>, args: &[&[u8]], show: fn(u64, u64) -> u64, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key] = args else { return Err(CommandError::Syntax) };
     reply.integer(match txn.peek(&txn.key(key)).map(|entry| entry.expires_at()) {
@@ -212,7 +213,8 @@ pub(crate) fn dbsize(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> Co
     Ok(())
 }
 
-/// How often RANDOMKEY draws before it takes the first key that it finds: other databases' keys and expired ones do not count.
+/// How many random samples RANDOMKEY tries before it falls back to the first key that it finds. A sample fails if the
+/// key is expired or in another database.
 const RANDOM_KEY_DRAWS: usize = 100;
 
 pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -231,7 +233,8 @@ pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) ->
     });
     let mut found = None;
     if let Some(chosen) = chosen {
-        // From the chosen lane on: it may have been emptied since it was counted.
+        // Start at the chosen lane and continue if necessary, since the lane may have been emptied after it was
+        // counted.
         txn.visit_lanes(chosen, |number, lane| {
             let own = slots.own_in(number);
             let fits = |entry: &&crate::keyspace::Entry| entry.db() == db && lane.is_live(entry, now);
@@ -256,7 +259,7 @@ pub(crate) fn flushall(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     flush(txn, args, None, reply)
 }
 
-/// SYNC and ASYNC are the same here: tables are taken out at once and dropped by another thread.
+/// SYNC and ASYNC behave the same: the tables are detached immediately, and another thread frees them.
 fn flush(txn: &mut Txn<'_>, args: &[&[u8]], db: Option<Database>, reply: &mut ReplyBuf) -> CommandResult {
     match args {
         [_] => {}

@@ -1,4 +1,4 @@
-//! LCS: what two strings have in common, in order.
+//! LCS: the longest common subsequence of two strings.
 
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
@@ -79,13 +79,13 @@ fn parse(mut rest: &[&[u8]]) -> Result<LcsOptions, CommandError> {
     Ok(options)
 }
 
-/// How long the longest common subsequence is of every two beginnings of both texts.
+/// The dynamic programming table: the LCS length for every pair of prefixes of the two strings.
 struct Table {
     columns: usize,
     lengths: Vec<u32>,
 }
 
-/// A run that both texts have: where it begins in each, and how long it is.
+/// A run of bytes that both strings contain: its start in each string, and its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Common {
     a: usize,
@@ -94,7 +94,7 @@ struct Common {
 }
 
 impl Table {
-    /// Refuses texts whose table would take more than `bytes_max`.
+    /// Fails if the table would take more than `bytes_max`.
     fn new(a: &[u8], b: &[u8], bytes_max: usize) -> Result<Self, CommandError> {
         let columns = b.len() + 1;
         let places = columns.checked_mul(a.len() + 1).filter(|places| *places <= bytes_max / size_of::<u32>());
@@ -103,7 +103,7 @@ impl Table {
         let mut lengths = Vec::with_capacity(places.ok_or(too_long)?);
         lengths.resize(columns, 0);
         for byte in a {
-            // The row above, and the length to the left.
+            // The index at which the previous row starts, and the value of the cell to the left.
             let (above, mut left) = (lengths.len() - columns, 0);
             lengths.push(0);
             for (column, other) in b.iter().enumerate() {
@@ -115,12 +115,13 @@ impl Table {
         Ok(Self { columns, lengths })
     }
 
-    /// How long the subsequence is of the first `a` and the first `b` bytes.
+    /// The LCS length of the first `a` bytes of one string and the first `b` bytes of the other.
     fn common(&self, a: usize, b: usize) -> usize {
         self.lengths.get(a * self.columns + b).map_or(0, |len| *len as usize)
     }
 
-    /// Goes back from the ends of both texts, and visits the places of each common byte, the last one first.
+    /// Backtracks from the ends of both strings, and calls `visit` with the two indexes of each common byte, last byte
+    /// first.
     fn visit_back(&self, a: &[u8], b: &[u8], mut visit: impl FnMut(usize, usize)) {
         let (mut i, mut j) = (a.len(), b.len());
         while i > 0 && j > 0 {
@@ -142,7 +143,7 @@ impl Table {
         text
     }
 
-    /// The runs, the last one first.
+    /// The common runs, last run first.
     fn ranges(&self, a: &[u8], b: &[u8]) -> Vec<Common> {
         let mut ranges: Vec<Common> = Vec::new();
         self.visit_back(a, b, |i, j| match ranges.last_mut() {

@@ -1,4 +1,4 @@
-//! Lists.
+//! List commands.
 
 use super::options::{int, is, positive, random_count, rank_range};
 use super::{CommandError, CommandResult};
@@ -185,7 +185,7 @@ pub(crate) fn lrem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
             found
         }
     };
-    // Last first, so that the others keep their places.
+    // Remove from back to front, so that the remaining indexes stay valid.
     for &index in found.iter().rev() {
         remove(txn, &key, index, 1);
     }
@@ -299,7 +299,7 @@ fn move_element(
     let value = list.get(at).unwrap_or_default().to_vec();
     let len = txn.list(&to)?.map_or(0, |list| list.len());
     txn.name_command(if to_end == End::Left { "lpush" } else { "rpush" });
-    // Put there before it is taken away: a list that gets its only element back is never empty, and so keeps its expiry.
+    // Push before popping, so that a one-element list that is rotated never becomes empty and keeps its expiry.
     push_one(txn, &to, to_end, len, &value);
     txn.name_command(from_end.pop_name());
     remove(txn, &from, if moves_on { at + 1 } else { at }, 1);
@@ -318,7 +318,7 @@ fn remove(txn: &mut Txn<'_>, key: &Key<'_>, index: usize, count: usize) {
     }
 }
 
-/// A position that may be given from the end, as one from the start; `None` if it is before the start.
+/// Resolves an index that may be negative, counting from the end. Returns `None` if it is before the start.
 fn from_start(index: i64, len: usize) -> Option<usize> {
     let index = if index < 0 { index.checked_add(i64::try_from(len).ok()?)? } else { index };
     usize::try_from(index).ok()

@@ -1,10 +1,13 @@
-//! `MC.GET`, `MC.TOUCH`, `MC.SET`, `MC.INCR`, `MC.DEL`: a memcached command about one key, at the key's primary.
+//! `MC.GET`, `MC.TOUCH`, `MC.SET`, `MC.INCR` and `MC.DEL`: each executes a memcached command for one key on the key's
+//! primary.
 //!
-//! In: `key line [data [token]]`, where `line` is the client's own and `token` makes a `set` a refill. Out: null for a miss or a quiet reply; a
-//! reply line, with its data behind it for `get`; or `[line, data, token]`, of which the last two may be null.
+//! The arguments are `key line [data [token]]`, where `line` is the client's command line and `token` turns a `set`
+//! into a refill. The reply is one of: null, for a miss or a quiet command; a reply line, followed by the data for
+//! `get`; or `[line, data, token]`, where the last two may be null.
 //!
-//! An item is a string with [`Marks`]. Each write of these commands gives it a new CAS value, which is replicated with it. A string that a
-//! Redis command has written has none, and neither has an absent key: their CAS value stands for their refill tokens.
+//! An item is a string with [`Marks`]: memcached's flags, stale bit and CAS value. Each write by these commands gives
+//! the item a new CAS value, which is replicated with it. A string written by a Redis command has no stored CAS value,
+//! and neither has an absent key. Their CAS value is derived from the key's refill tokens.
 
 mod read;
 mod write;
@@ -18,12 +21,12 @@ use crate::record::Change;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
 
-/// The bit in [`Marks::bits`] of an item that may be read while one client refills it.
+/// The bit in [`Marks::bits`] that marks an item as stale. A stale item may be read while one client refills it.
 const STALE: u8 = 1;
 
 pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [name, key, line, rest @ ..] = args else { return Err(CommandError::Syntax) };
-    // Most requests are this one, which needs no parsing and one look at its key.
+    // Fast path for the most common request, which needs no parsing and only one key lookup.
     if *line == b"get" && rest.is_empty() && is(name, "mc.get") {
         read::plain_get(txn, &txn.key(key), reply);
         return Ok(());
@@ -33,7 +36,7 @@ pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
         Ok(Request::Retrieve { operation, keys }) if Words(keys).next().is_none() => operation,
         _ => return Err(CommandError::Syntax),
     };
-    // The gate and the user's rights have gone by the name.
+    // The gate and the ACL check used the `MC.*` name, so the line must be a command of that kind.
     if !is(name, operation.command()) {
         return Err(CommandError::Syntax);
     }
@@ -53,13 +56,14 @@ pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
     }
 }
 
-/// What is known of a string besides its bytes.
+/// The metadata of a string, as memcached commands need it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Item {
     marks: Marks,
     expires_at: Option<UnixMs>,
     len: usize,
-    /// Clients of memcached cannot name tags, so the flush of one would not stop their refill.
+    /// Whether the key has tags. Memcached clients cannot pass tags, so flushing a tag would not invalidate their
+    /// refill.
     has_tags: bool,
 }
 
@@ -97,7 +101,7 @@ fn has_ended(at: Option<UnixMs>, now: UnixMs) -> bool {
     at.is_some_and(|at| at <= now)
 }
 
-/// Gives an item another expiry. A longer life invalidates nothing, so a refill under way goes on.
+/// Changes an item's expiry. Extending the expiry invalidates nothing, so a refill in progress keeps its token.
 fn expire(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<UnixMs>, at: Option<UnixMs>) {
     let change = Change::Expire { at };
     match (before, at) {
@@ -109,7 +113,7 @@ fn expire(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<UnixMs>, at: Option<U
     }
 }
 
-/// Adds ` t` and the seconds that are left, rounded up; -1 for ever.
+/// Appends ` t` and the remaining seconds, rounded up, or -1 if the item does not expire.
 fn push_ttl(line: &mut Vec<u8>, expires_at: Option<UnixMs>, now: UnixMs) {
     match expires_at {
         None => line.extend_from_slice(b" t-1"),
@@ -134,7 +138,7 @@ fn push_number(line: &mut Vec<u8>, before: &[u8], mut number: u64) {
     line.get_mut(start..).unwrap_or_default().reverse();
 }
 
-/// The code of a meta reply, with the length of the value if the client wants that.
+/// The status code of a meta reply: `VA` with the value's length if the client asked for the value, or else `HD`.
 fn code_of(operation: &Operation<'_>, len: usize) -> Vec<u8> {
     let mut code = Vec::with_capacity(16);
     match operation.has(b'v') {

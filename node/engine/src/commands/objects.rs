@@ -1,4 +1,4 @@
-//! OBJECT and MEMORY: how a key is stored, how it is used, what it costs.
+//! OBJECT and MEMORY: report a key's encoding, access statistics and memory usage.
 
 use std::ops::ControlFlow;
 
@@ -32,7 +32,7 @@ pub(crate) fn object(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
             return Err(CommandError::Other(NO_TIME_IN_QUEUES));
         }
         () if is(subcommand, "IDLETIME") => reply.integer((entry.usage().idle_ms(kind, now) / 1_000).cast_signed()),
-        // REFCOUNT: nothing is shared between keys.
+        // REFCOUNT is always 1, since keys never share values.
         () => reply.integer(1),
     }
     Ok(())
@@ -62,15 +62,15 @@ pub(crate) fn memory(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         [] if is(subcommand, "DOCTOR") => {
             reply.verbatim("txt", b"Sam, I can't find any memory issue in your instance.")
         }
-        // Valkey says the same unless it is built with jemalloc.
+        // Valkey gives the same reply unless it is built with jemalloc.
         [] if is(subcommand, "MALLOC-STATS") => reply.bulk(b"Stats not supported for the current allocator"),
-        // The allocator gives back of itself what is free.
+        // The allocator returns free memory to the operating system automatically.
         [] if is(subcommand, "PURGE") => reply.ok(),
         [] if is(subcommand, "STATS") => return stats(txn, reply),
         [key, options @ ..] if is(subcommand, "USAGE") => {
             match options {
                 [] => {}
-                // Sizes are kept, not estimated, so there is nothing to sample.
+                // Sizes are tracked exactly, so SAMPLES is validated and then ignored.
                 [word, samples] if is(word, "SAMPLES") => {
                     if int(samples)? < 0 {
                         return Err(CommandError::Syntax);
@@ -88,7 +88,7 @@ pub(crate) fn memory(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     Ok(())
 }
 
-/// What the engine knows of MEMORY STATS. What the process as a whole occupies is in INFO.
+/// Replies with the fields of MEMORY STATS that the engine tracks. INFO reports the memory of the whole process.
 fn stats(txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> CommandResult {
     let (mut bytes, mut keys) = (0, 0);
     txn.visit_lanes(0, |_, lane| {

@@ -1,4 +1,4 @@
-//! Reading arguments: numbers, option words, ranks.
+//! Helpers for parsing arguments: numbers, option keywords and ranks.
 
 use ringmaster_ring::DATABASES;
 
@@ -16,10 +16,10 @@ pub(super) fn float(arg: &[u8]) -> Result<f64, CommandError> {
     parse_double(arg).ok_or(CommandError::NotFloat)
 }
 
-/// A database by its number, or the reply that says why it is none.
+/// Parses a database number.
 ///
 /// # Errors
-/// The text of the error.
+/// Returns the error reply if the argument is not a valid database number.
 pub fn parse_database(arg: &[u8]) -> Result<u8, &'static str> {
     let number = parse_int(arg).ok_or("ERR value is not an integer or out of range")?;
     if i32::try_from(number).is_err() {
@@ -28,17 +28,17 @@ pub fn parse_database(arg: &[u8]) -> Result<u8, &'static str> {
     u8::try_from(number).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
 }
 
-/// Whether an argument is an option's word, in any case.
+/// Whether `arg` equals the keyword `word`, ignoring case.
 pub(super) fn is(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// How many elements to take: whatever else was written is refused as if it were negative.
+/// Parses a count of 0 or more. Text that is not an integer gets the same error as a negative number.
 pub(super) fn positive(arg: &[u8]) -> Result<usize, CommandError> {
     parse_int(arg).and_then(|count| usize::try_from(count).ok()).ok_or(CommandError::NotPositive)
 }
 
-/// A count or a rank whose sign says something, so that its negative must be one too.
+/// Parses a count or rank whose sign selects a mode. Rejects `i64::MIN`, which cannot be negated.
 pub(super) fn random_count(arg: &[u8]) -> Result<i64, CommandError> {
     let out_of_range = CommandError::Other(
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
@@ -46,15 +46,15 @@ pub(super) fn random_count(arg: &[u8]) -> Result<i64, CommandError> {
     Some(int(arg)?).filter(|count| *count != i64::MIN).ok_or(out_of_range)
 }
 
-/// The same where each element comes with a second one.
+/// Like `signed_count`, but with half the range, for replies that have two elements per count.
 pub(super) fn random_pair_count(arg: &[u8]) -> Result<i64, CommandError> {
     let count = random_count(arg)?;
     let halves = -(i64::MAX / 2)..=i64::MAX / 2;
     Some(count).filter(|count| halves.contains(count)).ok_or(CommandError::Other("ERR value is out of range"))
 }
 
-/// An unsigned number: cursors and stream ids. What is not written as Redis writes a number is read as by `strtoull`, which allows spaces
-/// and a sign in front; a negative number then counts down from 2^64.
+/// Parses an unsigned number in a cursor or a stream ID. Text that is not in Redis's strict integer format is parsed as
+/// by `strtoull`, which allows leading spaces and a sign. A negative number then wraps around from 2^64.
 pub(super) fn unsigned(arg: &[u8]) -> Option<u64> {
     if let Some(number) = parse_int(arg) {
         return u64::try_from(number).ok();
@@ -70,7 +70,8 @@ pub(super) fn unsigned(arg: &[u8]) -> Option<u64> {
     Some(if is_negative { number.wrapping_neg() } else { number })
 }
 
-/// What the HELP of a command with subcommands replies: each line is one, or tells of the one before it.
+/// Replies to the HELP subcommand of `command`. Each of `lines` is either a subcommand's syntax or the description of
+/// the line before it.
 pub(super) fn reply_help(command: &str, lines: &[&str], reply: &mut ReplyBuf) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{command} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
@@ -79,7 +80,8 @@ pub(super) fn reply_help(command: &str, lines: &[&str], reply: &mut ReplyBuf) {
     reply.simple("    Print this help.");
 }
 
-/// The part of a sequence of `len` elements that `start` and `end`, both included and negative from the end, name: as a half-open range.
+/// Converts the inclusive ranks `start` and `end` to a half-open range within `len` elements. Negative ranks count from
+/// the end.
 pub(super) fn rank_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let len = i64::try_from(len).unwrap_or(i64::MAX);
     let from_end = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };
@@ -90,13 +92,13 @@ pub(super) fn rank_range(start: i64, end: i64, len: usize) -> std::ops::Range<us
     usize::try_from(start).unwrap_or(0)..usize::try_from(end).map_or(0, |end| end.saturating_add(1))
 }
 
-/// As [`rank_range`] for the bytes of a string, with its one oddity: an end before the first byte means the first byte, unless `start` is
-/// from the end too and behind it.
+/// Like [`rank_range`] for the bytes of a string, with one difference: an `end` before the first byte selects the first
+/// byte, unless `start` is also negative and greater than `end`.
 pub(super) fn byte_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     if start < 0 && end < 0 && start > end { 0..0 } else { clamped_byte_range(start, end, len) }
 }
 
-/// The same without the exception.
+/// Like [`byte_range`], but an `end` before the first byte always selects the first byte.
 pub(super) fn clamped_byte_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let first = i64::try_from(len).map_or(i64::MIN, |len| -len);
     rank_range(start, end.max(first), len)

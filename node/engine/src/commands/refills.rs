@@ -1,4 +1,5 @@
-//! `GETEX key FILL hold [BELOW ttl] [WAIT timeout]`: a read that hands out a refill token. `engine::refills` has the rules.
+//! `GETEX key FILL hold [BELOW ttl] [WAIT timeout]`: a read that issues a refill token. See `engine::refills` for the
+//! rules.
 
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply
 struct FillOptions {
     hold_ms: u64,
     below_ms: u64,
-    /// Whether the caller waits for another one's refill, and its timeout if it has one.
+    /// `Some` if the caller waits for another client's refill. The inner value is the timeout, if there is one.
     wait: Option<Option<Duration>>,
 }
 

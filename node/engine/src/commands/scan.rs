@@ -1,7 +1,8 @@
-//! SCAN and its kin.
+//! SCAN, HSCAN, SSCAN and ZSCAN.
 //!
-//! A cursor is a place in hash order: of SCAN, the slot's 14 bits over the top 39 bits of the hash; of the others, those 39 bits. So a cursor
-//! stays true whatever the tables do meanwhile, and fits a JavaScript number. 0 begins and ends.
+//! A cursor is a position in hash order. SCAN's cursor consists of the slot's 14 bits followed by the top 39 bits of
+//! the hash. The other commands use only those 39 bits. A cursor therefore stays valid however the tables change, and
+//! fits in a JavaScript number. Cursor 0 starts and ends a scan.
 
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
@@ -18,14 +19,15 @@ pub(crate) fn scan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     scan_before(txn, args, SLOT_COUNT, reply)
 }
 
-/// The slot in which a cursor of SCAN goes on.
+/// The slot in which a SCAN cursor continues.
 #[must_use]
 pub fn slot_of_scan(cursor: &[u8]) -> Option<Slot> {
     u16::try_from(parse_cursor(cursor).ok()? >> PREFIX_BITS).ok().and_then(Slot::new)
 }
 
 impl Engine {
-    /// `SCAN cursor [MATCH …] [COUNT …] [TYPE …]`, where this member holds the slots from the cursor's up to `last`. Behind them another member goes on.
+    /// Executes `SCAN cursor [MATCH …] [COUNT …] [TYPE …]`. This member holds the slots from the cursor's slot up to
+    /// `last`. After that slot, the scan continues on another member.
     pub fn scan_up_to(&self, args: &[&[u8]], last: Slot, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         self.read_lanes(ctx, reply, |txn, reply| scan_before(txn, args, last.number() + 1, reply))
     }
@@ -51,12 +53,12 @@ fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf
     Ok(())
 }
 
-/// Where a scan goes on: a slot, and a hash in it.
+/// The position at which a scan continues: a slot, and a hash within it.
 pub(super) type ScanCursor = (u16, u64);
-/// Keys, and where to go on if anything is left.
+/// A batch of keys, and the cursor for the next batch if the scan is not finished.
 pub(super) type Found = (Vec<Box<[u8]>>, Option<ScanCursor>);
 
-/// Keys from a place on and in slots before `end`, after about as many as the options say.
+/// Scans from the given slot and hash up to the slot `end`, exclusive. Stops after visiting about `options.count` keys.
 pub(super) fn find_keys(
     txn: &mut Txn<'_>,
     (mut first, mut from): (Slot, u64),
@@ -216,7 +218,8 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// The cursors that a cluster gave out while it followed a source have bit 53 as their highest. They start anew.
+/// Parses a cursor. Cursors that the cluster issued while it followed a migration source have bit 53 as their highest
+/// bit, and restart the scan.
 fn parse_cursor(arg: &[u8]) -> Result<u64, CommandError> {
     unsigned(arg).map(|cursor| if cursor >> 53 == 1 { 0 } else { cursor }).ok_or(CommandError::InvalidCursor)
 }

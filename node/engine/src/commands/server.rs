@@ -1,4 +1,4 @@
-//! Commands that touch no data and need nothing but their arguments.
+//! Commands that access no data and depend only on their arguments.
 
 use super::options::{int, is, positive};
 use super::{CommandError, CommandResult};
@@ -11,7 +11,8 @@ pub(crate) fn echo(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Com
     Ok(())
 }
 
-/// Counts no disk, so it promises nothing that does not hold. Whether writes wait for disks is decided for all clients, by `storage.sync`.
+/// Always reports 0 synced disks, so it never promises durability that does not exist. `storage.sync` decides for all
+/// clients whether writes wait for the disk.
 pub(crate) fn waitaof(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, local, copies, timeout] = args else { return Err(CommandError::Syntax) };
     let local = int(local)?;
@@ -35,13 +36,13 @@ pub(crate) fn waitaof(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     Ok(())
 }
 
-/// The picture that LOLWUT draws is never larger.
+/// The maximum size of the picture that LOLWUT draws.
 const PICTURE_COLUMNS_MAX: usize = 200;
 const PICTURE_ROWS_MAX: usize = 100;
-/// How long a point is followed before it counts as one that stays.
+/// The number of iterations after which a point counts as part of the set.
 const PICTURE_STEPS_MAX: usize = 50;
 
-/// A Julia set in letters: those points that z² + c never takes away.
+/// Draws a Julia set as ASCII art: the points that stay bounded when z² + c is iterated.
 pub(crate) fn lolwut(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let wrong = || CommandError::Other("ERR Syntax error. Use: LOLWUT [columns rows] [real imaginary]");
     let rest = match args {
@@ -65,7 +66,7 @@ pub(crate) fn lolwut(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     };
     let (real, imaginary) = match constant {
         [] => {
-            // Pictures are worth looking at where the constant is near this circle.
+            // Constants near this circle give interesting pictures.
             let angle = txn.rng().below(628) as f64 / 100.0;
             (0.7885 * angle.cos(), 0.7885 * angle.sin())
         }

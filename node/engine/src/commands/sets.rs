@@ -1,4 +1,4 @@
-//! Sets, and what is made of several of them.
+//! Set commands, including unions, intersections and differences.
 
 use std::collections::BTreeMap;
 
@@ -153,7 +153,8 @@ pub(crate) fn srandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     Ok(())
 }
 
-/// `wanted` of `len` elements, each subset as likely as any other. `all` gives them by name, `sample` any of them.
+/// Chooses `requested` of `len` elements at random, so that every subset is equally likely. `all` yields every element
+/// with its name, and `sample` returns a random one.
 pub(super) fn choose<'a, T>(
     all: impl Iterator<Item = (&'a [u8], T)>,
     sample: impl Fn(&mut Rng) -> Option<(&'a [u8], T)>,
@@ -162,7 +163,7 @@ pub(super) fn choose<'a, T>(
 ) -> Vec<(&'a [u8], T)> {
     let mut missing = wanted.min(len);
     if missing < len / 4 {
-        // Most draws are new: a look at all of them would take longer.
+        // For a small subset, most samples are distinct, so sampling is faster than iterating over all elements.
         let mut drawn = BTreeMap::new();
         while drawn.len() < missing
             && let Some((name, element)) = sample(rng)
@@ -171,7 +172,7 @@ pub(super) fn choose<'a, T>(
         }
         return drawn.into_iter().collect();
     }
-    // Every element is taken with the probability that is then due.
+    // Selection sampling: choose each element with probability `missing / left`.
     let mut chosen = Vec::with_capacity(missing);
     for (element, left) in all.zip((1..=len).rev()) {
         if rng.below(left) < missing {
@@ -182,7 +183,7 @@ pub(super) fn choose<'a, T>(
     chosen
 }
 
-/// The same of a set.
+/// [`choose`] for the members of a set.
 fn choose_members<'a>(set: &'a Set, wanted: usize, rng: &mut Rng) -> Vec<&'a [u8]> {
     let named = |member: &'a [u8]| (member, ());
     let chosen = choose(set.iter().map(named), |rng| set.sample(rng).map(named), (set.len(), wanted), rng);
@@ -231,12 +232,12 @@ pub(crate) fn sdiffstore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
 fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply: &mut ReplyBuf) -> CommandResult {
     let [_, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let members = combine(txn, keys, operation, reply)?;
-    // An operation and a length go with each.
+    // In the record, each member also needs an operation code and a length.
     txn.reserve_result(members.len(), members.iter().map(|member| member.len() + 4).sum())?;
     let to = txn.key(to);
     txn.make_way(&to, !members.is_empty());
     reply.count(members.len());
-    // Each goes as soon as it is stored: there may be many.
+    // Consume the vector so that each member is freed as soon as it is stored, since there may be many.
     for member in members {
         txn.apply(&to, &Change::SetAdd { member: &member });
     }
@@ -269,7 +270,7 @@ fn combine(
     reply: &ReplyBuf,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
     let (seed, mut transient) = (txn.engine.seed, Transient::new(txn, reply));
-    // A key of another type is an error even where it could not matter.
+    // A key of another type is an error, even if it could not affect the result.
     let mut keys: Vec<(usize, &[u8])> = keys
         .iter()
         .map(|name| {
@@ -279,7 +280,7 @@ fn combine(
         })
         .collect::<Result<_, CommandError>>()?;
     if operation == Operation::Intersection {
-        // What is common to all is in the smallest.
+        // Start with the smallest set, since the intersection is a subset of it.
         keys.sort_by_key(|(len, _)| *len);
     } else if operation == Operation::Union {
         keys.sort_unstable();

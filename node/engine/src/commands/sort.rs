@@ -1,7 +1,7 @@
-//! SORT: the elements of a list, a set or a sorted set in order, or what other keys say of them.
+//! SORT: sorts the elements of a list, set or sorted set, optionally using or returning the values of other keys.
 //!
-//! A pattern behind BY or GET makes a key from each element. No argument names these keys, so with cluster mode off the command holds all lanes.
-//! In a cluster such a pattern must lead to the slot of the sorted key.
+//! A BY or GET pattern builds a key name from each element. These keys are not among the arguments, so with cluster
+//! mode off the command locks all lanes. In cluster mode, the pattern must map to the slot of the sorted key.
 
 use std::cmp::Ordering;
 
@@ -14,14 +14,14 @@ use crate::keyspace::{Entry, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
 
-/// What a pattern makes of an element.
+/// A BY or GET pattern, which maps an element to a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pattern<'a> {
     /// `#`: the element itself.
     Element,
-    /// Without a `*` there is no key to make.
+    /// A pattern without `*`, which maps to no key.
     Nothing,
-    /// The value of the key that has the element in place of the `*`, or of a field of the hash there.
+    /// The value of the key whose name has the element in place of the `*`, or a field of the hash at that key.
     Key { before: &'a [u8], behind: &'a [u8], field: Option<&'a [u8]> },
 }
 
@@ -39,7 +39,8 @@ impl<'a> Pattern<'a> {
         }
     }
 
-    /// Brings the values that it finds for some elements back from the disk tier. The request does not name their keys.
+    /// Loads the values that the pattern selects for `elements` from the disk tier. The request does not name these
+    /// keys.
     fn warm(self, txn: &mut Txn<'_>, home: Option<Slot>, elements: &[Vec<u8>]) -> CommandResult {
         let (Self::Key { before, behind, .. }, true) = (self, txn.engine.has_tier()) else { return Ok(()) };
         let is_cold = |name: &Vec<u8>| {
@@ -52,7 +53,8 @@ impl<'a> Pattern<'a> {
         txn.warm(&keys).map(drop)
     }
 
-    /// Reads what it finds for an element. In a cluster, the key must be in `home`, the slot of the sorted key.
+    /// Passes the value that the pattern selects for `element` to `read`. In cluster mode, the key must be in `home`,
+    /// the slot of the sorted key.
     fn with_value<R>(
         self,
         txn: &mut Txn<'_>,
@@ -66,7 +68,7 @@ impl<'a> Pattern<'a> {
             Self::Key { before, behind, field } => (before, behind, field),
         };
         let name = [before, element, behind].concat();
-        // An element can close the braces that the pattern opened.
+        // Check the slot again, because an element can contain a `}` that closes a hash tag opened by the pattern.
         if home.is_some_and(|home| home != Slot::of_key(&name)) {
             return read(None);
         }
@@ -80,7 +82,8 @@ impl<'a> Pattern<'a> {
     }
 }
 
-/// The slot of all keys that a pattern makes, if it has a tag before what stands for other text.
+/// The slot of all keys that a pattern can produce. Returns `None` if the pattern has a wildcard before the end of its
+/// hash tag, or a wildcard and no hash tag.
 fn slot_of_pattern(pattern: &[u8]) -> Option<Slot> {
     let wild = pattern.iter().position(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\'));
     let fixed = pattern.get(..wild.unwrap_or(pattern.len())).unwrap_or_default();
@@ -93,7 +96,7 @@ fn slot_of_pattern(pattern: &[u8]) -> Option<Slot> {
 struct SortOptions<'a> {
     /// In a cluster, the slot of the sorted key.
     home: Option<Slot>,
-    /// None: by the elements themselves.
+    /// `None` sorts by the elements themselves.
     by: Option<Pattern<'a>>,
     get: Vec<Pattern<'a>>,
     offset: i64,
@@ -158,7 +161,7 @@ impl<'a> SortOptions<'a> {
         }
     }
 
-    /// The part of so many elements that LIMIT leaves.
+    /// The range that LIMIT selects from `len` elements.
     fn limit(&self, len: usize) -> std::ops::Range<usize> {
         let start = usize::try_from(self.offset.max(0)).unwrap_or(usize::MAX).min(len);
         let count = usize::try_from(self.count).unwrap_or(usize::MAX);
@@ -174,7 +177,7 @@ pub(crate) fn sort_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     sort_elements(txn, args, false, reply)
 }
 
-/// Why cluster mode refuses a `SORT` with these arguments, if it does.
+/// The error with which cluster mode refuses a `SORT` with these arguments, if any.
 #[must_use]
 pub fn sort_refusal_in_cluster(args: &[&[u8]]) -> Option<&'static str> {
     let [_, name, options @ ..] = args else { return None };
@@ -205,7 +208,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     }
     options.by.iter().try_for_each(|by| by.warm(txn, options.home, &elements))?;
     let keeps_order = matches!(options.by, Some(Pattern::Nothing | Pattern::Element));
-    // What is stored, and what a script gets, does not hang on how a set is kept.
+    // A stored result, or a result that a script receives, must not depend on the set's internal order.
     if keeps_order && is_set && (options.store.is_some() || !txn.is_alone()) {
         (options.by, options.alphabetic) = (None, true);
         put_in_order(txn, &mut elements, &options, &mut transient)?;
@@ -234,7 +237,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
         pattern.with_value(txn, options.home, element, |value| transient.copy(value.unwrap_or_default()))
     });
     let values: Vec<Vec<u8>> = values.collect::<Result<_, _>>()?;
-    // An operation, an index and a length go with each.
+    // In the record, each value also needs an operation code, an index and a length.
     txn.reserve_result(values.len(), values.iter().map(|value| value.len() + 12).sum())?;
     let to = txn.key(to);
     txn.make_way(&to, !values.is_empty());
@@ -245,7 +248,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     Ok(())
 }
 
-/// Sorts elements by themselves or by what a pattern finds for them.
+/// Sorts the elements by their own values or by the weights that the BY pattern selects.
 fn put_in_order(
     txn: &mut Txn<'_>,
     elements: &mut Vec<Vec<u8>>,
@@ -264,7 +267,7 @@ fn put_in_order(
             let copy = |weight: Option<&[u8]>| weight.map(|weight| transient.copy(weight)).transpose();
             weighed.push((by.with_value(txn, options.home, &element, copy)?, element));
         }
-        // What has no weight comes first. Elements of the same weight stay as they are.
+        // Elements without a weight come first. The sort is stable, so equal weights keep their order.
         weighed.sort_by(|(a, _), (b, _)| turned(a.cmp(b)));
         elements.extend(weighed.into_iter().map(|(_, element)| element));
         return Ok(());
@@ -272,13 +275,13 @@ fn put_in_order(
     let not_a_number = CommandError::Other("ERR One or more scores can't be converted into double");
     let mut weighed = Vec::with_capacity(elements.len());
     for element in std::mem::take(elements) {
-        // A number ends with the first zero, as texts do in Redis.
+        // A number ends at the first NUL byte, as C strings do in Redis.
         let number = |text: &[u8]| parse_double(text.split(|byte| *byte == 0).next().unwrap_or_default());
         let weight = by.with_value(txn, options.home, &element, |weight| weight.map_or(Some(0.0), number));
         let weight = weight.ok_or_else(|| not_a_number.clone())?;
         weighed.push((weight, element));
     }
-    // Zero has no sign here.
+    // Adding 0.0 turns -0.0 into 0.0, so that the two compare as equal.
     weighed.sort_unstable_by(|(a, first), (b, second)| {
         turned((a + 0.0).total_cmp(&(b + 0.0)).then_with(|| first.cmp(second)))
     });

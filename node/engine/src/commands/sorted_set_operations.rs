@@ -1,4 +1,5 @@
-//! Sorted sets made of several: unions, intersections, differences. Plain sets take part with a score of 1 for each member.
+//! Unions, intersections and differences of sorted sets. Plain sets are accepted as inputs, with a score of 1 for each
+//! member.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ enum Operation {
     Difference,
 }
 
-/// What becomes of the scores of one member.
+/// How the scores that a member has in several sources are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Aggregate {
     Sum,
@@ -28,7 +29,7 @@ enum Aggregate {
 }
 
 impl Aggregate {
-    /// Infinities that cancel each other out make 0.
+    /// Combines two scores. The sum of opposite infinities is 0.
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
             Self::Sum | Self::Count => zero_if_nan(a + b),
@@ -138,7 +139,7 @@ pub(crate) fn zintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
 
 struct Request<'a, 'b> {
     keys: &'b [&'a [u8]],
-    /// One a key.
+    /// One weight per key.
     weights: Vec<f64>,
     operation: Operation,
     aggregate: Aggregate,
@@ -146,7 +147,7 @@ struct Request<'a, 'b> {
 }
 
 impl<'a, 'b> Request<'a, 'b> {
-    /// Reads what follows the name, or the destination.
+    /// Parses the arguments after the command name, or after the destination key.
     fn parse(
         txn: &mut Txn<'_>,
         rest: &'b [&'a [u8]],
@@ -188,7 +189,7 @@ impl<'a, 'b> Request<'a, 'b> {
     }
 }
 
-/// The keys behind their number, and what follows them.
+/// Splits `numkeys key…` into the keys and the remaining arguments.
 fn counted_keys<'a, 'b>(
     rest: &'b [&'a [u8]],
     command: &'static str,
@@ -199,7 +200,7 @@ fn counted_keys<'a, 'b>(
     rest.split_at_checked(count.ok_or_else(none)?).ok_or(CommandError::Syntax)
 }
 
-/// Every key must hold a sorted set or a set; this is found out before the options are read.
+/// Checks that every existing key holds a sorted set or a set. This check comes before the options are parsed.
 fn check_types(txn: &mut Txn<'_>, keys: &[&[u8]]) -> Result<(), CommandError> {
     for key in keys {
         let key = txn.key(key);
@@ -236,7 +237,7 @@ impl<'a> Source<'a> {
         if self.ignores_scores { self.weight } else { self.weight * score }
     }
 
-    /// A member's score times the weight, which may be no number.
+    /// A member's score times the weight. The result may be NaN.
     fn score(&self, seed: Seed, member: &[u8]) -> Option<f64> {
         let score = match self.value? {
             ValueRef::Set(set) => set.contains(seed, member).then_some(1.0),
@@ -269,7 +270,7 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
         })
         .collect();
     if request.operation != Operation::Difference {
-        // Smallest first, as in Valkey: doubles do not add up to the same in every order.
+        // Smallest first, as in Valkey, because a floating-point sum depends on the order of its terms.
         sources.sort_by_key(Source::len);
     }
     let Some((first, others)) = sources.split_first() else { return Ok(Vec::new()) };
@@ -287,7 +288,7 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
             .iter()
             .filter_map(|(member, score)| {
                 let all = others.iter().try_fold(score, |sum, other| {
-                    // The same key may be named twice.
+                    // `other` may be the same key as `first`, since a request may name a key twice.
                     Some(aggregate.of(sum, other.score(seed, member)?))
                 })?;
                 Some((member, all))

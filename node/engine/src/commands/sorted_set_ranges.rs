@@ -1,4 +1,5 @@
-//! Sorted sets: ranges by rank, by score and by member. Each becomes a range of ranks first.
+//! Sorted set ranges by rank, by score and by member (lexicographical). Each range is first converted to a range of
+//! ranks.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ use crate::keyspace::{Key, SortedSet};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
 
-/// A stretch of a sorted set, as a command gives it.
+/// A range of a sorted set, as given in a command.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Stretch<'a> {
     Ranks(i64, i64),
@@ -48,7 +49,7 @@ impl<'a> Stretch<'a> {
         })
     }
 
-    /// The ranks of what lies in the stretch. Ranks given by the client count from the end if `reverse`.
+    /// The ranks of the members in the range. With `reverse`, ranks given by the client count from the end.
     fn ranks(&self, set: &SortedSet, reverse: bool) -> Range<usize> {
         let (start, end) = match *self {
             Self::Ranks(start, end) => {
@@ -84,7 +85,7 @@ impl ScoreBound {
             [b'(', number @ ..] => (true, number),
             _ => (false, text),
         };
-        // No number at all is 0, as for `strtod`.
+        // An empty string parses as 0, as with `strtod`.
         let score = if number.is_empty() { Some(0.0) } else { parse_double(number) };
         let score = score.ok_or(CommandError::NotFloatRange)?;
         Ok(Self { score, exclusive })
@@ -127,18 +128,18 @@ pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     store(txn, &to, members, reply)
 }
 
-/// Makes a key hold these members and nothing else, and replies how many they are.
+/// Replaces the key's value with these members, and replies with their count.
 pub(super) fn store(
     txn: &mut Txn<'_>,
     to: &Key<'_>,
     members: Vec<(Vec<u8>, f64)>,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
-    // An operation, a score and a length go with each.
+    // In the record, each member also needs an operation code, a score and a length.
     txn.reserve_result(members.len(), members.iter().map(|(member, _)| member.len() + 12).sum())?;
     reply.count(members.len());
     txn.make_way(to, !members.is_empty());
-    // Each goes as soon as it is stored: there may be many.
+    // Consume the vector so that each member is freed as soon as it is stored, since there may be many.
     for (member, score) in members {
         txn.apply(to, &Change::ZSet { member: &member, score });
     }
@@ -165,7 +166,7 @@ pub(crate) fn zrevrangebylex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut Repl
     range_of(txn, args, By::Member, true, reply)
 }
 
-/// One of the older commands, whose name says what ZRANGE's options say.
+/// Executes a legacy range command, whose name implies the options that ZRANGE takes explicitly.
 fn range_of(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reverse: bool, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, low, high, options @ ..] = args else { return Err(CommandError::Syntax) };
     let options = RangeOptions { reverse, ..RangeOptions::parse(options, OptionsOf::Older(by))? };
@@ -218,7 +219,7 @@ impl RangeOptions {
                 _ => return Err(CommandError::Syntax),
             }
         }
-        // All that there are is no limit, as in Valkey, wherever it begins.
+        // As in Valkey, a LIMIT with a count of -1 is ignored for a range of ranks, whatever its offset.
         if options.by == By::Rank && options.limit.take().is_some_and(|(_, count)| count != -1) {
             return Err(CommandError::Other(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
@@ -234,14 +235,14 @@ impl RangeOptions {
         Ok(options)
     }
 
-    /// Backwards, scores and members are given highest first; ranks are not.
+    /// Parses the bounds. In reverse order, score and member bounds are given highest first, but ranks are not.
     fn stretch<'a>(&self, first: &'a [u8], last: &'a [u8]) -> Result<Stretch<'a>, CommandError> {
         let swapped = self.reverse && self.by != By::Rank;
         let (low, high) = if swapped { (last, first) } else { (first, last) };
         Stretch::parse(self.by, low, high)
     }
 
-    /// Cuts a range of ranks to the limit, which counts from the end that the reply begins with.
+    /// Applies LIMIT to a range of ranks. In reverse order, the offset counts from the end.
     fn cut(&self, ranks: Range<usize>) -> Range<usize> {
         let Some((offset, count)) = self.limit else { return ranks };
         let Ok(offset) = usize::try_from(offset) else { return 0..0 };
@@ -311,7 +312,8 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reply: &mut ReplyBuf) -> Co
     let key = txn.key(key);
     let (ranks, len) = txn.sorted_set(&key)?.map_or((0..0, 0), |set| (stretch.ranks(set, false), set.len()));
     if ranks.len() == len && len > 1 {
-        // The record stays short. The first member goes by itself, so that subscribers hear of the removal, too.
+        // Delete the whole key to keep the record short. Remove one member first, so that subscribers also receive the
+        // removal event.
         remove_ranks(txn, &key, 0..1)?;
         txn.apply(&key, &Change::Del);
     } else {
@@ -321,7 +323,7 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reply: &mut ReplyBuf) -> Co
     Ok(())
 }
 
-/// So many members are copied at a time to be removed.
+/// How many members are copied and removed per batch.
 const REMOVED_AT_ONCE: usize = 64;
 
 fn remove_ranks(txn: &mut Txn<'_>, key: &Key<'_>, ranks: Range<usize>) -> CommandResult {

@@ -1,4 +1,4 @@
-//! Sorted sets: members one by one. Ranges are in `sorted_set_ranges`.
+//! Sorted set commands for individual members. The range commands are in `sorted_set_ranges`.
 
 use super::options::{float, is, positive, random_count, random_pair_count};
 use super::{CommandError, CommandResult};
@@ -18,7 +18,7 @@ struct AddOptions {
 }
 
 impl AddOptions {
-    /// Reads options up to the first word that is none.
+    /// Parses options up to the first word that is not an option.
     fn parse<'a, 'b>(mut rest: &'b [&'a [u8]]) -> Result<(Self, &'b [&'a [u8]]), CommandError> {
         let mut options = Self::default();
         while let [word, behind @ ..] = rest {
@@ -33,7 +33,7 @@ impl AddOptions {
             }
             rest = behind;
         }
-        // Whatever is wrong with the options, a score without a member is worse.
+        // A score without a member is reported before any conflict between options.
         if rest.is_empty() || !rest.len().is_multiple_of(2) {
             return Err(CommandError::Syntax);
         }
@@ -47,9 +47,9 @@ impl AddOptions {
         Ok((options, rest))
     }
 
-    /// The score that a member gets, given its old one; `None` leaves it as it is.
+    /// Computes a member's new score from its old one. `None` means that the member stays unchanged.
     fn score(&self, old: Option<f64>, given: f64) -> Result<Option<f64>, CommandError> {
-        // Whether a sum is a number is asked only where an option does not leave the member as it is.
+        // Check NX and XX first: a NaN sum is an error only if neither option skips the member.
         let old = match old {
             None if self.only_present => return Ok(None),
             None => return Ok(Some(given)),
@@ -72,7 +72,7 @@ pub(crate) fn zadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     if options.increment && pairs.len() > 1 {
         return Err(CommandError::Other("ERR INCR option supports a single increment-element pair"));
     }
-    // Nothing is changed unless all of them are numbers.
+    // Validate all scores before changing anything. The loop below checks the first one before it writes.
     if let [_, others @ ..] = pairs {
         others.iter().try_for_each(|[score, _]| float(score).map(drop))?;
     }
@@ -215,7 +215,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -
     };
     let key = txn.key(key);
     let popped = take(txn, &key, count.unwrap_or(1), highest, reply)?;
-    // One pair stands alone if no count was given; RESP3 nests pairs if one was.
+    // Without a count, the reply is one flat pair. With a count, RESP3 nests the pairs.
     reply_scored(
         popped.iter().map(|(member, score)| (member.as_slice(), *score)),
         popped.len(),
@@ -225,7 +225,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -
     Ok(())
 }
 
-/// Takes out up to `count` members, the lowest first or the highest first.
+/// Removes and returns up to `count` members, lowest first or highest first.
 pub(super) fn take(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
@@ -251,7 +251,8 @@ pub(super) fn take(
     Ok(popped)
 }
 
-/// Members with their scores: flat, or as pairs if `nest` and the protocol is RESP3.
+/// Replies with members and their scores: as nested pairs if `nest` is set and the protocol is RESP3, or else as a flat
+/// array.
 pub(super) fn reply_scored<'a>(
     scored: impl Iterator<Item = (&'a [u8], f64)>,
     len: usize,

@@ -1,4 +1,5 @@
-//! Streams: pending entries that change their owner. XNACK gives them up, and XCLAIM and XAUTOCLAIM take them over.
+//! Stream commands that change the owner of pending entries. XNACK releases entries, and XCLAIM and XAUTOCLAIM claim
+//! them.
 
 use std::sync::Arc;
 
@@ -13,13 +14,14 @@ use crate::keyspace::{Consumer, Group, Key, Pending, Stream};
 use crate::resp::{ReplyBuf, text_of};
 use crate::stream_change::{EntryId, StreamChange};
 
-/// Records and dumps give each pending entry a consumer. Released entries have this one, which replies hide.
+/// Records and dumps require a consumer for each pending entry. Entries released by XNACK have this placeholder, which
+/// replies hide.
 pub(crate) const NO_OWNER: &[u8] = b"\0released";
-/// The delivery count that marks an entry as failed for good.
+/// The delivery count that marks an entry as permanently failed.
 const FATAL_DELIVERIES: u64 = i64::MAX.cast_unsigned();
 
 impl Pending {
-    /// `None` after XNACK.
+    /// The name of the consumer that owns the entry, or `None` if XNACK released it.
     pub(super) fn owner(&self) -> Option<&[u8]> {
         Some(&*self.consumer).filter(|name| *name != NO_OWNER)
     }
@@ -125,7 +127,7 @@ impl ReleaseOptions {
     }
 }
 
-/// How XCLAIM hands entries over.
+/// The options of XCLAIM.
 #[derive(Debug)]
 struct ClaimOptions {
     delivered_ms: u64,
@@ -142,7 +144,7 @@ impl ClaimOptions {
         let number = |text: &[u8], name: &str| {
             int(text).map_err(|_| CommandError::Said(format!("ERR Invalid {name} option argument for XCLAIM")))
         };
-        // What lies ahead, or before 1970, means now.
+        // A time in the future or before 1970 is treated as now.
         let past = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms <= now).unwrap_or(now);
         loop {
             rest = match rest {
@@ -245,7 +247,7 @@ fn reply_claimed(
     Ok(())
 }
 
-/// XAUTOCLAIM looks at so many pending entries for one that it may claim.
+/// XAUTOCLAIM scans at most this many pending entries per entry that COUNT allows it to claim.
 const LOOKED_AT_PER_CLAIM: usize = 10;
 const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
 

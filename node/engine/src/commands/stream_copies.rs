@@ -1,7 +1,7 @@
-//! What the commands of a group of consumers copy, measured for a bucket before anything is changed.
+//! Checks, before any change, that the bytes which a consumer group command would copy fit within a bucket's limit.
 //!
-//! A record names the group and the consumer once for each pending entry, and XREADGROUP may name one stream many times. So a short request can
-//! ask for many times what the bucket holds.
+//! A record repeats the group and consumer names for each pending entry, and XREADGROUP may name the same stream many
+//! times. A short request can therefore need many times more memory than the bucket holds.
 
 use super::CommandResult;
 use super::stream_groups::Wanted;
@@ -11,12 +11,12 @@ use crate::engine::Txn;
 use crate::keyspace::{ELEMENT_BYTES, Entry, Fields, Key, ValueRef};
 use crate::stream_change::EntryId;
 
-/// For a command that changes so many pending entries at most.
+/// Checks the limit for a command that changes at most `count` pending entries.
 pub(super) fn check_pending(txn: &Txn<'_>, count: usize, names: (&[u8], &[u8])) -> CommandResult {
     txn.check_copies(count.saturating_mul(pending_bytes(names)))
 }
 
-/// For a deletion that may remove any pending entry of any group.
+/// Checks the limit for a deletion that may remove any pending entry of any group.
 pub(super) fn check_references(txn: &Txn<'_>, key: &Key<'_>, references: References) -> CommandResult {
     if references != References::Delete {
         return Ok(());
@@ -26,7 +26,7 @@ pub(super) fn check_references(txn: &Txn<'_>, key: &Key<'_>, references: Referen
     txn.check_copies(bytes.fold(0, usize::saturating_add))
 }
 
-/// For XREADGROUP, which takes at most `count` entries of each stream.
+/// Checks the limit for XREADGROUP, which delivers at most `count` entries from each stream.
 pub(super) fn check_delivery<'a>(
     txn: &Txn<'_>,
     streams: impl Iterator<Item = (&'a [u8], &'a Wanted)>,

@@ -13,7 +13,7 @@ use crate::keyspace::{Key, Stream};
 use crate::resp::ReplyBuf;
 use crate::stream_change::{EntryId, StreamChange};
 
-/// The reply for each id.
+/// The reply codes for each ID.
 const NOT_FOUND: i64 = -1;
 const DELETED: i64 = 1;
 const STILL_REFERENCED: i64 = 2;
@@ -28,7 +28,8 @@ pub(crate) fn xackdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     delete(txn, &txn.key(key), Some(group), options, reply)
 }
 
-/// With a group, only its pending entries are deleted, and they are acknowledged first.
+/// Executes XDELEX or XACKDEL. With a group, only the group's pending entries are deleted, and they are acknowledged
+/// first.
 fn delete(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
@@ -66,7 +67,7 @@ fn delete(
             () => NOT_FOUND,
         });
     }
-    // Consecutive deletions make one keyspace event.
+    // Apply the deletions last, so that they are consecutive and produce a single keyspace event.
     txn.name_command("xdel");
     deleted.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
     Ok(())
@@ -90,7 +91,8 @@ fn parse<'a, 'b>(mut rest: Words<'a, 'b>) -> Result<(References, Words<'a, 'b>),
     }
 }
 
-/// Returns how many entries were removed. The caller has called [`check_references`] before its first change.
+/// Trims the stream, and returns how many entries were removed. The caller must call [`check_references`] before its
+/// first change.
 pub(super) fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize, CommandError> {
     let Some(stream) = txn.stream(key)? else { return Ok(0) };
     let Some((index, last)) = by.surplus(stream).enumerate().last() else { return Ok(0) };
@@ -105,14 +107,14 @@ pub(super) fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize,
         Some(before) => change(txn, key, StreamChange::Trim { before }),
         None => txn.change_as("xtrim", |txn| {
             scattered.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
-            // Trimming leaves no tombstone.
+            // Restore `deleted_max`, since trimming must not leave a tombstone.
             change(txn, key, StreamChange::Meta { last_id, added, deleted_max });
         }),
     }
     Ok(count)
 }
 
-/// Removes the chosen ids of a range from the pending entries of all groups.
+/// Removes the IDs in `range` that `is_chosen` accepts from the pending entries of all groups.
 fn delete_references(
     txn: &mut Txn<'_>,
     key: &Key<'_>,

@@ -1,4 +1,4 @@
-//! Streams: groups of consumers, and what is pending for them.
+//! Stream commands for consumer groups and their pending entries.
 
 use super::options::{int, is, reply_help};
 use super::stream_copies::{check_delivery, check_pending};
@@ -18,12 +18,13 @@ impl Stream {
         self.groups().any(|(_, group)| id > group.last_id || group.pending.contains_key(&id))
     }
 
-    /// Whether something was deleted at an id or behind it, so that entries cannot be counted from their number ever added.
+    /// Whether an entry at or after `from` was deleted. If so, entries cannot be counted from the total number ever
+    /// added.
     fn has_tombstone_from(&self, from: EntryId) -> bool {
         self.len() > 0 && self.deleted_max != EntryId::MIN && from <= self.deleted_max
     }
 
-    /// How many entries up to an id were ever added, where that can be told.
+    /// How many entries were ever added up to and including `id`, or `None` if that cannot be determined.
     fn added_up_to(&self, id: EntryId) -> Option<u64> {
         let len = self.len() as u64;
         match self.first_id() {
@@ -32,7 +33,7 @@ impl Stream {
             _ if id != EntryId::MIN && id < self.deleted_max => None,
             _ if id == self.last_id => Some(self.added),
             _ if id > self.last_id => None,
-            // Nothing is missing among the entries that are there.
+            // No entry after the first one was deleted, so the remaining entries have no gaps.
             Some(first) if self.deleted_max == EntryId::MIN || self.deleted_max < first => match id.cmp(&first) {
                 std::cmp::Ordering::Less => Some(self.added - len),
                 std::cmp::Ordering::Equal => Some(self.added - len + 1),
@@ -42,7 +43,7 @@ impl Stream {
         }
     }
 
-    /// How many entries a group has still to read, where that can be told.
+    /// How many entries a group has not read yet, or `None` if that cannot be determined.
     pub(super) fn lag(&self, group: &Group) -> Option<i64> {
         if self.added == 0 {
             return Some(0);
@@ -51,12 +52,12 @@ impl Stream {
             Some(read) if !self.has_tombstone_from(group.last_id) => Some(read),
             _ => self.added_up_to(group.last_id),
         };
-        // It may be told to have read more than there ever was.
+        // The lag can be negative, because ENTRIESREAD may exceed the number of entries ever added.
         read.map(|read| self.added.cast_signed().saturating_sub(read.cast_signed()))
     }
 }
 
-/// The group of a command, or the error that says which is missing.
+/// Looks up a stream and its group. Returns a NOGROUP error if either is missing.
 pub(super) fn group_of<'t>(
     txn: &'t mut Txn<'_>,
     key: &Key<'_>,
@@ -72,7 +73,7 @@ pub(super) fn group_of<'t>(
     Ok((stream, group))
 }
 
-/// Notes that a consumer asked, and makes it if it is new.
+/// Updates a consumer's seen time, and its active time if `is_active`. Creates the consumer if it is new.
 pub(super) fn see_consumer(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
@@ -84,7 +85,8 @@ pub(super) fn see_consumer(
     let asks_again = txn.asks_again;
     let known = txn.stream(key)?.and_then(|stream| stream.group(group)?.consumers.get(consumer));
     if asks_again && !is_active && known.is_some() {
-        // It was seen when it began to wait. Of many who wait one is served, and none of the others is worth a record.
+        // The seen time was updated when the consumer blocked. When many consumers are blocked and one is served, the
+        // retries of the others should not each write a record.
         return Ok(());
     }
     let active_ms = if is_active { Some(now) } else { known.and_then(|consumer| consumer.active_ms) };
@@ -206,10 +208,10 @@ const XGROUP_HELP: [&str; 10] = [
     "    Set the current group ID and entries_read counter.",
 ];
 
-/// What XREADGROUP wants of one stream.
+/// Which entries XREADGROUP reads from one stream.
 pub(super) enum Wanted {
     New,
-    /// What is pending for the consumer from here on.
+    /// The consumer's pending entries, starting at this ID.
     History(EntryId),
 }
 
@@ -242,7 +244,8 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     }
     check_delivery(txn, request.keys.iter().copied().zip(&wanted), (group, consumer), &request)?;
     let now = txn.now.0;
-    // How many streams have something is known at the end: one may be named twice.
+    // Buffer the reply, because the number of streams with entries is known only at the end: a stream may be named
+    // twice.
     let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
     for (name, wanted) in request.keys.iter().zip(wanted) {
         let key = txn.key(name);
@@ -278,17 +281,18 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     Ok(())
 }
 
-/// A pending entry becomes claimable without any write that would wake a blocked reader.
+/// Schedules a retry of the blocked readers, because a pending entry becomes claimable without any write that would
+/// wake them.
 fn wake_when_idle(txn: &mut Txn<'_>, key: &Key<'_>, group: &[u8], idle_ms: u64) -> CommandResult {
     let now = txn.now.0;
     let pending = group_of(txn, key, group, "")?.1.pending.values();
     let next = pending.map(|pending| pending.delivered_ms.saturating_add(idle_ms)).filter(|at| *at > now).min();
-    // Even with nothing pending now, XCLAIM may add an entry.
+    // Schedule a retry even if nothing is pending now, because XCLAIM may add a pending entry later.
     txn.retry_waiters_at(key, UnixMs(next.unwrap_or(u64::MAX)));
     Ok(())
 }
 
-/// Gives a consumer the entries that it claims, and then those that its group has not seen yet.
+/// Delivers the entries that the consumer claims, followed by entries that its group has not read yet.
 fn deliver(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
@@ -310,7 +314,8 @@ fn deliver(
     let mut ids = Vec::with_capacity(entries.len());
     for (id, fields) in entries {
         read = match read {
-            // From before the first entry on, the number that it was told says nothing.
+            // The group's read count can be incremented only if its last ID is not before the first entry, and no later
+            // entry was deleted.
             Some(read) if stream.first_id() <= Some(last_id) && !stream.has_tombstone_from(last_id) => Some(read + 1),
             _ if stream.added > 0 => stream.added_up_to(id),
             read => read,
@@ -332,7 +337,7 @@ fn deliver(
     Ok(())
 }
 
-/// Gives a consumer what it had already, and did not acknowledge. Of an entry that was deleted meanwhile it gets the id.
+/// Redelivers the consumer's unacknowledged entries. For an entry that has since been deleted, only the ID is returned.
 fn deliver_again(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
@@ -393,7 +398,7 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     let [_, key, name, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let (idle, rest) = match rest {
         [] => (0, None),
-        // Words behind the consumer are not looked at, as in Valkey.
+        // Arguments after the consumer are ignored, as in Valkey.
         _ if !(3..=6).contains(&rest.len()) => return Err(CommandError::Syntax),
         [word, idle, behind @ ..] if is(word, "IDLE") => (int(idle)?, Some(behind)),
         _ => (0, Some(rest)),

@@ -1,4 +1,4 @@
-//! Streams: XINFO.
+//! XINFO, which reports on streams, their groups and their consumers.
 
 use super::options::{int, is, reply_help};
 use super::streams::{reply_entry, reply_id};
@@ -9,9 +9,10 @@ use crate::resp::{ReplyBuf, text_of};
 use crate::stream_change::EntryId;
 use crate::table::SubcommandError;
 
-/// The field's tools expect a radix tree whose leaves hold so many entries; its size is what one would have.
+/// Redis tools expect the size of a radix tree. XINFO reports the size that a tree with this many entries per leaf
+/// would have.
 const ENTRIES_PER_LEAF: usize = 100;
-/// How many entries FULL shows unless told.
+/// The default COUNT of `XINFO STREAM FULL`.
 const FULL_COUNT_DEFAULT: usize = 10;
 
 pub(crate) fn xinfo(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -37,7 +38,7 @@ pub(crate) fn xinfo(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
                 _ => return Err(SubcommandError::arguments(args).into()),
             }
         }
-        // GROUPS wants to know no more, CONSUMERS a group.
+        // GROUPS takes no further argument, while CONSUMERS takes a group name.
         [] => groups(txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?, reply),
         [name, ..] => {
             let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;

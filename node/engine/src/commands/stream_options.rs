@@ -1,4 +1,4 @@
-//! Reading the arguments of stream commands: ids, intervals, and how a stream is to be trimmed.
+//! Parses the arguments of stream commands: IDs, intervals and trimming options.
 
 use super::CommandError;
 use super::options::{Words, int, is, unsigned};
@@ -6,10 +6,10 @@ use crate::keyspace::Stream;
 use crate::stream_change::EntryId;
 
 const INVALID_ID: CommandError = CommandError::Other("ERR Invalid stream ID specified as stream command argument");
-/// How many entries one approximate trimming takes away, unless LIMIT says otherwise.
+/// The maximum number of entries that an approximate trim removes, unless LIMIT is given.
 const APPROXIMATE_LIMIT: usize = 10_000;
 
-/// An id, `MS-SEQ` or `MS`; a missing number is `seq`.
+/// Parses an ID of the form `MS-SEQ` or `MS`. `seq` is the default for a missing sequence number.
 pub(super) fn id(arg: &[u8], seq: u64) -> Result<EntryId, CommandError> {
     let number = |text: &[u8]| if text.is_empty() { None } else { unsigned(text) };
     let parsed = match arg.iter().position(|byte| *byte == b'-') {
@@ -22,7 +22,7 @@ pub(super) fn id(arg: &[u8], seq: u64) -> Result<EntryId, CommandError> {
     parsed.ok_or(INVALID_ID)
 }
 
-/// The same, where `-` and `+` are the lowest and the highest of all.
+/// Like `id`, but also accepts `-` and `+` for the minimum and maximum IDs.
 pub(super) fn id_or_end(arg: &[u8], seq: u64) -> Result<EntryId, CommandError> {
     match arg {
         b"-" => Ok(EntryId::MIN),
@@ -31,7 +31,7 @@ pub(super) fn id_or_end(arg: &[u8], seq: u64) -> Result<EntryId, CommandError> {
     }
 }
 
-/// Where an interval begins; `(` leaves the id itself out.
+/// Parses the start of an interval. A leading `(` makes it exclusive.
 pub(super) fn interval_start(arg: &[u8]) -> Result<EntryId, CommandError> {
     match arg {
         [b'(', text @ ..] if !text.is_empty() => {
@@ -50,7 +50,8 @@ pub(super) fn interval_end(arg: &[u8]) -> Result<EntryId, CommandError> {
     }
 }
 
-/// Splits what follows `IDS count` into the ids and the rest. Each command has its own words for the two errors.
+/// Splits the arguments after `IDS count` into the IDs and the rest. The caller supplies the two error messages, which
+/// differ between commands.
 pub(super) fn split_ids<'a, 'b>(
     count: &[u8],
     words: Words<'a, 'b>,
@@ -64,12 +65,12 @@ pub(super) fn split_ids<'a, 'b>(
 /// How a deletion treats an entry that consumer groups refer to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum References {
-    /// KEEPREF: its id stays pending.
+    /// KEEPREF: the entry's ID stays in the groups' pending lists.
     #[default]
     Keep,
-    /// DELREF: it stops being pending in all groups.
+    /// DELREF: the entry is also removed from every group's pending list.
     Delete,
-    /// ACKED: it stays until all groups have read and acknowledged it.
+    /// ACKED: the entry is deleted only if all groups have read and acknowledged it.
     Respect,
 }
 
@@ -80,7 +81,7 @@ impl References {
     }
 }
 
-/// The id that a new entry is to have.
+/// The ID requested for a new entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewId {
     /// `*`
@@ -99,7 +100,7 @@ impl NewId {
         }
     }
 
-    /// `None` if there is no such id behind the last one.
+    /// Chooses the entry's ID. Returns `None` if it would not be greater than `last`.
     pub(super) fn resolve(self, last: EntryId, now_ms: u64) -> Option<EntryId> {
         let chosen = match self {
             Self::Auto if now_ms > last.ms => EntryId { ms: now_ms, seq: 0 },
@@ -118,7 +119,8 @@ enum Threshold {
     IdMin(EntryId),
 }
 
-/// MAXLEN or MINID. The entries are not in nodes here, so `~` trims as exactly as `=`, only no more than its limit at a time.
+/// A MAXLEN or MINID option. Entries are not grouped into nodes as in Redis, so `~` trims as exactly as `=`, but
+/// removes at most `limit` entries per call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trim {
     threshold: Threshold,
@@ -142,13 +144,13 @@ impl Trim {
     }
 }
 
-/// What stands before the id of XADD, or behind the key of XTRIM.
+/// The options before the ID of XADD, or after the key of XTRIM.
 #[derive(Debug)]
 pub(super) struct AddOrTrim<'a, 'b> {
     pub(super) trim: Option<Trim>,
     pub(super) make: bool,
     pub(super) id: NewId,
-    /// What follows the id.
+    /// The arguments after the ID.
     pub(super) rest: &'b [&'a [u8]],
 }
 

@@ -1,6 +1,6 @@
-//! Streams: entries. Groups of consumers are in `stream_groups`, XINFO is in `stream_info`.
+//! Stream commands for entries. Consumer groups are in `stream_groups`, and XINFO is in `stream_info`.
 //!
-//! Where XREAD and XREADGROUP find nothing they reply null and say what BLOCK waits for.
+//! If XREAD or XREADGROUP finds no entries, it replies with null. With BLOCK, it also sets `Txn::wait`.
 
 use std::time::Duration;
 
@@ -113,7 +113,7 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let key = txn.key(key);
     let is_replayed = txn.is_replayed();
     let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;
-    // Redis 7.0 lacks this check, and replicates such a command.
+    // Redis 7.0 lacks this check and replicates such a command, so accept it from a migration source.
     if last_id < stream.deleted_max && !is_replayed {
         return Err(CommandError::Other("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
     }
@@ -171,11 +171,11 @@ fn range(txn: &mut Txn<'_>, args: &[&[u8]], reverse: bool, reply: &mut ReplyBuf)
     Ok(())
 }
 
-/// What XREAD and XREADGROUP have in common.
+/// The parsed arguments of XREAD or XREADGROUP.
 #[derive(Debug)]
 pub(super) struct ReadRequest<'a, 'b> {
     pub(super) count: usize,
-    /// How long to wait where there is nothing yet: None for not at all, no duration for ever.
+    /// BLOCK: `None` does not block, and `Some(None)` blocks without a timeout.
     block: Option<Option<Duration>>,
     /// Group and consumer.
     pub(super) group: Option<(&'a [u8], &'a [u8])>,
@@ -183,7 +183,7 @@ pub(super) struct ReadRequest<'a, 'b> {
     /// CLAIM: pending entries that have been idle this long are delivered before new ones.
     pub(super) claim_idle_ms: Option<u64>,
     pub(super) keys: &'b [&'a [u8]],
-    /// One a key.
+    /// One ID per key.
     pub(super) ids: &'b [&'a [u8]],
 }
 
@@ -253,7 +253,8 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
         Ok(Self { count, block, group, noack, claim_idle_ms, keys, ids })
     }
 
-    /// What to wait for where there is nothing yet. `ids` stand for those of the request.
+    /// Returns the `Wait` that blocks the request, or `None` without BLOCK. `ids` replace the request's IDs when it is
+    /// retried.
     pub(super) fn wait(&self, args: &[&[u8]], ids: Vec<Vec<u8>>) -> Option<Wait> {
         let end = args.len() - self.ids.len();
         let before = args.get(..end).unwrap_or_default().iter().map(|arg| arg.to_vec());
@@ -269,7 +270,7 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
 pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let request = ReadRequest::parse(args, false)?;
     let mut from = Vec::with_capacity(request.keys.len());
-    // The same ids, where `$` is the end as it is now.
+    // The IDs for a retry after blocking, with `$` replaced by the stream's current last ID.
     let mut ids: Vec<Vec<u8>> = Vec::new();
     for (key, text) in request.keys.iter().zip(request.ids) {
         let key = txn.key(key);
@@ -281,7 +282,7 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
                 ids.push(last.to_string().into());
                 last.next()
             }
-            // The last entry that there is.
+            // `+` starts at the last existing entry.
             b"+" => Some(stream.and_then(|stream| stream.last_entry_id()).unwrap_or(EntryId::MIN)),
             b">" => {
                 return Err(CommandError::Other(
@@ -296,7 +297,7 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let is_served = stream.and_then(|stream| stream.last_entry_id());
         from.push(behind.filter(|behind| is_served.is_some_and(|last| last >= *behind)));
     }
-    // Valkey counts each stream twice: for its id, and for its entries.
+    // Valkey counts two lookups per stream: one to resolve its ID, and one to read its entries.
     for key in request.keys {
         txn.count_lookup(key);
     }
@@ -328,7 +329,7 @@ pub(super) fn begin_streams(count: usize, reply: &mut ReplyBuf) {
     }
 }
 
-/// Begins one stream of it; its entries follow as an array.
+/// Begins one stream's part of the XREAD reply. Its entries follow as an array.
 pub(super) fn begin_stream(name: &[u8], reply: &mut ReplyBuf) {
     if reply.protocol() == crate::resp::Protocol::Resp2 {
         reply.array(2);
@@ -344,7 +345,8 @@ pub(super) fn reply_entry(id: EntryId, fields: Fields<'_>, reply: &mut ReplyBuf)
     reply_entry_with(id, fields, &[], reply);
 }
 
-/// With CLAIM, XREADGROUP adds two numbers to each entry: its idle time and its earlier deliveries.
+/// Replies with an entry followed by `numbers`. With CLAIM, XREADGROUP adds two: the idle time and the previous
+/// delivery count.
 pub(super) fn reply_entry_with(id: EntryId, fields: Fields<'_>, numbers: &[u64], reply: &mut ReplyBuf) {
     reply.array(2 + numbers.len());
     reply_id(id, reply);

@@ -1,4 +1,4 @@
-//! Strings.
+//! String commands.
 
 use super::comparisons::Comparison;
 use super::expiry::{ExpiryOption, ExpiryUnit};
@@ -11,7 +11,7 @@ use crate::record::Change;
 use crate::resp::{ReplyBuf, fixed_add, parse_double, parse_int, write_int};
 use crate::time::UnixMs;
 
-/// A read may have to look up each tag of its key.
+/// The maximum number of tags per key. It bounds the cost of a read, which may have to look up each tag.
 const TAGS_MAX: usize = 10_000;
 
 pub(crate) fn get(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
@@ -367,7 +367,7 @@ impl<'a> SetOptions<'a> {
     }
 }
 
-/// The names that follow `TAGS count`, and the options behind them.
+/// Splits the arguments after `TAGS` into the tag names and the remaining options.
 fn split_tags<'a, 'b>(words: Words<'a, 'b>) -> Result<(Words<'a, 'b>, Words<'a, 'b>), CommandError> {
     let (count, rest) = words.split_first().ok_or(CommandError::Syntax)?;
     let count = usize::try_from(int(count)?).ok().filter(|count| *count <= TAGS_MAX);
@@ -375,7 +375,7 @@ fn split_tags<'a, 'b>(words: Words<'a, 'b>) -> Result<(Words<'a, 'b>, Words<'a, 
     rest.split_at_checked(count).ok_or(CommandError::Syntax)
 }
 
-/// Sets a string; one that has expired already deletes the key instead.
+/// Sets a string. If its expiry has already passed, deletes the key instead.
 fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>) {
     match expires_at {
         Some(at) if at <= txn.now => {
@@ -416,7 +416,8 @@ fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandR
     Ok(())
 }
 
-/// The expiry for KEEPTTL. Observers must not take it for a new one.
+/// Returns the key's current expiry for KEEPTTL. Also renames the command, so that observers do not report the expiry
+/// as new.
 fn kept_expiry(txn: &mut Txn<'_>, key: &Key<'_>) -> Option<UnixMs> {
     txn.name_command("set-keepttl");
     txn.peek(key)?.expires_at()

@@ -1,7 +1,7 @@
-//! What access control asks of the table: the categories of commands and of their subcommands, what a request does to each of its keys, and
-//! which channels it names.
+//! The command metadata for ACL checks: the categories of commands and subcommands, whether a request reads or writes
+//! each of its keys, and which channels it names.
 //!
-//! Most of it follows from a command's flags and group; what does not is listed here by name.
+//! Most of this follows from a command's flags and group. The exceptions are listed here by name.
 
 use std::ops::Range;
 
@@ -34,13 +34,13 @@ pub const ACL_CATEGORIES: [&str; 22] = [
     "bloom",
 ];
 
-/// Commands of other groups that are about the connection.
+/// Commands that are in the `connection` category although they belong to another group.
 const CONNECTION: [&str; 6] = ["asking", "command", "readonly", "readwrite", "wait", "waitaof"];
 
-/// Commands for everybody that are listed among the administrators'.
+/// Commands that are in the `admin` category although they lack the ADMIN flag.
 const ADMIN: [&str; 1] = ["lastsave"];
 
-/// Subcommands of commands for everybody that are for administrators.
+/// The `admin` subcommands of containers that lack the ADMIN flag.
 const ADMIN_SUBCOMMANDS: [(&str, &[&str]); 3] = [
     ("acl", &["deluser", "dryrun", "getuser", "list", "load", "log", "save", "setuser", "users"]),
     ("client", &["kill", "list", "no-evict", "pause", "unblock", "unpause"]),
@@ -68,16 +68,17 @@ const ADMIN_SUBCOMMANDS: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// Commands of all types whose elements they put in order.
+/// The sorting commands, which are in the `list`, `set` and `sortedset` categories.
 const SORTING: [&str; 2] = ["sort", "sort_ro"];
 
-/// Subcommands that write, of commands that do not as a whole.
+/// The `write` subcommands of containers that lack the WRITE flag.
 const WRITING_SUBCOMMANDS: [(&str, &[&str]); 1] = [("function", &["delete", "flush", "load", "restore"])];
 
 /// Containers whose HELP keeps the category of their group.
 const HELP_IN_GROUP: [&str; 7] = ["client", "command", "object", "script", "xgroup", "xinfo", "function"];
 
-/// What a request does with one of its keys. Neither: it only asks whether or how the key is there.
+/// How a request accesses one of its keys. If it neither reads nor writes, it only queries metadata, such as existence,
+/// type or size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyUse {
     pub reads: bool,
@@ -89,8 +90,8 @@ const READS: KeyUse = KeyUse { reads: true, writes: false };
 const WRITES: KeyUse = KeyUse { reads: false, writes: true };
 const BOTH: KeyUse = KeyUse { reads: true, writes: true };
 
-/// The uses of a command's first key (a destination goes first) and of the others, where they do not follow from its flags: what is READONLY reads,
-/// what is WRITE writes.
+/// How a command accesses its first key (a destination counts as first) and its other keys. Lists only the commands
+/// that differ from the default, in which READONLY commands read and WRITE commands write.
 const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
     (
         LOOKS,
@@ -175,19 +176,20 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
     ),
 ];
 
-/// The subcommands of MEMORY that are about the process.
+/// The subcommands of MEMORY that take no key.
 const MEMORY_WITHOUT_KEY: [&str; 4] = ["doctor", "malloc-stats", "purge", "stats"];
 
 /// The channels that a request names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Channels {
     pub args: Range<usize>,
-    /// They are patterns, which must be allowed as they are.
+    /// Whether the arguments are patterns. An ACL rule must list such a pattern literally.
     pub are_patterns: bool,
 }
 
 impl CommandSpec {
-    /// The ACL categories of the command, without their `@`. A container has few of its own: see [`Self::subcommand_categories`].
+    /// The ACL categories of the command, without their `@`. A container has few of its own: see
+    /// [`Self::subcommand_categories`].
     pub fn acl_categories(&self) -> impl Iterator<Item = &'static str> {
         let flags = self.flags;
         let is_container = flags.has(Flags::CONTAINER);
@@ -239,16 +241,17 @@ impl CommandSpec {
         group.into_iter().chain(by_flag.into_iter().filter(|(holds, _)| *holds).map(|(_, name)| name))
     }
 
-    /// The names of the command's subcommands, if each request has one.
+    /// The names of the command's subcommands. Empty unless the command is a container.
     pub fn subcommands(&self) -> impl Iterator<Item = &'static str> {
         let found = CONTAINERS.iter().find(|(container, _)| *container == self.name);
         found.into_iter().flat_map(|(_, subcommands)| subcommands.iter().map(|(name, _)| *name))
     }
 
-    /// The keys of a request, and what it does with each. Empty where the keys cannot be found: then it will be refused for that.
+    /// The keys of a request, and how the request accesses each. Empty if the keys cannot be determined, in which case
+    /// the request fails later anyway.
     pub fn key_uses<'a, 'b>(&self, args: &'b [&'a [u8]]) -> impl Iterator<Item = (&'a [u8], KeyUse)> + use<'a, 'b> {
         let (first, others) = self.uses(args);
-        // A cursor names a slot, and no key.
+        // The cursor of CLUSTERSCAN determines the slot, but is not a key.
         let is_cursor = matches!(self.handler, Handler::Session(SessionCommand::Clusterscan));
         let keys = if is_cursor || self.channels(args).is_some() { None } else { self.keys_of(args).ok() };
         let uses = std::iter::once(first).chain(std::iter::repeat(others));
@@ -273,7 +276,8 @@ impl CommandSpec {
         }
     }
 
-    /// The channels that a request wants to hear or to be heard on. Who ends a subscription needs no permission.
+    /// The channels that a request subscribes or publishes to. Unsubscribing needs no channel permission, so its range
+    /// is empty.
     #[must_use]
     pub fn channels(&self, args: &[&[u8]]) -> Option<Channels> {
         let Handler::Session(command) = self.handler else { return None };
@@ -287,7 +291,7 @@ impl CommandSpec {
         Some(Channels { args, are_patterns })
     }
 
-    /// Whether the command is about what is in a database, rather than about the connection or the process.
+    /// Whether the command accesses a database's contents, rather than the connection or the process.
     #[must_use]
     pub fn is_about_data(&self) -> bool {
         let has_keys = self.keys != Keys::None && self.group != Group::PubSub;
@@ -295,10 +299,11 @@ impl CommandSpec {
     }
 }
 
-/// Lines `name|subcommand category…`: every command of Valkey 9.1, as its `COMMAND INFO` says.
+/// The ACL categories of every Valkey 9.1 command, from its `COMMAND INFO`. Each line is `name|subcommand category…`.
 const VALKEY: &str = include_str!("valkey_categories.txt");
 
-/// Whether Valkey has a command, or a subcommand as `function|load`, whether it exists here or not. Takes lower case.
+/// Whether Valkey has a command, or a subcommand written as `function|load`, even if Ringmaster does not. `name` must
+/// be in lower case.
 #[must_use]
 pub fn is_command_of_valkey(name: &str) -> bool {
     VALKEY.lines().any(|line| line.split_once(' ').is_some_and(|(known, _)| known == name))
@@ -317,7 +322,8 @@ fn only_gets(args: &[&[u8]]) -> bool {
     }
 }
 
-/// Every command and subcommand of a category, subcommands as `config|get`. None if there is no such category.
+/// Every command and subcommand in a category, with subcommands written as `config|get`. Returns `None` if the category
+/// does not exist.
 #[must_use]
 pub fn commands_of_category(category: &str) -> Option<Vec<String>> {
     if !ACL_CATEGORIES.contains(&category) {
@@ -406,8 +412,9 @@ mod tests {
         }
     }
 
-    /// What Valkey 9.1 says of them in `COMMAND`. Options decide what SET, BITFIELD and SORT do. DELIFEQ tells whether a guess is right: later versions
-    /// of Valkey ask for permission to read, too.
+    /// Compares with the `COMMAND` output of Valkey 9.1. SET, BITFIELD and SORT are skipped because their access
+    /// depends on options. DELIFEQ is skipped because its reply reveals whether a guessed value is right, so it needs
+    /// read permission here, as in later versions of Valkey.
     #[test]
     fn keys_are_used_as_in_valkey() {
         let (mut seen, mut others_than_valkey) = (0, Vec::new());

@@ -1,21 +1,22 @@
-//! The words in which `COMMAND GETKEYSANDFLAGS` says what a request does to a key. They refine the [`KeyUse`] that access control goes by.
+//! The flags with which `COMMAND GETKEYSANDFLAGS` describes a request's access to a key. They refine the [`KeyUse`]
+//! that ACL checks use.
 
 use super::{CommandSpec, KeyUse};
 
-/// Commands that replace a key that they write, whatever it held.
+/// Commands that overwrite a key, regardless of its previous value.
 const REPLACE: &str = "bitop copy georadius georadiusbymember geosearchstore mset msetex psetex rename restore \
     restore-asking sdiffstore set setex sinterstore sort sunionstore zdiffstore zinterstore zrangestore zunionstore";
 /// Commands that write a key only if it is absent.
 const CREATE: &str = "msetnx renamenx setnx";
 /// Commands that remove keys without returning them.
 const REMOVE: &str = "del delex delifeq unlink";
-/// Commands that add to a value and change nothing that it has.
+/// Commands that add to a value without changing its existing contents.
 const INSERT: &str = "append blmove brpoplpush hsetex hsetnx linsert lmove lpush lpushx pfadd rpoplpush rpush rpushx sadd smove \
     xgroup|create xgroup|createconsumer";
 /// Commands that remove parts of a value without returning them.
 const DELETE: &str = "hdel lrem ltrim srem xackdel xautoclaim xdel xdelex xgroup|delconsumer xgroup|destroy xtrim \
     zrem zremrangebylex zremrangebyrank zremrangebyscore";
-/// Commands that take a value, or parts of it, out of a key that they read.
+/// Commands that remove a value, or parts of it, from a key and return what they removed.
 const TAKE: &str = "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin getdel hgetdel lmove lmpop lpop rename renamenx \
     rpop rpoplpush smove spop zmpop zpopmax zpopmin";
 
@@ -35,7 +36,7 @@ pub(super) fn key_flags(
     match (reads, writes) {
         _ if is_among(REMOVE) => &["RM", "delete"],
         (false, false) => &["RO"],
-        // Clients know it as a command that may store its estimate.
+        // Clients expect PFCOUNT to be `RW`, since in Redis it may store its estimate.
         (true, false) if spec.name == "pfcount" => &["RW", "access"],
         (true, false) => &["RO", "access"],
         (true, true) if spec.name == "pfmerge" => &["RW", "access", "insert"],

@@ -1,4 +1,4 @@
-//! The replies of `COMMAND` and its subcommands, written from the table.
+//! Builds the replies of `COMMAND` and its subcommands from the command table.
 
 use super::key_flags::key_flags;
 use super::{Arity, CommandSpec, Flags, Keys, KeysError, commands, lookup};
@@ -22,7 +22,7 @@ pub fn write_command_list(filter: impl Fn(&str, &[&str]) -> bool, reply: &mut Re
     listed.iter().for_each(|details| reply.bulk(details.name.as_bytes()));
 }
 
-/// `COMMAND INFO name…`: null for each name that is none; all commands if no name is given.
+/// `COMMAND INFO name…`: null for each unknown name; all commands if no name is given.
 pub fn write_command_info(names: &[&[u8]], reply: &mut ReplyBuf) {
     if names.is_empty() {
         return write_command(reply);
@@ -59,7 +59,7 @@ pub fn write_command_docs(names: &[&[u8]], reply: &mut ReplyBuf) {
     }
 }
 
-/// `COMMAND GETKEYS name arg…`, given what follows `GETKEYS`.
+/// `COMMAND GETKEYS name arg…`. `request` is the arguments after `GETKEYS`.
 pub fn write_command_getkeys(request: &[&[u8]], reply: &mut ReplyBuf) {
     match find_keys(request) {
         Ok((_, keys)) => {
@@ -70,7 +70,7 @@ pub fn write_command_getkeys(request: &[&[u8]], reply: &mut ReplyBuf) {
     }
 }
 
-/// `COMMAND GETKEYSANDFLAGS name arg…`, given what follows `GETKEYSANDFLAGS`.
+/// `COMMAND GETKEYSANDFLAGS name arg…`. `request` is the arguments after `GETKEYSANDFLAGS`.
 pub fn write_command_getkeysandflags(request: &[&[u8]], reply: &mut ReplyBuf) {
     let (spec, keys) = match find_keys(request) {
         Ok(found) => found,
@@ -78,7 +78,7 @@ pub fn write_command_getkeysandflags(request: &[&[u8]], reply: &mut ReplyBuf) {
     };
     let uses: Vec<_> = spec.key_uses(request).collect();
     if uses.len() < keys.len() {
-        // A channel or a cursor decides the slot, and is no key.
+        // A shard channel or a cursor determines the slot, but is not a key.
         return reply.error(&KeysError::NoKeys.to_string());
     }
     reply.array(uses.len());
@@ -91,7 +91,7 @@ pub fn write_command_getkeysandflags(request: &[&[u8]], reply: &mut ReplyBuf) {
     }
 }
 
-/// The command of a request and its keys, or the error that says why they cannot be found.
+/// Returns a request's command and keys, or the error reply if they cannot be determined.
 fn find_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static CommandSpec, Vec<&'a [u8]>), String> {
     let spec = request.first().and_then(|name| lookup(name)).ok_or("ERR Invalid command specified")?;
     if spec.keys == Keys::None {
@@ -102,7 +102,7 @@ fn find_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static CommandSpec, Vec<&'a 
     }
     let runs_a_script = spec.flags.has(Flags::SCRIPT);
     match spec.keys_of(request).map(Iterator::collect::<Vec<_>>) {
-        // It may have none, and says itself what is wrong with their number.
+        // A script may have no keys, and the script command reports an invalid key count itself.
         Err(_) if runs_a_script => Ok((spec, Vec::new())),
         Err(error) => Err(error.to_string()),
         Ok(keys) if keys.is_empty() && !runs_a_script && matches!(spec.keys, Keys::Counted { .. }) => {
@@ -112,11 +112,11 @@ fn find_keys<'a>(request: &[&'a [u8]]) -> Result<(&'static CommandSpec, Vec<&'a 
     }
 }
 
-/// What `COMMAND` says of a command or a subcommand.
+/// The details that `COMMAND` reports for a command or a subcommand.
 struct Details {
     /// `get` or `config|get`.
     name: String,
-    /// A subcommand has that of its container, with its own arity, flags and keys.
+    /// For a subcommand, this is the container's spec with the subcommand's arity, flags and keys.
     spec: CommandSpec,
     categories: Vec<&'static str>,
 }
@@ -152,7 +152,8 @@ impl Details {
     }
 }
 
-/// The subcommands that are listed. `CLIENT FORWARDED` is for members, and libraries just try `MAINT_NOTIFICATIONS`.
+/// The subcommands that `COMMAND` lists. Two are hidden: `CLIENT FORWARDED` is internal to members, and libraries send
+/// `CLIENT MAINT_NOTIFICATIONS` without checking for it.
 fn subcommands_of(spec: &CommandSpec) -> Vec<Details> {
     let names = spec
         .subcommands()
@@ -160,7 +161,8 @@ fn subcommands_of(spec: &CommandSpec) -> Vec<Details> {
     names.filter_map(|name| Details::of_subcommand(spec, name)).collect()
 }
 
-/// One command as `COMMAND` describes it: name, arity, flags, key positions, ACL categories, tips, key specifications, subcommands.
+/// One command as `COMMAND` describes it: name, arity, flags, key positions, ACL categories, tips, key specifications,
+/// subcommands.
 fn write_details(Details { name, spec, categories }: &Details, reply: &mut ReplyBuf) {
     reply.array(10);
     reply.bulk(name.as_bytes());
@@ -194,7 +196,7 @@ fn write_details(Details { name, spec, categories }: &Details, reply: &mut Reply
 
 fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {
     let access = if spec.flags.has(Flags::WRITE) { "RW" } else { "RO" };
-    // Where the keys begin: how that is found, and its parameters.
+    // Writes a key specification up to its `find_keys` value: the flags, and how to find the first key.
     let search = |kind: &str, parameters: &[(&str, Parameter<'_>)], reply: &mut ReplyBuf| {
         reply.map(3);
         reply.bulk(b"flags");
@@ -219,7 +221,7 @@ fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {
         Keys::Range { first, last, step } => {
             reply.array(1);
             begin(first, reply);
-            // The protocol counts the last key from the first, unless it counts from the end.
+            // In the protocol, `lastkey` is relative to the first key, unless it is negative.
             let from_first = isize::try_from(first).unwrap_or(0);
             range(if last < 0 { last } else { last - from_first }, step, 0, reply);
         }
@@ -233,7 +235,7 @@ fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {
             let keyword = ("keyword", Parameter::Word(b"STREAMS"));
             let from = Parameter::Number(i64::try_from(from).unwrap_or(i64::MAX));
             search("keyword", &[keyword, ("startfrom", from)], reply);
-            // The last of them is half way to the end.
+            // A limit of 2 means that the keys are the first half of the remaining arguments.
             range(-1, 1, 2, reply);
         }
         Keys::Stored { from } => {
@@ -258,7 +260,7 @@ fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {
     }
 }
 
-/// A parameter of how keys are found.
+/// A parameter of a key specification's `begin_search` or `find_keys`.
 #[derive(Clone, Copy)]
 enum Parameter<'a> {
     Number(i64),

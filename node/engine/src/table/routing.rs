@@ -2,48 +2,50 @@
 
 use super::{CommandSpec, Flags, Handler, Keys};
 
-/// Which members have the whole answer to a request.
+/// Which members a request must be sent to for a complete answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Routing {
-    /// The primary of its keys, which share a slot.
+    /// The primary of the request's keys, which share a slot.
     Key,
-    /// The primaries of its keys. Each gets the keys of its own slots.
+    /// The primaries of the request's keys. Each primary receives the keys in its own slots.
     Keys(Merge),
-    /// The primary of the slot in its cursor.
+    /// The primary of the slot in the request's cursor.
     Cursor,
     /// Any primary, because all give the same answer.
     AnyShard,
     AllShards(Merge),
-    /// The primary that has all the data. Where several share it, the request is refused, because their answers cannot
-    /// be merged.
+    /// The primary of the cluster's only shard. With several shards the request is refused, because their answers
+    /// cannot be merged.
     OnlyShard,
     /// Every member, because each has its own clients.
     AllMembers(Merge),
-    /// The member that the client reached: the request is about its connection, or about what all members share.
+    /// The member that the client is connected to. The request concerns that connection, or state that all members
+    /// share.
     Connection,
     /// The primaries of the connection's earlier requests.
     History,
-    /// Nobody. The error names the alternative.
+    /// The request is refused with this error, which names an alternative.
     Refused(&'static str),
 }
 
-/// How the replies of several members become one. An error of one member is the reply, unless stated otherwise.
+/// How the replies of several members are merged into one. If any member returns an error, that error is the reply,
+/// unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merge {
-    /// All replies are alike.
+    /// All replies are the same.
     Same,
     Sum,
-    /// The least number, or the least of each column of arrays.
+    /// The minimum of the numbers, or the element-wise minimum of arrays.
     Least,
-    /// One array or text after the other.
+    /// The arrays or texts are concatenated.
     Concat,
     /// One element for each key, in the order of the request.
     ByKey,
     /// One of the replies that are not null.
     Random,
-    /// One reply that is no error is enough.
+    /// Any successful reply, even if other members return errors.
     AnySuccess,
-    /// Log entries, newest first, and as many as the first argument after the subcommand asks for.
+    /// Log entries, newest first, limited to the count in the first argument after the subcommand.
     Newest,
     Info,
 }
@@ -55,7 +57,8 @@ impl Routing {
 }
 
 impl CommandSpec {
-    /// The rule for a request with a valid subcommand. None is a gap in the table, which a test rules out.
+    /// The routing rule for a request whose subcommand is valid. `None` means that a rule is missing, which a test
+    /// prevents.
     #[must_use]
     pub fn routing(&self, args: &[&[u8]]) -> Option<Routing> {
         match (self.handler, self.keys) {
@@ -69,7 +72,7 @@ impl CommandSpec {
     }
 }
 
-/// Commands without keys, and those whose keys do not decide alone.
+/// The rules for commands without keys, and for commands whose keys alone do not determine the routing.
 fn of_command(name: &str) -> Option<Routing> {
     use Routing::{AllShards, AnyShard, Connection, Cursor, History, Keys, OnlyShard, Refused};
     Some(match name {
@@ -89,10 +92,10 @@ fn of_command(name: &str) -> Option<Routing> {
         "exec" | "wait" | "watch" => History,
         "asking" | "auth" | "discard" | "echo" | "hello" | "multi" | "ping" | "quit" | "readonly" | "readwrite"
         | "reset" | "select" | "time" | "unwatch" => Connection,
-        // The member passes these on to all others by itself.
+        // The member that receives these commands propagates them to all other members.
         "flushtag" | "psubscribe" | "publish" | "punsubscribe" | "ssubscribe" | "subscribe" | "sunsubscribe"
         | "unsubscribe" => Connection,
-        // Every member gives these the same fixed answer.
+        // Every member gives the same fixed reply to these commands.
         "clusterscan" | "replicaof" | "save" | "slaveof" | "waitaof" => Connection,
         "psync" | "replconf" | "sync" => Connection,
         "debug" | "monitor" | "shutdown" => Refused(Routing::ONE_MEMBER),

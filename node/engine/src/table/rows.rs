@@ -1,11 +1,11 @@
-//! The rows of the table, sorted by name.
+//! The rows of the command table, sorted by name.
 
 use super::{Arity, CommandSpec, Flags, Group, Handler, Keys, SessionCommand};
 use crate::commands::{DataCommand, run};
 
 const READ: Flags = Flags::READONLY;
 const WRITE: Flags = Flags::WRITE;
-/// A write that may need more memory than there was.
+/// A write that may increase memory usage.
 const WRITE_MORE: Flags = Flags::WRITE.and(Flags::DENYOOM);
 const FAST: Flags = Flags::FAST;
 const ADMIN: Flags = Flags::ADMIN;
@@ -20,32 +20,33 @@ const PUBSUB: Flags = Flags::PUBSUB;
 const BLOCKING: Flags = Flags::BLOCKING;
 const WAIT_OPTION: Flags = Flags::WAIT_OPTION;
 const CONTAINER: Flags = Flags::CONTAINER;
-/// Served whatever state the member's data is in.
+/// Served regardless of the state of the member's data.
 const ANYTIME: Flags = Flags::LOADING.and(Flags::STALE);
 
 const NO_KEYS: Keys = Keys::None;
 const ONE_KEY: Keys = Keys::Range { first: 1, last: 1, step: 1 };
 const TWO_KEYS: Keys = Keys::Range { first: 1, last: 2, step: 1 };
 const ALL_KEYS: Keys = Keys::Range { first: 1, last: -1, step: 1 };
-/// All arguments behind a first one that is no key.
+/// All arguments except the first are keys.
 const FROM_SECOND: Keys = Keys::Range { first: 2, last: -1, step: 1 };
 const PAIRS: Keys = Keys::Range { first: 1, last: -1, step: 2 };
 const ALL_KEYS_BUT_LAST: Keys = Keys::Range { first: 1, last: -2, step: 1 };
 const COUNTED: Keys = Keys::Counted { count_at: 1, also: 0, step: 1 };
-/// The same behind a destination.
+/// A destination key, followed by a key count and the keys.
 const COUNTED_TO: Keys = Keys::Counted { count_at: 2, also: 1, step: 1 };
 const SUBCOMMAND: Keys = Keys::Subcommand;
 const STREAMS: Keys = Keys::Streams { from: 1 };
-/// The same behind `GROUP name consumer`.
+/// Like `STREAMS`, but after `GROUP name consumer`.
 const GROUP_STREAMS: Keys = Keys::Streams { from: 4 };
 const COUNTED_AT_2: Keys = Keys::Counted { count_at: 2, also: 0, step: 1 };
 
-/// Keys with their values behind their count.
+/// A count, followed by that many key-value pairs.
 const COUNTED_PAIRS: Keys = Keys::Counted { count_at: 1, also: 0, step: 2 };
 const SORTED: Keys = Keys::Stored { from: 2 };
 const AROUND: Keys = Keys::Stored { from: 5 };
 
-/// Name, arity (negative: at least), flags, keys, group, since, handler; complexity; summary.
+/// Builds the table. Each row is: name, arity (negative for a minimum), flags, keys, group, since, handler; complexity;
+/// summary.
 macro_rules! rows {
     ($($name:literal $arity:literal [$($flag:ident)*] $keys:ident $group:ident $since:literal $kind:ident($of:expr); $complexity:literal; $summary:literal;)*) => {
         &[$(CommandSpec {

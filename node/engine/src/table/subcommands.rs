@@ -1,4 +1,4 @@
-//! Which subcommands a command has, and how many arguments each takes: what can be said of a request before it is executed.
+//! The subcommands of each command and their arities, so that a request can be validated before it is executed.
 
 use super::{Arity, CommandSpec, Flags};
 use crate::resp::text_of;
@@ -13,7 +13,7 @@ const fn at_least(name: &'static str, count: usize) -> (&'static str, Arity) {
 
 type Subcommands = &'static [(&'static str, Arity)];
 
-/// The commands of which each request has a subcommand, both in lower case; arguments are counted from the command's name.
+/// The container commands and their subcommands, in lower case. Each arity includes the command's name.
 pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
     (
         "acl",
@@ -38,7 +38,7 @@ pub(super) const CONTAINERS: &[(&str, Subcommands)] = &[
         &[
             exactly("caching", 3),
             at_least("capa", 3),
-            // Between members: see the server's `proxy`.
+            // Used only between members: see the server's `proxy` module.
             at_least("forwarded", 2),
             exactly("getname", 2),
             exactly("getredir", 2),
@@ -206,13 +206,14 @@ pub enum SubcommandError {
     Unknown { given: String, container: String },
     #[error("ERR wrong number of arguments for '{container}|{subcommand}' command")]
     Arity { container: &'static str, subcommand: &'static str },
-    /// What follows a known subcommand is not what it takes.
+    /// The subcommand is known, but its arguments are invalid.
     #[error("ERR unknown subcommand or wrong number of arguments for '{given}'. Try {container} HELP.")]
     Arguments { given: String, container: String },
 }
 
 impl SubcommandError {
-    /// The refusal of a request that [`CommandSpec::check_subcommand`] let pass and that is none after all.
+    /// The error for a request that passed [`CommandSpec::check_subcommand`] but whose arguments turn out to be
+    /// invalid.
     #[must_use]
     pub fn arguments(args: &[&[u8]]) -> Self {
         let [container, given] = [0, 1].map(|at| args.get(at).copied().unwrap_or_default());
@@ -220,20 +221,21 @@ impl SubcommandError {
     }
 }
 
-/// As much of a subcommand as an error names.
+/// Truncates a subcommand's name for use in an error message.
 fn shown(given: &[u8]) -> String {
     text_of(given.get(..128).unwrap_or(given))
 }
 
 impl CommandSpec {
-    /// Whether a request has one of the command's subcommands and as many arguments as that takes, where it must have one at all.
+    /// Checks that a request to a container command names a known subcommand and has the right number of arguments for
+    /// it.
     ///
     /// # Errors
-    /// What the reply says.
+    /// Returns the error to reply with if the subcommand is unknown or its arity is wrong.
     pub fn check_subcommand(&self, args: &[&[u8]]) -> Result<(), SubcommandError> {
         match args.get(1) {
             Some(given) if self.flags.has(Flags::CONTAINER) => self.check_given(given, args.len()),
-            // COMMAND alone is a request, too.
+            // COMMAND is also valid without a subcommand.
             _ => Ok(()),
         }
     }

@@ -1,4 +1,4 @@
-//! `get` and its kin, `mg` and `me`.
+//! The memcached read commands: `get` and its variants, `mg` and `me`.
 
 use super::{Item, code_of, expire, has_ended, push_number, push_ttl, seconds_until, tally};
 use crate::commands::CommandResult;
@@ -8,10 +8,10 @@ use crate::memcached::{Counter, Operation, instant_of};
 use crate::resp::{ReplyBuf, write_int};
 use crate::time::UnixMs;
 
-/// For how long the client that was told `W` has the refill to itself, unless `N` names a time.
+/// How long the client that received the `W` flag has the exclusive right to refill the key, unless `N` gives a time.
 const HOLD_MS: u64 = 30_000;
 
-/// `get`, which changes nothing and shows no CAS value.
+/// A plain `get`, which changes nothing and returns no CAS value.
 pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) {
     let shown = txn.entry(key).and_then(|entry| {
         let (mut flags, mut len) = ([0; 20], [0; 20]);
@@ -44,22 +44,22 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
             miss(txn, key, operation, reply);
             return Ok(());
         }
-        // A key of another type is no item, and cannot be refilled either.
+        // A key of another type counts as a miss, and cannot be refilled.
         Err(_) => {
             reply.null();
             return Ok(());
         }
     };
-    // A client that names the present CAS value has the value already.
+    // A client that sends the current CAS value already has the value, so omit it.
     let is_known = operation.compare.is_some_and(|cas| item.has_cas(txn, key, cas));
     let operation = if is_known { &operation.without(b'v') } else { operation };
     let idle_s = if operation.has(b'l') { idle_s(txn, key) } else { 0 };
     let mut expires_at = operation.exptime.map_or(item.expires_at, |exptime| instant_of(exptime, now));
-    // An item that is touched to its end is read a last time.
+    // If the touch expires the item, the item is returned one last time and then deleted.
     let is_last = has_ended(expires_at, now);
     if operation.exptime.is_some() && !is_last {
         expire(txn, key, item.expires_at, expires_at);
-        // A bucket may have shortened it.
+        // The bucket's limit may have shortened the expiry.
         expires_at = txn.peek(key).and_then(Entry::expires_at);
     }
     let (line, token) = if operation.meta.is_some() {
@@ -92,7 +92,8 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
     Ok(())
 }
 
-/// With `N` the client is shown an empty item. It is not stored: the key's refill tokens stand for it.
+/// Replies to a miss. With the `N` flag, the client receives an empty item. That item is not stored: it exists only as
+/// the key's refill tokens.
 fn miss(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut ReplyBuf) {
     let Some(vivify) = operation.vivify else {
         if operation.exptime.is_some() {
@@ -143,7 +144,7 @@ fn describe(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &
     operation.reply_line(&code_of(operation, item.len), |letter, line| match letter {
         b'c' => push_number(line, b" c", item.cas(txn, key)),
         b'f' => push_number(line, b" f", item.marks.flags.into()),
-        // Entries do not note whether they were read.
+        // Entries do not record whether they were read, so every stored item counts as read before.
         b'h' => push_number(line, b" h", idle_s.is_some().into()),
         b'l' => push_number(line, b" l", idle_s.unwrap_or(0)),
         b's' => push_number(line, b" s", item.len as u64),
@@ -174,7 +175,7 @@ pub(super) fn debug(
     Ok(())
 }
 
-/// 0 where the eviction policy notes no times.
+/// The key's idle time in seconds, or 0 if the eviction policy does not track access times.
 fn idle_s(txn: &Txn<'_>, key: &Key<'_>) -> u64 {
     let kind = txn.eviction(key).usage_kind();
     txn.peek(key).filter(|_| kind.has_idle_time()).map_or(0, |entry| entry.usage().idle_ms(kind, txn.now) / 1_000)

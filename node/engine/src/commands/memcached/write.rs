@@ -1,7 +1,8 @@
-//! The storage commands and `ms`; `incr`, `decr` and `ma`; `delete` and `md`; `touch`.
+//! The memcached write commands: the storage commands and `ms`; `incr`, `decr` and `ma`; `delete` and `md`; and
+//! `touch`.
 //!
-//! A command that misses its key voids the key's refill tokens, as `SET … XX` does: it would have changed what the refill is about to store. A
-//! CAS value that does not match voids nothing.
+//! A command that misses its key voids the key's refill tokens, as `SET … XX` does, because the command would have
+//! changed the value that a refill is about to store. A CAS mismatch voids no tokens.
 
 use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push_ttl, tally};
 use crate::commands::{CommandError, CommandResult};
@@ -14,7 +15,7 @@ use crate::time::UnixMs;
 
 const NOT_NUMERIC: CommandError = CommandError::Other("CLIENT_ERROR cannot increment or decrement non-numeric value");
 
-/// Why nothing was changed.
+/// The reason why a write changed nothing.
 #[derive(Clone, Copy, Debug)]
 enum Unchanged {
     NotStored,
@@ -50,7 +51,9 @@ pub(super) fn store(
     let old = Item::find(txn, key)?;
     let marks = Marks { flags: operation.client_flags, bits: 0, cas: next_cas(txn, key, operation) };
     let stored = match operation.mode {
-        // The value may be older than a deletion. Or it is a new one, and the refill was given up: then the item is the older one. Neither may stay.
+        // The token is no longer valid. Either the value was read before a deletion and is stale, or the client gave up
+        // the refill and is writing a new value, which makes the stored item stale. The cases look the same, so keep
+        // neither.
         _ if token.is_some_and(|token| !txn.admit_refill(key, token)) => {
             if old.is_some() {
                 txn.delete(key);
@@ -81,7 +84,7 @@ pub(super) fn store(
     Ok(())
 }
 
-/// The length of what is stored, or why nothing is.
+/// The length of the stored value, or the reason why nothing was stored.
 type Stored = Result<usize, Unchanged>;
 
 fn tally_store(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, stored: Stored) {
@@ -114,7 +117,7 @@ fn replace(
             return Ok(Err(Unchanged::NotStored));
         }
         (StoreMode::Add, _, None) => {}
-        // Only the empty item that `mg` shows with `N` can be replaced although it is not stored.
+        // An absent key passes a CAS check only with the CAS value of the empty item that `mg` returned for `N`.
         (_, Some(cas), None) if operation.meta.is_none() || txn.cas_of_tokens(key, Shown::EmptyItem) != Some(cas) => {
             return Ok(Err(Unchanged::NotFound));
         }
@@ -122,7 +125,7 @@ fn replace(
             if !operation.has(b'I') || cas >= old.marks.cas {
                 return Ok(Err(Unchanged::Exists));
             }
-            // A refill that came too late is kept until a better one comes.
+            // With the `I` flag, an outdated refill is stored but marked stale, until a newer one arrives.
             (marks.bits, expires_at) = (STALE, old.expires_at);
         }
         (StoreMode::Replace, None, None) => {
@@ -188,7 +191,7 @@ pub(super) fn count(
         }
         (None, Some(vivify)) => {
             push_number(&mut digits, b"", operation.initial);
-            // Of the two times the one that is written last counts.
+            // If both `N` and `T` give an expiry, the flag that comes last wins.
             let exptime = operation.exptime.filter(|_| operation.precedes_touch(b'N')).unwrap_or(vivify);
             put(txn, key, &digits, instant_of(exptime, now), Marks { cas, ..Marks::default() })?;
             tally(txn, key, Counter::StoredItems);
@@ -217,7 +220,7 @@ pub(super) fn count(
         reply.bulk(&digits);
         return Ok(());
     }
-    // memcached tells of a new counter whatever the client wants.
+    // memcached replies for a newly created counter even in quiet mode.
     if operation.has(b'q') && old.is_some() {
         reply.null();
         return Ok(());
@@ -240,7 +243,8 @@ pub(super) fn count(
     Ok(())
 }
 
-/// The number with which a value begins. Spaces may stand around it: memcached pads numbers that have become shorter.
+/// Parses the number at the start of a value. Spaces may surround it, because memcached pads numbers that have become
+/// shorter.
 fn counter(value: &[u8]) -> Option<u64> {
     number(value.trim_ascii_start().split(u8::is_ascii_whitespace).next()?)
 }
@@ -253,7 +257,7 @@ pub(super) fn delete(
 ) -> CommandResult {
     let Some(old) = Item::find(txn, key)? else {
         tally(txn, key, Counter::DeleteMisses);
-        // With the CAS value of the empty item that `N` showed, a client gives up its refill.
+        // A client gives up its refill by deleting with the CAS value of the empty item that `N` returned.
         if operation.compare.is_none_or(|cas| txn.cas_of_tokens(key, Shown::EmptyItem) == Some(cas)) {
             txn.void_tokens(key);
         }
@@ -299,17 +303,17 @@ pub(super) fn touch(
     Ok(())
 }
 
-/// The CAS value that the client is told after its write, which may have left no item.
+/// The CAS value to report after a write. The write may have left no item, if its expiry was in the past.
 fn shown_cas(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, cas: u64) -> u64 {
     if txn.peek(key).is_some() || operation.new_cas.is_some() { cas } else { txn.unused_cas() }
 }
 
-/// For the commands that take a CAS value of 0 for none.
+/// Whether the request's CAS value differs from the item's, for commands in which 0 means no comparison.
 fn has_other_cas(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &Item) -> bool {
     operation.compare.is_some_and(|cas| cas != 0 && !item.has_cas(txn, key, cas))
 }
 
-/// Stores an item. One that has expired already deletes the key instead.
+/// Stores an item. If its expiry has already passed, deletes the key instead.
 fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>, marks: Marks) -> CommandResult {
     if has_ended(expires_at, txn.now) {
         txn.delete(key);
