@@ -1,7 +1,7 @@
-//! The engine: lanes behind their locks, the log, and the one way in which commands are executed.
+//! The engine: the locked lanes, the replication log, and the single code path that executes commands.
 //!
-//! The order of locks: lanes by number, then the log. No thread waits for a lane while it holds a higher one. A thread that evicts keys and
-//! wants another lane only tries to lock it.
+//! Lock order: lanes by ascending number, then the log. No thread waits for a lane while it holds a higher one. A
+//! thread that evicts keys and needs another lane only tries to lock it.
 
 mod blocking;
 mod buckets;
@@ -94,10 +94,10 @@ pub(crate) use txn::{HeldLane, Txn};
 use warm::Lent;
 pub use warm::ReadAhead;
 
-/// A long transaction may rest each time after this many commands.
+/// A long transaction may be suspended after every this many commands.
 const COMMANDS_A_LOOK: usize = 64;
 
-/// Where a key is: its database, its slot and its hash.
+/// A key's database, slot and hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Located {
     db: Database,
@@ -117,17 +117,19 @@ impl Located {
     }
 }
 
-/// The context of one execution.
+/// The context of one execution: a command, a transaction or a script.
 #[derive(Clone, Copy)]
 pub struct Ctx<'a> {
     pub now: UnixMs,
     pub db: Database,
-    /// Whether reads count as a use of their keys. After `CLIENT NO-TOUCH ON` they do not: neither idle times nor evictions change.
+    /// Whether reads count as a use of their keys. False after `CLIENT NO-TOUCH ON`: reads then affect neither idle
+    /// times nor eviction.
     pub touches: bool,
-    /// Called while the lanes are held, before any effect. If it returns `false`, nothing is done and nothing is replied.
+    /// Called while the lanes are held, before any change. If it returns `false`, nothing is executed and no reply is
+    /// written.
     pub permit: Permit<'a>,
-    /// With a disk tier: a request that needs the disk is not permitted, and these wake its client when it should be executed again. Without
-    /// them the execution waits for the disk.
+    /// With a disk tier, a request that must wait for the disk returns `NotPermitted`, and `fetches` wakes its client
+    /// when it should be retried. With `None`, the execution blocks on the disk.
     pub fetches: Option<&'a Fetches>,
 }
 
@@ -138,23 +140,24 @@ impl fmt::Debug for Ctx<'_> {
     }
 }
 
-/// A thread has suspended a script or a long transaction that holds the lane. The thread that asks for the lane may be that very thread, so
-/// it must not wait. Nothing was done; ask again.
+/// A suspended script or long transaction holds the lane. The caller's own thread may have suspended it, so the caller
+/// must not wait. Nothing was done; retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a script that takes long holds the data")]
 pub struct LaneBusy;
 
-/// The outcome of an execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Executed {
-    /// The reply, which may be an error, is in the buffer. Hold it back until `after` is replicated: the highest sequence number of the
-    /// lanes that were touched (0: none). `wrote`: records were appended, be it only for keys that were evicted.
+    /// The reply, which may be an error, is in the buffer. Do not send it until the record `after` is replicated: that
+    /// is the highest sequence number of the lanes that were accessed (0: none). `wrote` is true if any record was
+    /// appended, even if only for evicted keys.
     Replied { after: Seq, wrote: bool },
-    /// The permit was refused. Nothing happened and nothing was replied.
+    /// The permit was refused. Nothing was executed and no reply was written.
     NotPermitted,
 }
 
-/// Data that no keyspace holds any more. Dropping it takes time in proportion to its size: do that on a thread that serves no clients.
+/// Data that was removed from the keyspace but is not freed yet. Dropping it takes time in proportion to its size, so
+/// do that on a thread that serves no clients.
 #[derive(Debug, Default)]
 #[must_use = "drop it on a thread that serves nobody"]
 pub struct Dropped {
@@ -167,14 +170,14 @@ impl Dropped {
         self.garbage.is_empty()
     }
 
-    /// What it took when it left the keyspace, also once some of it is dropped.
+    /// The size of the data when it left the keyspace. It does not shrink as the data is freed.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.garbage.bytes() as u64
     }
 
-    /// Drops about so many entries and elements of collections, and returns how many: none only if nothing is left. A caller that does so bit by
-    /// bit spares the threads that the memory is from: it comes back to them.
+    /// Frees about `count` entries and collection elements, and returns how many: 0 only if nothing is left. Freeing in
+    /// small steps eases the load on the threads that allocated the memory, since it is returned to them.
     pub fn drop_some(&mut self, count: usize) -> usize {
         self.garbage.drop_some(count)
     }
@@ -187,28 +190,28 @@ pub struct Engine {
     /// The address of each lane's tables, for [`Engine::prefetch`].
     tables_at: Vec<usize>,
     log: ShardLog,
-    /// The sum over all lanes. It is brought up to date whenever a lane is unlocked.
+    /// The memory use of all lanes. It is updated whenever a lane is unlocked.
     used_bytes: AtomicU64,
     /// 0 for no limit.
     maxmemory_bytes: AtomicU64,
-    /// What `maxmemory_bytes` would be if the container had room for it.
+    /// The configured memory limit. `maxmemory_bytes` is lower while the container is short of memory.
     configured_bytes: AtomicU64,
     /// See [`Engine::set_out_of_memory`].
     is_out_of_memory: AtomicBool,
-    /// How long commands may make a string: [`Engine::set_string_bytes_max`].
+    /// The maximum length of a string: see [`Engine::set_string_bytes_max`].
     string_bytes_max: AtomicUsize,
     /// The eviction policy of all lanes, as its index in [`Eviction::ALL`].
     eviction: AtomicUsize,
-    /// The latest time that the engine was told. Replicas use it: see [`Engine::set_now`].
+    /// The latest time that a caller passed to the engine. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
-    /// The lane in which the next cycle of expiry begins.
+    /// The lane in which the next expiry cycle begins.
     expire_lane: AtomicUsize,
     hit_curves: hit_curves::HitCurves,
     garbage: Mutex<Garbage>,
     pub(crate) scripts: Scripts,
     pub(crate) script_caches: script_cache::ScriptCaches,
     pub(crate) libraries: Libraries,
-    /// Keys that have new data for a blocked request which could not be served yet.
+    /// Keys with blocked requests that could not be served yet and must be retried.
     left_waiters: Mutex<blocking::Retries>,
     refills: Refills,
     common: LaneCommons,
@@ -217,22 +220,22 @@ pub struct Engine {
     pub(crate) slots: SlotStates,
     imports: Mutex<Vec<Import>>,
     sources: Mutex<Vec<SourcePosition>>,
-    /// How many threads wait for a lane in [`Engine::hold`].
+    /// How many threads are blocked on a lane in [`Engine::lock_lane`].
     pressing: AtomicUsize,
-    /// How many random numbers were made: each is the hash of this count.
+    /// Counts the random numbers generated so far. Each number is the hash of this counter.
     random: AtomicU64,
     pub(crate) observed: ChangeObserver,
-    /// Raised again and again while a long record is applied, to show that it makes progress.
+    /// Incremented repeatedly while a long record is applied, to show progress.
     steps_applied: AtomicU64,
     /// Held while a batch is applied, and taken before any lane: see [`Engine::between_batches`].
     applying: Mutex<()>,
-    /// How many keys were removed because they had expired, and how many to make room.
+    /// How many keys have expired, and how many were evicted.
     expired: AtomicU64,
     evicted: AtomicU64,
     expired_fields: AtomicU64,
-    /// Whether cycles delete expired keys, so that these do not stay until somebody asks for them.
+    /// Whether expiry cycles delete expired keys. Otherwise these keys stay until a client accesses them.
     expires_actively: AtomicBool,
-    /// The ring's feature level: what replicas understand.
+    /// The ring's feature level, which determines the records that replicas can read.
     feature_level: AtomicU32,
     pub(crate) cluster_mode: bool,
     tier: OnceLock<Tier>,
@@ -298,7 +301,8 @@ impl Engine {
         &self.log
     }
 
-    /// Tells the ring's feature level. Below that of a feature, commands that need it are refused: replicas could not read their records.
+    /// Raises the feature level to the ring's. Commands that need a higher level are refused, because replicas could
+    /// not read their records.
     pub fn set_feature_level(&self, level: FeatureLevel) {
         self.feature_level.fetch_max(level.0, Ordering::Relaxed);
     }
@@ -307,16 +311,16 @@ impl Engine {
         FeatureLevel(self.feature_level.load(Ordering::Relaxed)).has(feature)
     }
 
-    /// Executes one command; `args[0]` is its name. The caller has checked that this member owns the slots of the keys, and in cluster mode
-    /// that the keys are in one slot.
+    /// Executes one command; `args[0]` is its name. The caller has checked that this member owns the slots of the keys,
+    /// and in cluster mode that the keys are in one slot.
     ///
-    /// The engine checks arity and subcommand, too. It appends at most one record for the command. Each key that it has to evict first gets
-    /// a record of its own.
+    /// The engine also checks arity and subcommand. It appends at most one record for the command. Each key that it
+    /// must evict first gets a separate record.
     pub fn execute(&self, spec: &CommandSpec, args: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         self.execute_in(None, spec, args, ctx, reply)
     }
 
-    /// As [`execute`](Self::execute), where the caller knows the slot of all keys.
+    /// Like [`execute`](Self::execute), for a caller that knows the slot of all keys.
     pub fn execute_in(
         &self,
         slot: Option<Slot>,
@@ -328,7 +332,8 @@ impl Engine {
         self.execute_at(slot, None, spec, args, ctx, reply)
     }
 
-    /// As [`execute_in`](Self::execute_in), where the caller has also located the first argument, if that is a key.
+    /// Like [`execute_in_slot`](Self::execute_in_slot), for a caller that has also located the first argument, if that
+    /// is a key.
     pub fn execute_at(
         &self,
         slot: Option<Slot>,
@@ -352,7 +357,7 @@ impl Engine {
         self.put_off(txn)
     }
 
-    /// Ends an execution that has done nothing but evict.
+    /// Ends an execution that will be retried later. It has changed nothing, but may have evicted keys.
     fn put_off(&self, txn: Txn<'_>) -> Executed {
         let has_evicted = txn.appended;
         drop(txn);
@@ -368,7 +373,7 @@ impl Engine {
         Located { db, slot: db.slot_of(key), hash: self.seed.hash_key(db, key) }
     }
 
-    /// Checks a command's form, locks its lanes, and asks for the permit.
+    /// Checks a command's arity and subcommand, locks its lanes, and requests the permit.
     #[inline(always)]
     fn prepare<'e>(
         &'e self,
@@ -388,8 +393,8 @@ impl Engine {
         if let Err(error) = spec.check_subcommand(args) {
             return Err(refused(reply, &error.into()));
         }
-        // If no keys are found, the arguments are wrong, and the command says how. Should the command accept them after all, it may touch
-        // any key.
+        // If the keys cannot be extracted, the arguments are invalid, and the handler replies with the error. All lanes
+        // are locked in case the handler accepts the arguments after all.
         let lanes = match slot {
             Some(slot) => Lanes::One(lane_of(slot)),
             None => self.lanes_of(ctx.db, spec, args).unwrap_or_else(|_| Lanes::all()),
@@ -401,7 +406,8 @@ impl Engine {
         }
     }
 
-    /// Has `read` look at lanes, one after the other, as [`Txn::visit_lanes`] does.
+    /// Runs `read` in an execution that holds no lane, so that it can lock one lane at a time with
+    /// [`Txn::visit_lanes`].
     pub(crate) fn read_lanes(
         &self,
         ctx: &Ctx<'_>,
@@ -439,10 +445,11 @@ impl Engine {
         true
     }
 
-    /// Executes the queued commands of an EXEC as one record. If a watched key has changed, nothing is executed and the reply is null.
+    /// Executes the queued commands of an EXEC as one record. If a watched key has changed, nothing is executed and the
+    /// reply is null.
     ///
-    /// The arity and the subcommand of each command were checked when it was queued. If a command fails, its error is its reply, and the
-    /// others are executed all the same.
+    /// The arity and the subcommand of each command were checked when it was queued. If a command fails, its reply is
+    /// the error, and the other commands are still executed.
     pub fn execute_transaction(
         &self,
         queued: &[Queued<'_>],
@@ -461,7 +468,8 @@ impl Engine {
         )
     }
 
-    /// As [`execute_transaction`](Self::execute_transaction), with the functions that execute scripts.
+    /// Like [`execute_transaction`](Self::execute_transaction), with callbacks to run scripts, suspend and time
+    /// commands.
     pub fn execute_transaction_with(
         &self,
         queued: &[Queued<'_>],
@@ -480,7 +488,7 @@ impl Engine {
                 continue;
             }
             if command.changes_scripts() {
-                // A walk begins in this lane, and takes all script bodies with it from there.
+                // A keyspace scan starts in lane 0, and copies all script bodies while it holds that lane.
                 numbers.push(0);
             }
             match self.lanes_of(ctx.db, command.spec, command.args) {
@@ -503,7 +511,7 @@ impl Engine {
         let adding = queued.iter().filter(|command| command.spec.flags.has(Flags::DENYOOM));
         let added_bytes = adding.flat_map(|command| command.args).map(|arg| arg.len()).sum();
         txn.may_put_off = true;
-        // Room is made before the watches are looked at: a key that is evicted may be watched.
+        // Evict before checking the watches: an evicted key may be watched.
         let room = txn.reserve_record(added_bytes).and_then(|()| {
             let first = queued.iter().find(|command| command.spec.flags.has(Flags::DENYOOM));
             if let Some(command) = first {
@@ -511,7 +519,7 @@ impl Engine {
                 return txn.check_hard_limit(added_bytes);
             }
             if runs_scripts && txn.write_permit().is_some() {
-                // A script runs even without room, and then gets the error if it adds data.
+                // A script runs even if memory is full. It gets the error only if it adds data.
                 _ = self.make_room_for_script(&mut txn, None);
             }
             Ok(())
@@ -526,7 +534,7 @@ impl Engine {
             }
         };
         txn.may_put_off = false;
-        // Who serves the slot of a watched key elsewhere may have changed it.
+        // If a watched key's slot has migrated, the new owner may have changed the key.
         let has_gone = |watch: &Watch| self.slots.of(watch.slot) == SlotState::Elsewhere;
         if watches.iter().any(|watch| watch.has_changed(ctx.now) || has_gone(watch)) {
             reply.null_array();
@@ -568,7 +576,7 @@ impl Engine {
         self.end(&mut txn)
     }
 
-    /// Begins to watch a key for WATCH: every later change of the key is noticed.
+    /// Starts watching a key for WATCH. The returned [`Watch`] detects every later change of the key.
     pub fn watch(&self, db: Database, key: &[u8], now: UnixMs) -> Result<Watch, LaneBusy> {
         let key = Key::new(self.seed, db, key);
         let changed = Arc::new(AtomicBool::new(false));
@@ -576,12 +584,12 @@ impl Engine {
         Ok(Watch { changed, expires_at, slot: key.slot })
     }
 
-    /// Appends the record, unlocks the lanes, and only then wakes the streams to replicas.
+    /// Appends the record, unlocks the lanes, and only then wakes the replication streams.
     #[inline]
     fn end(&self, txn: &mut Txn<'_>) -> Executed {
         let (after, wrote) = txn.commit();
         if txn.has_touched() {
-            // The keys that waiters ask for may be in any slot of the lanes.
+            // Blocked requests may use keys in any slot of the held lanes.
             txn.slot = None;
             self.end_serving(txn);
         } else {
@@ -593,7 +601,7 @@ impl Engine {
         Executed::Replied { after, wrote }
     }
 
-    /// Serves the requests that waited for what was written, and then unlocks the lanes.
+    /// Serves the blocked requests that waited for the written keys, and then unlocks the lanes.
     #[cold]
     fn end_serving(&self, txn: &mut Txn<'_>) {
         let apart = self.serve_waiters(txn);
@@ -605,13 +613,13 @@ impl Engine {
         self.log.notify();
     }
 
-    /// A number for choosing at random; not for secrets.
+    /// A pseudo-random number. Not suitable for secrets.
     pub(crate) fn random(&self) -> u64 {
         self.seed.hash(&self.random.fetch_add(1, Ordering::Relaxed).to_le_bytes())
     }
 }
 
-/// `None` for a command that touches no data (ECHO).
+/// The access that a command needs. `None` for a command that touches no data, such as ECHO.
 fn access_of(spec: &CommandSpec) -> Option<Access> {
     if spec.flags.has(Flags::WRITE) || (spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY)) {
         Some(Access::Write)

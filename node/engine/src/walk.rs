@@ -1,30 +1,34 @@
-//! The slot stream: a walk over the data of a shard, and the log of what changes meanwhile. Every full sync works in this way, and so does a
-//! move of some slots to another shard. [`Scan`] runs this loop:
+//! The keyspace scan: reads a shard's data in chunks, interleaved with the log records of concurrent changes. Every
+//! full sync and every slot migration works this way. Data is *behind* the cursor once the scan has passed it. [`Scan`]
+//! runs this loop:
 //!
 //! ```text
 //! cursor = Cursor::start(), sent = log.end() at the start
 //! until cursor.is_end():
-//!     chunk = engine.walk(&cursor, sent, …)                      some entries, and `at`: the log's end when it began
+//!     chunk = engine.scan_chunk(&cursor, sent, …)                some entries, and `at`: the log's end when it began
 //!     send filter(log records sent+1 ..= chunk.at, &mut cursor)  what changed behind the cursor since
 //!     send chunk; cursor = chunk.next; sent = chunk.at
 //! then the plain log from `sent` on
 //! ```
-//! After each step the receiver holds exactly what the sender held behind the cursor at `sent`. That rests on three things. A chunk ends
-//! before a lane that was written after `at`, so all of it shows the state after the same record.
-//! The hash order does not change when tables grow. The filter
-//! passes a change if and only if the place that it changes is behind the cursor.
+//! After each step, the receiver holds exactly the data that was behind the cursor at the sender after the record
+//! `sent`. This relies on three things. A chunk ends before any lane that was written after `at`, so the whole chunk
+//! reflects the same record. The hash order does not change when tables grow. The filter passes a change if and only if
+//! the changed data is behind the cursor.
 //!
-//! A chunk has the format of a record's content. It holds strings as a whole, and hashes, sets and sorted sets element by element. A large
-//! collection travels in pieces, in the hash order of its elements; `element` says how far it has come. A stream travels in pieces, too:
-//! its entries by id, then each group with its consumers and pending entries; `stream` says how far it has come.
+//! A chunk has the format of a record's content. It contains whole strings, and hashes, sets and sorted sets element by
+//! element. A large collection is sent in pieces, in the hash order of its elements; `element` tracks the progress. A
+//! stream is also sent in pieces: its entries by ID, then each group with its consumers and pending entries; `stream`
+//! tracks the progress.
 //!
-//! A list also travels in pieces, from its head on. The only lasting order of its elements is their index, and indexes shift. The receiver
-//! holds the first `index` elements as they are at `sent`. So each record that inserts an element before that index, or removes one there,
-//! moves `index` by one ([`Cursor::pass`]). The filter does so while it sends the records. The walk has to know where to begin before the
-//! records are sent, so it does the same on its own. The two agree, since both read the same records.
+//! A list is also sent in pieces, starting at its head. Its elements are ordered only by index, and indexes shift. The
+//! receiver holds the first `index` elements as they are at `sent`. So each record that inserts or removes an element
+//! before that index moves `index` by one ([`Cursor::filter_change`]). The filter does this as it sends the records.
+//! The scan must know where to start before the records are sent, so it repeats the same adjustment. The two agree,
+//! because both read the same records.
 //!
-//! A walk over a range of slots ([`Engine::walk_slots`], [`Engine::filter_slots`]) leaves out all others. The receiver may go on with another
-//! sender, whose tables have another hash order. So a walk can go on only where a slot begins ([`Cursor::behind`]).
+//! A scan of a range of slots ([`Engine::scan_slots`], [`Engine::filter_slots`]) skips all other slots. The receiver
+//! may resume with another sender, whose tables have another hash order. So a scan can resume only at the start of a
+//! slot ([`Cursor::after_slots`]).
 
 mod cold;
 mod scan;
@@ -42,50 +46,53 @@ use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
 use crate::slots::overlap;
 use crate::time::UnixMs;
 
-/// How many bytes of records the walk reads at a time to see how they moved the cursor.
+/// How many bytes of records the scan reads at a time to adjust the cursor's list index.
 const MOVE_BYTES_MAX: usize = 256 << 10;
-/// How much of the next string is prefetched while one is copied. The processor finds the rest of a longer one by itself.
+/// How much of the next string is prefetched while the current one is copied. The hardware prefetcher handles the rest
+/// of a longer string.
 const STRING_PREFETCH_BYTES: usize = 2 << 10;
-/// A chunk's buffer is made at once up to this size, and grows only beyond it.
+/// A chunk's buffer is preallocated up to this size, and grows only beyond it.
 const RESERVED_BYTES_MAX: usize = 1 << 20;
 /// A chunk ends at each multiple of this many slots. Its receiver locks the lanes of all its slots together.
 const CHUNK_SLOTS: u16 = 64;
 
-/// How far a walk has come. Everything before the cursor, in the order of the cursor's fields, is behind it.
+/// The progress of a keyspace scan. Everything that sorts before the cursor, in the order of the cursor's fields, is
+/// *behind* it.
 ///
-/// `position` is a place in hash order, which does not change when tables grow. `element` is a place in the hash order of the elements of
-/// the collection there. Both mean something only to engines of the same hash seed.
-/// At most one of `element`, `index` and `stream` is set.
+/// `position` is a key hash: the hash order does not change when tables grow. `element` is the hash of an element of
+/// the collection at that key. Both are valid only for engines with the same hash seed. At most one of `element`,
+/// `index` and `stream` is set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Cursor {
     pub slot: Slot,
     pub position: u64,
     pub element: u64,
-    /// How many elements of a list are behind the cursor, after the last record that was filtered. A cursor that was sent to another member
-    /// does not have this number, and begins such a list anew.
+    /// How many elements of a list are behind the cursor, after the last record that was filtered. It is not
+    /// serialized, so a cursor from another member restarts such a list.
     #[serde(skip)]
     pub index: u64,
-    /// The next part of a stream that was sent in part. Like `index`, it is not sent to other members.
+    /// The next part of a partly sent stream. Like `index`, it is not sent to other members.
     #[serde(skip)]
     pub stream: Option<StreamPosition<'static>>,
 }
 
-/// One chunk of a walk.
+/// The metadata of one chunk of a keyspace scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Walked {
     /// Where the next chunk begins.
     pub next: Cursor,
-    /// The chunk shows its entries as they were after this record, whatever later records say.
+    /// The chunk contains its entries as they were after this record, regardless of later records.
     pub at: Position,
-    /// How many entries, or pieces of one entry, the chunk holds. 0 for a stretch of empty slots: such a chunk counts all the same.
+    /// How many entries, or pieces of one entry, the chunk contains. 0 for a run of empty slots; such a chunk still
+    /// advances the scan.
     pub entries: usize,
 }
 
 impl Cursor {
-    /// The beginning of the walk: nothing is behind this cursor.
+    /// The start of the scan: nothing is behind this cursor.
     #[must_use]
     pub fn start() -> Self {
-        // The CRC16 of no bytes is 0.
+        // The empty key is in slot 0, because its CRC16 is 0.
         Self::at_key(Slot::of_key(b""), 0)
     }
 
@@ -94,7 +101,7 @@ impl Cursor {
         Self { slot, position, element: 0, index: 0, stream: None }
     }
 
-    /// The end of the walk: everything is behind this cursor. It is all ones in the last slot.
+    /// The end of the scan: everything is behind this cursor. Its hashes are `u64::MAX`, in the last slot.
     #[must_use]
     pub fn end() -> Self {
         let slot = Slot::new(SLOT_COUNT - 1).unwrap_or(Self::start().slot);
@@ -106,14 +113,14 @@ impl Cursor {
         *self == Self::end()
     }
 
-    /// Where a walk over a range goes on of which so many slots have arrived whole.
+    /// The cursor at which a scan of `slots` resumes once the first `slots_done` of them have arrived completely.
     #[must_use]
     pub fn behind(whole: u16, slots: &SlotRange) -> Self {
         let next = usize::from(slots.first.number()) + usize::from(whole);
         if next > slots.last.number().into() { Self::end() } else { Self::at_slot(next) }
     }
 
-    /// How many slots of a range have arrived whole once a walk has come to this cursor.
+    /// How many slots of a range have arrived completely once a scan has reached this cursor.
     #[must_use]
     pub fn whole(&self, slots: &SlotRange) -> u16 {
         let behind = if self.is_end() { SLOT_COUNT } else { self.slot.number() };
@@ -126,8 +133,8 @@ impl Cursor {
         slot.map_or(Self::end(), |slot| Self::at_key(slot, 0))
     }
 
-    /// Returns the part of a change that is behind the cursor, which the log has to bring; the walk will bring the rest. If the change
-    /// inserts or removes elements of the list in which the cursor stands, it also moves the cursor.
+    /// Returns the part of a change that is behind the cursor, which must be sent as a record; later chunks contain the
+    /// rest. If the change inserts or removes elements of the list at the cursor, it also adjusts the cursor.
     fn pass<'a>(&mut self, seed: Seed, key: &Key<'_>, change: Change<'a>) -> Option<Change<'a>> {
         if self.is_end() {
             return Some(change);
@@ -139,12 +146,12 @@ impl Cursor {
         }
     }
 
-    /// As [`pass`](Self::pass), for a change of the collection in which the cursor stands.
+    /// Like [`filter_change`](Self::filter_change), for a change of the partly sent collection at the cursor.
     ///
-    /// Of this collection the receiver holds the elements before `element` or `stream`, or the first `index` elements
-    /// of a list, as far as there are any. It does not have the key's expiry yet, and nothing at all if the key is
-    /// absent. This stays true whatever the key becomes. The walk then goes on with the value that it finds. If no part
-    /// of that value is behind the cursor, the walk brings the whole value, in place of anything that the receiver has.
+    /// Of this collection, the receiver holds the elements before `element` or `stream`, or the first `index` elements
+    /// of a list, if there are any. It does not have the key's expiry yet, and has nothing at all if the key is absent.
+    /// This stays true however the key changes. The scan then continues with the value that it finds. If no part of
+    /// that value is behind the cursor, the scan sends the whole value, which replaces anything that the receiver has.
     fn pass_in_pieces<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
         let Self { element, ref mut index, ref stream, .. } = *self;
         let has_begun = element > 0 || *index > 0 || stream.is_some();
@@ -169,7 +176,8 @@ impl Cursor {
                 return (behind > 0).then_some(Change::ListRemove { index: at, count: behind });
             }
             Change::Del => has_begun,
-            // Its tag may be flushed before the walk comes to it. Then nothing would take the place of the pieces that the receiver holds.
+            // The new string's tag may be flushed before the scan reaches it. Then nothing would replace the pieces
+            // that the receiver holds, so delete them now.
             Change::PutExtended { .. } => return has_begun.then_some(Change::Del),
             Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
         };
@@ -177,10 +185,10 @@ impl Cursor {
     }
 }
 
-/// Why a walk cannot go on from a cursor.
+/// Why a keyspace scan cannot continue from a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalkError {
-    /// Not now: ask again in a moment. The records of the log can be sent meanwhile.
+    /// The next lane is locked: retry shortly. Log records can be sent meanwhile.
     #[error("a command runs in the lane that is next")]
     Busy,
     #[error(transparent)]
@@ -192,17 +200,19 @@ pub enum WalkError {
 }
 
 impl Engine {
-    /// Writes the entries from the cursor on, behind what `out` holds: about `bytes_max` bytes, and at least one entry if the slot has any.
+    /// Appends the entries from the cursor on to `out`: about `bytes_max` bytes, and at least one entry if the slot has
+    /// any.
     ///
-    /// Locks one lane at a time, without waiting for it. A stretch of empty slots gives an empty chunk. `sent` is
-    /// the last record that the cursor has passed: the last one that was filtered with it, or the one at which the chunk before was taken.
-    /// On an error nothing was written. Values in the disk tier are waited for once the lane is unlocked.
+    /// Locks one lane at a time, without waiting for it. A run of empty slots gives an empty chunk. `sent` is the last
+    /// record that the cursor reflects: the last one that was filtered with it, or the `at` of the previous chunk. On
+    /// an error nothing is written. Cold values are read from the disk tier after the lane is unlocked.
     pub fn walk(&self, cursor: &Cursor, sent: Seq, bytes_max: usize, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
         self.begin_chunk(None, cursor, sent, bytes_max)?.finish(out)
     }
 
-    /// As [`walk`](Self::walk), over a range of slots for another shard. It begins at [`Cursor::behind`], and comes to [`Cursor::end`] where the
-    /// range ends. The first chunk also brings the scripts and functions, since clients expect to find them at every shard.
+    /// Like [`scan_chunk`](Self::scan_chunk), for a range of slots that migrates to another shard. The scan starts at
+    /// [`Cursor::after_slots`], and reaches [`Cursor::end`] where the range ends. The first chunk also contains the
+    /// scripts and functions, because clients expect to find them at every shard.
     pub fn walk_slots(
         &self,
         slots: &SlotRange,
@@ -214,7 +224,8 @@ impl Engine {
         self.begin_chunk(Some(slots), cursor, sent, bytes_max)?.finish(out)
     }
 
-    /// The first half of [`walk`](Self::walk), or of [`walk_slots`](Self::walk_slots) with `only`: all but the wait for the disk tier.
+    /// The first half of [`scan_chunk`](Self::scan_chunk), or of [`scan_slots`](Self::scan_slots) with `only`:
+    /// everything except the wait for the disk tier.
     pub fn begin_chunk(
         &self,
         only: Option<&SlotRange>,
@@ -229,7 +240,7 @@ impl Engine {
             let walked = Walked { next: Cursor::end(), at: self.end_of_log(), entries: 0 };
             return Ok(BegunChunk::new(self, walked, RecordWriter::default(), Vec::new()));
         }
-        // Most of the records are read before the lane is locked: few come meanwhile.
+        // Read most of the records before locking the lane, so that few remain to be read under the lock.
         self.move_index(&mut cursor, &mut sent, self.end_of_log().seq)?;
         let lane = self.try_hold(number).ok_or(WalkError::Busy)?;
         let at = self.end_of_log();
@@ -237,8 +248,8 @@ impl Engine {
         let (writer, seed) = (RecordWriter::default(), self.seed);
         let usage_at = self.has(Feature::UsageHints).then(|| self.now());
         let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 };
-        // What belongs to no slot comes first. Whoever changes it does so before the record is appended: it is in this chunk, or in the
-        // records behind it.
+        // Scripts and libraries belong to no slot, and are sent first. They change before their record is appended, so
+        // each change is in this chunk or in a later record.
         if cursor == start {
             self.script_caches.describe(|effect| chunk.writer.push(effect));
             self.libraries.describe().for_each(|change| chunk.writer.push(&Effect::Libraries { change: &change }));
@@ -257,7 +268,7 @@ impl Engine {
     }
 
     /// Adds the slots after `done` up to `last`, while their lanes are free and unchanged since the record `at`.
-    /// Returns where it stopped.
+    /// Returns the cursor at which it stopped.
     fn extend_chunk(&self, chunk: &mut Chunk, done: Slot, last: Slot, at: Seq) -> Cursor {
         for number in done.number() + 1..=last.number() {
             let cursor = Cursor::at_slot(number.into());
@@ -276,7 +287,7 @@ impl Engine {
         Cursor::end()
     }
 
-    /// Moves the cursor as filtering the records after `sent` would, if the cursor stands in a list.
+    /// If the cursor is inside a list, adjusts its index as filtering the records after `sent` would.
     fn move_index(&self, cursor: &mut Cursor, sent: &mut Seq, through: Seq) -> Result<(), WalkError> {
         while cursor.index > 0
             && let Some(batch) = self.log().read_through(*sent, through, MOVE_BYTES_MAX)?
@@ -284,7 +295,7 @@ impl Engine {
             let mut rest = &batch.bytes[..];
             while let Some((content, behind)) = record::split_frame(rest) {
                 for effect in record::effects(content) {
-                    // Only these changes move the cursor. For all others no key has to be hashed.
+                    // Only these changes move the cursor, so no other key needs to be hashed.
                     if let Effect::Keyed { db, key, change } = effect?
                         && matches!(change, Change::ListInsert { .. } | Change::ListRemove { .. })
                     {
@@ -298,14 +309,14 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns the batch with only those changes that are behind the cursor; the walk will bring the others. Sequence numbers stay the
-    /// same: a record without any change left stays as an empty one. The cursor moves with the records, so each batch has to be filtered
-    /// once, in order.
+    /// Returns the batch with only the changes that are behind the cursor; later chunks contain the others. Sequence
+    /// numbers are unchanged: a record without remaining changes stays as an empty record. The records adjust the
+    /// cursor, so each batch must be filtered exactly once, in order.
     pub fn filter(&self, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
         self.filter_some(None, batch, cursor)
     }
 
-    /// As [`filter`](Self::filter), for the receiver of a range of slots: it gets no change of any other slot.
+    /// Like [`filter`](Self::filter), and also drops all changes outside `slots`.
     pub fn filter_slots(&self, slots: &SlotRange, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
         self.filter_some(Some(slots), batch, cursor)
     }
@@ -319,7 +330,7 @@ impl Engine {
             }
             self.filter_record(only, content, cursor, &mut writer)?;
             if behind.is_empty() && bytes.is_empty() {
-                // The record is alone, as long records are, so it needs no copy.
+                // The batch has only this record, as is the case for long records, so no copy is needed.
                 return Ok(Batch { filtered: true, bytes: writer.take(), ..*batch });
             }
             writer.finish(|framed| bytes.extend_from_slice(framed));
@@ -348,7 +359,8 @@ impl Engine {
                         .flatten();
                     passed.map(|change| Effect::Keyed { db, key, change })
                 }
-                // The others always pass. The receiver must not keep what they remove, whether or not it has any of it.
+                // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has
+                // any of it.
                 whole => match only {
                     Some(slots) => part_of(slots, whole),
                     None => Some(whole),
@@ -362,7 +374,8 @@ impl Engine {
     }
 }
 
-/// What an effect that concerns more than one key means to a shard that receives some of the slots.
+/// Restricts an effect that concerns more than one key to the slots that a shard imports. `None` if it does not apply
+/// there.
 fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
     match effect {
         Effect::Flush { db } => Some(Effect::FlushSlots { db, slots: *slots }),
@@ -375,13 +388,13 @@ fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
         Effect::FlushTag { db, tag, slots: flushed } => {
             overlap(&flushed, slots).map(|slots| Effect::FlushTag { db, tag, slots })
         }
-        // A script does no harm at a shard where clients did not load it.
+        // An extra script is harmless at a shard where clients did not load it.
         Effect::Script { .. } | Effect::Keyed { .. } => Some(effect),
         Effect::BucketScripts { change, .. } => (change != crate::CacheChange::Flush).then_some(effect),
-        // Which of these count is for the receiver to say.
+        // The receiver decides which library changes to apply.
         Effect::Libraries { .. } => Some(effect),
-        // Clients flush the scripts of each shard themselves, and may have loaded others there since. What other shards this one imports from
-        // is its own concern.
+        // Clients flush each shard's scripts themselves, and may have loaded new ones at the receiver since. This
+        // shard's own imports are irrelevant to the receiver.
         Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => None,
         Effect::Source { .. } => None,
     }
@@ -394,7 +407,7 @@ struct Chunk {
     seed: Seed,
     /// The time from which the entries' idle times count. `None` if the receiver cannot read usage hints.
     usage_at: Option<UnixMs>,
-    /// The entries whose values are still to be read, and how long these are.
+    /// The entries whose values must still be read from disk, and the total size of these values.
     cold: Vec<ColdEntry>,
     cold_bytes: usize,
 }
@@ -404,7 +417,7 @@ impl Chunk {
         self.entries > 0 && self.writer.content().len() + self.cold_bytes >= self.bytes_max
     }
 
-    /// Writes what a replica has to know of slots that are on their way from other shards, or have gone to them.
+    /// Writes the migration state that a replica needs: the imports, and the latest ring that the log refers to.
     fn describe_imports(&mut self, imports: &[Import], named_ring: RingEpoch) {
         if named_ring > RingEpoch(0) {
             self.writer.push(&Effect::KnownRing(named_ring));
@@ -412,12 +425,14 @@ impl Chunk {
         imports.iter().for_each(|import| self.writer.push(&Effect::Import(*import)));
     }
 
-    /// Writes the entries of one slot from the cursor on. Returns where it stopped, if the chunk is full before the end.
+    /// Writes the entries of one slot from the cursor on. Returns the cursor at which it stopped, if the chunk is full
+    /// before the slot ends.
     fn add_slot(&mut self, lane: &Lane, from: &Cursor) -> Option<Cursor> {
         let entries = lane.in_hash_order(from.slot, from.position);
         let mut entries = entries.filter(|(_, entry)| !lane.is_flushed(entry)).peekable();
         if self.entries == 0 && entries.peek().is_some() {
-            // A buffer that doubles would copy the chunk twice more. The last entry goes beyond `bytes_max`.
+            // Growing by doubling would copy the chunk twice more. The extra eighth is for the last entry, which
+            // exceeds `bytes_max`.
             let bytes = self.bytes_max.min(RESERVED_BYTES_MAX);
             self.writer.reserve(bytes + bytes / 8);
         }
@@ -443,7 +458,8 @@ impl Chunk {
         None
     }
 
-    /// Writes an entry from the cursor on, which may stand in the middle of it. Returns where to go on, if a part of the entry is left.
+    /// Writes an entry from the cursor on, which may point into the middle of it. Returns the cursor at which to
+    /// resume, if a part of the entry is left.
     fn entry(&mut self, entry: &Entry, from: &Cursor) -> Option<Cursor> {
         let (seed, &Cursor { element, index, .. }) = (self.seed, from);
         let at_key = || Cursor::at_key(from.slot, from.position);
@@ -454,7 +470,7 @@ impl Chunk {
                 self.push(entry, Change::put(value, entry.expires_at(), entry.extension()));
                 return None;
             }
-            // It travels whole, in place of any pieces that the receiver has of it.
+            // A cold value is sent whole, and replaces any pieces of it that the receiver has.
             ValueRef::Cold(cold) => {
                 self.cold_bytes += cold.locator().len as usize;
                 self.cold.push(ColdEntry::new(entry, cold.locator().clone()));
@@ -478,7 +494,8 @@ impl Chunk {
             ValueRef::Stream(stream) => {
                 let start = from.stream.clone().unwrap_or(StreamPosition::START);
                 if matches!(start, StreamPosition::Group(..)) {
-                    // The receiver lacks the key if a group ahead of the cursor created it, and that group may be gone.
+                    // The receiver lacks the key if a group ahead of the cursor created it, and that group may have
+                    // been deleted since.
                     self.push(entry, Change::Stream(stream.describe_counters()));
                 }
                 let parts = stream.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
@@ -502,8 +519,8 @@ impl Chunk {
         goes_on
     }
 
-    /// Writes elements until the chunk is full. Each comes with its place in the order of the collection. Returns the place to go on with,
-    /// if elements are left.
+    /// Writes elements until the chunk is full. Each comes with its position in the collection's order. Returns the
+    /// position at which to resume, if elements are left.
     fn elements<'a, P: PartialEq>(
         &mut self,
         entry: &Entry,
@@ -511,12 +528,12 @@ impl Chunk {
         elements: impl Iterator<Item = (P, Change<'a>)>,
     ) -> Option<P> {
         if is_first_piece {
-            // The receiver may hold this key from an attempt that broke off.
+            // The receiver may hold this key from an interrupted attempt.
             self.push(entry, Change::Del);
         }
         let mut last = None;
         for (place, change) in elements {
-            // Elements at the same place stay together, since the cursor cannot stand between them.
+            // Elements with the same position stay together, because the cursor cannot point between them.
             if last.is_some_and(|last| last != place) && self.is_full() {
                 return Some(place);
             }

@@ -1,16 +1,16 @@
-//! Requests that wait for data: BLPOP and its kin, XREAD, XREADGROUP, and GETEX with WAIT.
+//! Blocking requests: BLPOP and similar commands, XREAD, XREADGROUP, and GETEX with WAIT.
 //!
-//! Owns a waiting request ([`Waiter`]) and how it is served. The waiter stands in a queue in its key's lane. An execution that brings data
-//! serves the waiters before it unlocks the lane. So no other request comes in between, and the waiter that came first is served first.
-//! What a waiter takes is a record of its own, behind the record that brought the data. Data that a transaction brings is handed out after
+//! A blocked request is a [`Waiter`], queued in its key's lane. An execution that adds data serves the waiters before
+//! it unlocks the lane. So no other request can run in between, and waiters are served in arrival order. A waiter's
+//! changes get a separate record, after the record that added the data. Data that a transaction adds is served after
 //! the transaction's last command.
 //!
 //! ```text
-//! execute_or_wait ─ nothing there ─▶ queue of each key (in its lane)
-//! any write ─ its record ─ for each key it touched that has a queue: run the first waiter's command again, its record, wake it
+//! execute_or_wait ─ no data ─▶ queue of each key (in its lane)
+//! any write ─ its record ─ for each written key with a queue: rerun the first waiter, append its record, wake it
 //! ```
-//! If a waiter has keys in lanes that the write does not hold (cluster mode off), it is served right after the write, with its lanes locked
-//! anew.
+//! If a waiter has keys in lanes that the write does not hold (cluster mode off), it is served right after the write,
+//! in a new execution that locks its lanes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,23 +27,24 @@ use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
-/// The keys whose waiters are tried again without a write, and from when on.
+/// The keys whose waiters must be retried even without a write, each with the time of the retry.
 pub(super) type Retries = BTreeMap<(Database, Box<[u8]>), UnixMs>;
 
-/// No retry lies further ahead, so a key whose waiters have left is soon forgotten.
+/// The longest delay of a retry, so that a key whose waiters have left is soon removed from [`Retries`].
 const RETRY_DELAY_MS_MAX: u64 = 1_000;
 
-/// The outcome of a request that may wait.
+/// The outcome of a request that may block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     Done(Executed),
-    /// There is no data for the request yet. Its waiter is queued, and nothing was replied. Without a timeout it waits for ever.
+    /// There is no data for the request yet. Its waiter is queued, and no reply was written. Without a timeout it waits
+    /// forever.
     Waiting {
         timeout: Option<Duration>,
     },
 }
 
-/// A request that waits until data comes for it.
+/// A request that is blocked until data arrives.
 pub struct Waiter {
     spec: &'static CommandSpec,
     args: Vec<Vec<u8>>,
@@ -52,9 +53,9 @@ pub struct Waiter {
     state: Mutex<State>,
     /// Called once the waiter is served, while lanes are held: it must neither block nor call the engine.
     wake: Box<dyn Fn() + Send + Sync>,
-    /// Asked with the arguments before the waiter is served, under the same conditions as `wake`.
+    /// Called with the arguments before the waiter is served, under the same conditions as `wake`.
     is_permitted: Box<Permission>,
-    /// It was not permitted when its data came, and is never served.
+    /// The request was no longer permitted when its data arrived, so it is never served.
     is_refused: AtomicBool,
 }
 
@@ -69,7 +70,7 @@ enum State {
     Over,
 }
 
-/// What a waiter was served with. As with any reply, hold it back until `after` is replicated.
+/// The reply to a served waiter. Like any reply, it must not be sent until the record `after` is replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served {
     pub reply: Vec<u8>,
@@ -77,14 +78,16 @@ pub struct Served {
     pub wrote: bool,
 }
 
-/// How a command that found no data would wait for it. If the command must not wait, its reply counts.
+/// What a command that found no data would block on. Where blocking is not allowed, the reply that the command has
+/// already written is sent instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Wait {
     pub(crate) kind: Kind,
-    /// Which arguments are the keys whose data the command waits for.
+    /// The positions of the arguments that are the keys to wait for.
     pub(crate) keys: std::ops::Range<usize>,
     pub(crate) timeout: Option<Duration>,
-    /// The request that is executed once there is data, if it differs from the original one: `$` means the end of a stream as it is now.
+    /// The arguments to execute once there is data, if they differ from the original ones: `$` is replaced by the
+    /// stream's current last ID.
     pub(crate) instead: Option<Vec<Vec<u8>>>,
 }
 
@@ -99,7 +102,7 @@ impl Waiter {
         Self::with_permission(spec, args, db, protocol, wake, |_| true)
     }
 
-    /// A waiter whose client may lose the right to the request during the wait.
+    /// Creates a waiter whose client may lose its permission for the request during the wait.
     pub fn with_permission(
         spec: &'static CommandSpec,
         args: &[&[u8]],
@@ -113,17 +116,17 @@ impl Waiter {
         Arc::new(Self { spec, args, db, protocol, state, wake, is_permitted, is_refused })
     }
 
-    /// Whether data came for the request when it was no longer permitted. The waiter was woken then.
+    /// Whether the request was no longer permitted when its data arrived. The waiter is woken in that case, too.
     pub fn is_refused(&self) -> bool {
         self.is_refused.load(Ordering::Acquire)
     }
 
-    /// The request that is executed once there is data: as it was sent, or with the meaning that `$` had then.
+    /// The arguments that are executed once there is data: as the client sent them, but with `$` resolved.
     pub fn args(&self) -> Vec<&[u8]> {
         self.args.iter().map(Vec::as_slice).collect()
     }
 
-    /// What the waiter was served with. Only the first call returns it.
+    /// Takes the reply, if the waiter was served. Later calls return `None`.
     pub fn take(&self) -> Option<Served> {
         let mut state = self.state();
         if !matches!(*state, State::Served(_)) {
@@ -139,12 +142,13 @@ impl Waiter {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the request reads from a consumer group, which may be deleted before data comes.
+    /// Whether the request reads from a consumer group, which may be deleted before data arrives.
     pub(crate) fn reads_group(&self) -> bool {
         self.spec.name == "xreadgroup"
     }
 
-    /// Whether the request waits for another caller's refill, which it takes over if that fails.
+    /// Whether the request waits for another client to refill the key. If that refill fails, this request takes it
+    /// over.
     pub(crate) fn awaits_refill(&self) -> bool {
         self.spec.flags.has(Flags::WAIT_OPTION)
     }
@@ -173,8 +177,9 @@ impl fmt::Debug for Waiter {
 }
 
 impl Engine {
-    /// As [`execute`](Self::execute). But if there is no data for the request yet, the waiter that `make` returns for the given arguments
-    /// is queued. End the wait with [`withdraw`](Self::withdraw), whatever its outcome.
+    /// Like [`execute`](Self::execute), but if there is no data for the request yet, calls `new_waiter` with the
+    /// arguments to retry and queues the result. End the wait with [`cancel_wait`](Self::cancel_wait), whatever its
+    /// outcome.
     pub fn execute_or_wait(
         &self,
         spec: &CommandSpec,
@@ -204,12 +209,13 @@ impl Engine {
                 lane.waiting.push(&key, &waiter);
             }
         }
-        // The execution may have deleted expired keys or evicted others. That is recorded all the same.
+        // The execution may have deleted expired keys or evicted others, which still needs a record.
         let _nothing_replied = self.end(&mut txn);
         Attempt::Waiting { timeout: wait.timeout }
     }
 
-    /// Ends a wait: the waiter is not served afterwards. Returns what it was served with, if that came first and was not taken yet.
+    /// Ends a wait, so that the waiter is never served afterwards. Returns its reply if it was already served and the
+    /// reply has not been taken.
     pub fn withdraw(&self, waiter: &Waiter) -> Option<Served> {
         let before = std::mem::replace(&mut *waiter.state(), State::Over);
         let served = match before {
@@ -217,8 +223,8 @@ impl Engine {
             State::New | State::Waiting(_) | State::Over => None,
         };
         for key in &waiter.args {
-            // An argument that is not a key has no queue with this waiter in it. If a long script holds a lane, a later execution removes
-            // the waiter there.
+            // Removing is harmless for an argument that is not a key. If a suspended script holds the lane, a later
+            // execution removes the waiter from it.
             if let Ok(mut lane) = self.hold_unless_busy(lane_of(waiter.db.slot_of(key))) {
                 lane.waiting.remove(waiter.db, key, waiter);
             }
@@ -231,12 +237,12 @@ impl Engine {
         self.sum_over_lanes(|lane, _| lane.waiting.len())
     }
 
-    /// Serves the requests that wait for keys that were touched, while the lanes are held. Returns the keys whose first waiter needs other
-    /// lanes, too.
+    /// Serves the requests that are blocked on the written keys, while the lanes are held. Returns the keys whose first
+    /// waiter also needs other lanes.
     pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<(Database, Box<[u8]>)> {
         let mut apart = Vec::new();
         if !txn.request_access(Access::Write) {
-            // The lease or the slot was lost meanwhile, and may come back without another write.
+            // The lease or the slot was lost meanwhile. It may return without another write, so schedule a retry.
             while let Some(key) = txn.take_touched() {
                 self.leave_for_later(key);
             }
@@ -274,8 +280,8 @@ impl Engine {
         apart
     }
 
-    /// Serves the requests that could not be served when their data came: a long script held their lanes, or that was not permitted. To be
-    /// called now and then.
+    /// Retries the requests that could not be served when their data arrived, because a suspended script held their
+    /// lanes or the permit was refused. Call it periodically.
     pub fn serve_left_waiters(&self, now: UnixMs, permit: Permit<'_>) {
         let mut keys = Vec::new();
         self.retries().retain(|key, at| {
@@ -295,7 +301,7 @@ impl Engine {
         self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves the requests that wait for these keys and need more lanes than the execution held that brought the data.
+    /// Serves the requests that are blocked on `keys`, each in a new execution that locks all the lanes that it needs.
     pub(super) fn serve_apart(&self, keys: Vec<(Database, Box<[u8]>)>, ctx: &Ctx<'_>) {
         let mut keys = std::collections::VecDeque::from(keys);
         while let Some((db, bytes)) = keys.pop_front() {
@@ -343,13 +349,13 @@ impl Engine {
         }
     }
 
-    /// Whether a waiter still waits, and for data of the kind that is there. A reader of a consumer group is served in any case: if the
-    /// group was deleted, the reader is told so.
+    /// Whether a waiter is still blocked, and the key holds the type that it waits for. A consumer group's reader is
+    /// served in any case, so that it gets an error if the group was deleted.
     fn may_serve(&self, txn: &mut Txn<'_>, key: &Key<'_>, waiter: &Waiter) -> bool {
         let there = txn.peek(key).map(|entry| entry.value().kind());
         match waiter.waits_for() {
             None => false,
-            // A key of a slot that has left is absent here, whatever its shard has.
+            // A key of a migrated slot looks absent here, even if its new shard has it.
             Some(_) if waiter.awaits_refill() => {
                 self.slots.of(key.slot) == SlotState::Served && (there.is_some() || !txn.is_refill_held(key))
             }
@@ -358,9 +364,9 @@ impl Engine {
         }
     }
 
-    /// Runs a waiter's command again on the waiter's behalf. Returns whether that ended its wait.
+    /// Reruns a waiter's command. Returns whether that ended its wait.
     fn serve(&self, txn: &mut Txn<'_>, waiter: &Arc<Waiter>) -> bool {
-        // The state stays locked while the command runs, so that the wait does not end in the middle of it.
+        // The state stays locked while the command runs, so that the wait cannot be cancelled half-way.
         let mut state = waiter.state();
         if !matches!(*state, State::Waiting(_)) {
             return false;
@@ -386,15 +392,15 @@ impl Engine {
         let keys: Vec<Key<'_>> = args.iter().skip(1).map(|arg| txn.key(arg)).collect();
         txn.db = present_db;
         if waits_on {
-            // The attempt itself may be a change (XREADGROUP notes that it saw the consumer), but it brings no data. If it counted, the
-            // command would be tried for ever.
+            // The retry itself may change the key (XREADGROUP updates the consumer's last-seen time), but adds no data.
+            // If that change made the key ready again, the command would be retried forever.
             txn.forget_touched_after(&touched);
             txn.commit();
             return false;
         }
         let (after, wrote) = txn.commit();
         if waiter.reads_group() {
-            // A request that reads from a group brings no data for others.
+            // Reading from a group adds no data for other waiters.
             txn.forget_touched_after(&touched);
         }
         for key in keys {
@@ -410,7 +416,7 @@ impl Engine {
 }
 
 impl Txn<'_> {
-    /// Has [`Engine::serve_left_waiters`] run the key's waiters again, at this time or earlier.
+    /// Makes [`Engine::retry_waiters`] rerun the key's waiters, at `at` or earlier.
     pub(crate) fn retry_waiters_at(&self, key: &Key<'_>, at: UnixMs) {
         let latest = UnixMs(self.now.0.saturating_add(RETRY_DELAY_MS_MAX));
         let mut retries = self.engine.retries();
@@ -419,7 +425,7 @@ impl Txn<'_> {
     }
 }
 
-/// The place of the next waiter, from one on, that is served although its key is absent.
+/// The queue index, from `index` on, of the next waiter that can be served although its key is absent.
 fn next_without_data(txn: &mut Txn<'_>, key: &Key<'_>, place: usize) -> Option<usize> {
     let is_held = txn.is_refill_held(key);
     txn.lane(key).waiting.next_without_data(key, place, is_held)

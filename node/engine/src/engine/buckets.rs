@@ -1,7 +1,7 @@
-//! What a bucket may store: how much, and for how long.
+//! Enforces the memory share and the TTL limits of each bucket (tenant).
 //!
-//! In: the limits of each bucket in this shard, which follow from the ring. A bucket beyond its memory loses keys of its own, and no other
-//! eviction takes any of them.
+//! The limits of each bucket in this shard are derived from the ring. A bucket above its share evicts its own keys, and
+//! no other eviction removes any of them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,16 +18,17 @@ use crate::memcached::{Counter, Counters};
 use crate::record::Change;
 use crate::time::UnixMs;
 
-/// How many keys one write evicts at most. The rest is the housekeeper's.
+/// The most keys that one write evicts. Background eviction removes the rest.
 const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
-/// A key with the default time to live ends up to this part of it early, so that keys which were written together do not end together.
+/// The default TTL is shortened at random by up to 1/this, so that keys that were written together do not expire
+/// together.
 const EARLY_DIVISOR: u64 = 10;
-/// Buckets leave this part of a member's memory free, since they evict only once they are beyond their shares.
+/// The shares leave 1/this of a member's memory free, because a bucket evicts only once it exceeds its share.
 const HEADROOM_DIVISOR: u64 = 10;
-/// One request may copy so many times the bucket's share: a sort holds elements, weights and values at once.
+/// One request may copy this multiple of the bucket's share: SORT holds elements, weights and values at once.
 const COPIES_FACTOR: usize = 4;
 
-/// What holds for a bucket in one shard.
+/// A bucket's limits in one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketLimits {
     pub bytes_max: u64,
@@ -35,19 +36,20 @@ pub struct BucketLimits {
     pub ttl_default_ms: Option<u64>,
     pub ttl_max_ms: Option<u64>,
     pub placement: BucketPlacement,
-    /// All its keys are on another shard, so this one reserves no memory for it.
+    /// All keys of the bucket are on another shard, so this shard reserves no memory for it.
     pub is_elsewhere: bool,
-    /// Above `bytes_max` it rejects writes, and evicts nothing.
+    /// Above `bytes_max`, the bucket rejects writes instead of evicting.
     pub rejects_when_full: bool,
 }
 
-/// The limits by bucket number. Each is 0 where there is none, and `bytes_max` where there is no bucket.
+/// The state of each bucket, by bucket number. A limit of 0 means none, and a `bytes_max` of 0 means that the bucket
+/// does not exist.
 #[derive(Debug)]
 pub(super) struct BucketStates {
     limits: [Limits; 256],
     /// The sum of all `bytes_max`.
     promised_bytes: AtomicU64,
-    /// The counters and the next victims of the databases outside buckets.
+    /// The memcached counters and the eviction queue of the databases outside buckets.
     memcached: Counters,
     victims: VictimQueue,
 }
@@ -60,9 +62,10 @@ struct Limits {
     is_on_one_shard: AtomicBool,
     rejects_when_full: AtomicBool,
     victims: VictimQueue,
-    /// The share before it shrank, for as long as the tally may count leftovers; else 0. Live keys must not be evicted for those.
+    /// The share before it was reduced, while the bucket's usage may still include stale data of migrated slots;
+    /// otherwise 0. Stale data must not cause live keys to be evicted.
     former_bytes_max: AtomicU64,
-    /// Counts the CAS values that were made.
+    /// Counts the CAS values generated for this bucket.
     cas_count: AtomicU64,
     memcached: Counters,
 }
@@ -83,7 +86,7 @@ impl BucketStates {
         self.limits.get(usize::from(db.account()))
     }
 
-    /// Database 0 of every bucket number.
+    /// Database 0 of every possible bucket, whether or not the bucket exists.
     pub(super) fn all(&self) -> impl Iterator<Item = Database> {
         BUCKET_DATABASES.map(Database::from_byte).map(|db| match self.of(db) {
             Some(limits) if limits.is_on_one_shard.load(Ordering::Relaxed) => {
@@ -97,7 +100,7 @@ impl BucketStates {
         read_limit(&self.of(db)?.bytes_max)
     }
 
-    /// The default and the maximum.
+    /// The default and the maximum TTL.
     fn ttls_ms(&self, db: Database) -> (Option<u64>, Option<u64>) {
         self.of(db).map_or((None, None), |limits| (read_limit(&limits.ttl_default_ms), read_limit(&limits.ttl_max_ms)))
     }
@@ -120,7 +123,7 @@ impl BucketStates {
 }
 
 impl Engine {
-    /// From now on these are the buckets, by their numbers. Others take no more data.
+    /// Replaces the set of buckets, which are given by number. Writes to any other bucket are refused from now on.
     pub fn set_buckets(&self, buckets: &BTreeMap<u8, BucketLimits>) {
         let here = buckets.values().filter(|given| !given.is_elsewhere);
         let promised_bytes = here.map(|given| given.bytes_max).fold(0, u64::saturating_add);
@@ -142,7 +145,7 @@ impl Engine {
             if (1..before).contains(&bytes_max) {
                 limits.former_bytes_max.fetch_max(before, Ordering::Relaxed);
             }
-            // A thread that sees the smaller share sees the former one, too.
+            // `Release`: a thread that sees the smaller share also sees `former_bytes_max`.
             limits.bytes_max.store(bytes_max, Ordering::Release);
         }
     }
@@ -156,18 +159,19 @@ impl Engine {
         self.buckets.memcached(db).increment(counter, key_hash);
     }
 
-    /// What this member holds in all databases of a bucket, also in slots that are on their way. Waits for no lane.
+    /// This member's keys and bytes in all databases of a bucket, including migrating slots. Waits for no lane.
     pub fn bucket_use(&self, bucket: u8) -> BucketUse {
         let db = Database::from_byte(bucket);
         BucketUse { keys: self.common.tallies.keys(db), bytes: self.common.tallies.bytes(db) }
     }
 
-    /// The same for all buckets that have keys.
+    /// The usage of every bucket that has keys.
     pub fn bucket_uses(&self) -> BTreeMap<u8, BucketUse> {
         BUCKET_DATABASES.map(|db| (db, self.bucket_use(db))).filter(|(_, used)| used.keys > 0).collect()
     }
 
-    /// Evicts at most about `budget` keys of each bucket that is beyond its memory, as records; primaries only. Returns how many went.
+    /// Evicts up to about `budget` keys from each bucket that exceeds its share, and logs the deletions. Primaries
+    /// only. Returns how many keys were evicted.
     pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.end_former_shares();
         self.evict_in_background(now, permit, |txn| {
@@ -175,12 +179,13 @@ impl Engine {
         })
     }
 
-    /// Removes what the shard's slots hold of a bucket that was deleted; primaries only. `permit` is asked while all lanes are held.
+    /// Removes a deleted bucket's keys from the shard's slots. Primaries only. `permit` is called while all lanes are
+    /// held.
     pub fn empty_bucket(&self, bucket: u8, now: UnixMs, permit: Permit<'_>) {
         if !permit(Access::Write) {
             return;
         }
-        // The ring no longer says which placement it had.
+        // The ring no longer records the bucket's placement, so try both.
         let firsts = [BucketPlacement::Spread, BucketPlacement::OneShard].map(|it| Database::of_bucket(bucket, it));
         let Some(db) = firsts.into_iter().flat_map(Database::siblings).find(|db| self.dbsize(*db) > 0) else { return };
         if let Ok(mut txn) =
@@ -193,7 +198,8 @@ impl Engine {
         }
     }
 
-    /// A bucket's share of memory here; 0 where there is no such bucket. All shares shrink alike where the member has too little for them.
+    /// A bucket's share of this member's memory; 0 if there is no such bucket. If the member is too small for all
+    /// shares, they shrink in proportion.
     pub fn bucket_bytes_max(&self, db: Database) -> usize {
         self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, bytes_max))
     }
@@ -208,13 +214,14 @@ impl Engine {
         if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().in_buckets() }
     }
 
-    /// How many bytes a bucket keeps without an eviction: its share, or the former one while that holds.
+    /// How many bytes a bucket may hold before it evicts: its share, or its former larger share while that still
+    /// applies.
     pub(super) fn kept_bytes_max(&self, db: Database) -> u64 {
         let kept = |bytes_max: u64| bytes_max.max(self.buckets.former_bytes_max(db));
         self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, kept(bytes_max)) as u64)
     }
 
-    /// Puts shares in force that have shrunk, once the tallies count nothing but the shard's own slots.
+    /// Starts to enforce reduced shares, once the usage counters cover only the shard's own slots.
     fn end_former_shares(&self) {
         let former = self.buckets.all().map(|db| (db, self.buckets.former_bytes_max(db)));
         let former: Vec<(Database, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
@@ -222,7 +229,7 @@ impl Engine {
             let own = self.slots.own_in(number);
             own.is_all() || self.hold_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
         };
-        // Slots are parked before they leave, and the ring may bring the share before it brings their states.
+        // Slots are parked before they migrate away, and a new ring may update the share before the slots' states.
         if former.is_empty() || self.slots.has_parked() || !(0..LANE_COUNT).all(has_only_own) {
             return;
         }
@@ -245,14 +252,15 @@ impl Engine {
         let (limit, configured) = (self.maxmemory_bytes(), self.configured_bytes.load(Ordering::Relaxed));
         let mut share = share_of(limit);
         if limit != configured {
-            // The container is short of memory. Buckets give up what it lacks, and not also the room that other buckets do not use.
+            // The container is short of memory. Buckets give up only the missing amount, and may keep using memory that
+            // other buckets leave unused.
             let by_use = scaled(self.common.tallies.bytes(db), room_in(limit), self.used_bytes());
             share = share.max(by_use.min(share_of(configured)));
         }
         usize::try_from(share).unwrap_or(usize::MAX).max(1)
     }
 
-    /// Evicts keys of a bucket before a request that writes, or refuses that.
+    /// Evicts keys of a bucket before a write, or refuses the write.
     #[inline(never)]
     pub(super) fn make_room_in_bucket(
         &self,
@@ -276,7 +284,7 @@ impl Engine {
         self.check_tolerated(db)
     }
 
-    /// Refuses a write in the middle of a transaction, where nothing can be evicted.
+    /// Refuses a write that does not fit into its bucket, in the middle of a transaction, where nothing can be evicted.
     pub(super) fn check_room_in_transaction(&self, db: Database, args: &[&[u8]]) -> Result<(), CommandError> {
         self.check_fits(db, stored_bytes(args))?;
         self.check_tolerated(db)
@@ -290,7 +298,8 @@ impl Engine {
         }
     }
 
-    /// Other threads write at the same time, and each write may be as large as the share. So writes go on up to twice the share.
+    /// Allows writes up to twice the share: other threads write at the same time, and each write may be as large as the
+    /// share.
     fn check_tolerated(&self, db: Database) -> Result<(), CommandError> {
         let tolerated = self.kept_bytes_max(db).saturating_mul(2);
         if self.common.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
@@ -301,7 +310,7 @@ impl Engine {
         bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
     }
 
-    /// Evicts at most `budget` keys of a bucket while it is beyond its share. Returns how many went.
+    /// Evicts at most `budget` keys of a bucket while it exceeds its share. Returns how many were evicted.
     fn evict_from_bucket(&self, txn: &mut Txn<'_>, db: Database, spared: Option<&Key<'_>>, budget: usize) -> usize {
         let evicts = |_: &usize| {
             let (bytes, bytes_max) = (self.common.tallies.bytes(db), self.kept_bytes_max(db));
@@ -318,13 +327,14 @@ fn read_limit(limit: &AtomicU64) -> Option<u64> {
     Some(limit.load(Ordering::Acquire)).filter(|limit| *limit > 0)
 }
 
-/// What a request is reckoned to store. Short elements take more than their bytes.
+/// An estimate of how many bytes a request stores, including the overhead of each element.
 pub(super) fn stored_bytes(args: &[&[u8]]) -> usize {
     args.iter().map(|arg| arg.len() + ELEMENT_BYTES).sum()
 }
 
 impl Txn<'_> {
-    /// Refuses a result that is larger than the bucket's share, however short its request was. Other databases have no share.
+    /// Refuses a result that is larger than the bucket's share, however short its request was. Other databases have no
+    /// share.
     pub(crate) fn check_result(&self, elements: usize, bytes: usize) -> Result<(), CommandError> {
         if !is_bucket(self.db) {
             return Ok(());
@@ -334,7 +344,7 @@ impl Txn<'_> {
         self.check_hard_limit(bytes)
     }
 
-    /// How many bytes one request of a bucket may copy, for itself or into its record. `None` in other databases.
+    /// How many bytes one request in a bucket may copy, as temporary data or into its record. `None` outside buckets.
     pub(crate) fn copied_bytes_max(&self) -> Option<usize> {
         let share = is_bucket(self.db).then(|| self.engine.bucket_bytes_max(self.db))?;
         Some(share.saturating_mul(COPIES_FACTOR).max(LONG_RECORD_BYTES))
@@ -345,7 +355,7 @@ impl Txn<'_> {
         if is_beyond { Err(CommandError::LargerThanBucket) } else { Ok(()) }
     }
 
-    /// Changes a key of a bucket, with the expiry that the bucket allows.
+    /// Changes a key of a bucket, and applies the bucket's default and maximum TTL.
     #[inline(never)]
     pub(super) fn apply_in_bucket(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let (ttl_default_ms, ttl_max_ms) = self.engine.buckets.ttls_ms(key.db);

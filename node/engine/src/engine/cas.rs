@@ -1,7 +1,7 @@
-//! CAS values for clients of memcached, and what else these need of refill tokens.
+//! CAS values for memcached clients, and the operations on refill tokens that only these clients need.
 //!
-//! Every value is below 2^63, since some clients read it as a signed number. Those of writes grow with the time, and those that stand for tokens are
-//! smaller than all of them.
+//! Every CAS value is below 2^63, because some clients read it as a signed number. The CAS values of writes grow with
+//! time. Those derived from refill tokens are smaller than all of them.
 
 use std::sync::atomic::Ordering;
 
@@ -10,24 +10,26 @@ use crate::keyspace::{Key, is_bucket};
 use crate::record::Change;
 use crate::time::UnixMs;
 
-/// So many bits tell apart the writes of one millisecond.
+/// The low bits of a CAS value, which distinguish the writes of one millisecond.
 const SEQUENCE_BITS: u32 = 20;
-/// A time since 2004 makes a larger value than this many bits hold.
+/// The width of a CAS value derived from tokens. The CAS value of any write since 2004 is wider.
 const TOKEN_BITS: u32 = 60;
 
-/// What a client was shown with a value that stands for tokens. Tokens outlast an item that expires, is evicted or loses a tag, and its CAS value must not.
+/// The kind of item for which a client got a token-derived CAS value. It is a part of that value: tokens survive an
+/// item that expires, is evicted or has a tag flushed, but the item's CAS value must not.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shown {
     StoredItem = 1,
-    /// The one that `mg` with `N` shows for an absent key.
+    /// The placeholder item that `mg` with `N` returns for an absent key.
     EmptyItem = 2,
 }
 
 impl Txn<'_> {
-    /// A value that no earlier write of the key has had: each one advanced the lane's sequence, or the count of its bucket.
+    /// A CAS value that no earlier write of the key has had: each write advanced the lane's sequence, or its bucket's
+    /// counter.
     pub(crate) fn new_cas(&self, key: &Key<'_>) -> u64 {
-        // The sequence would show a bucket how much its neighbours write. Each tenure begins the count elsewhere, since the clock of the
-        // next primary may repeat a millisecond.
+        // The sequence would reveal to a bucket how much other buckets write. Each tenure (a process's time as primary)
+        // starts the counter at another offset, because the next primary's clock may repeat a millisecond.
         let count = if is_bucket(key.db) {
             self.engine
                 .buckets
@@ -39,12 +41,13 @@ impl Txn<'_> {
         self.now.0 << SEQUENCE_BITS | count & ((1 << SEQUENCE_BITS) - 1)
     }
 
-    /// A value for an item that has expired before it was stored. That advanced no sequence, so the next write may get what `new_cas` gave.
+    /// A CAS value for an item that had already expired when it was stored. Such a write advances no sequence, so
+    /// `new_cas` could return the same value for the next write.
     pub(crate) fn unused_cas(&self) -> u64 {
         1 << 62 | self.engine.random() >> 2
     }
 
-    /// A value that lasts for as long as the key's present tokens do. `None` if it has none.
+    /// A CAS value that is valid for as long as the key's current refill tokens are. `None` if the key has none.
     pub(crate) fn cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> Option<u64> {
         if let (Shown::EmptyItem, Some(cas @ 1..)) = (shown, self.tokens(key).chosen_cas(key).copied()) {
             return Some(cas);
@@ -53,18 +56,18 @@ impl Txn<'_> {
         Some(self.engine.token(key, first).seal >> (u64::BITS - TOKEN_BITS) & !3 | shown as u64)
     }
 
-    /// The same for any key. A token that is made for this holds up nobody's refill.
+    /// Like [`Txn::token_cas`], but issues a token if the key has none. That token does not delay any client's refill.
     pub(crate) fn give_cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> u64 {
         let (engine, now) = (self.engine, self.now);
         if self.tokens(key).first(key).is_none() {
-            // The time is a little past, since other threads may have read theirs before this one did.
+            // The hold ends slightly in the past, because other threads may have read the clock earlier than this one.
             self.tokens(key).give(key, UnixMs(now.0.saturating_sub(1_000)), engine.token_keys_max());
             engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
         self.cas_of_tokens(key, shown).unwrap_or(0)
     }
 
-    /// Gives the empty item that stands for the key's present tokens a value of the client's choice.
+    /// Sets a client-chosen CAS value for the placeholder item of the key's current tokens.
     pub(crate) fn choose_cas_of_tokens(&mut self, key: &Key<'_>, cas: u64) {
         if let Some(chosen) = self.tokens(key).chosen_cas(key) {
             *chosen = cas;
@@ -75,12 +78,12 @@ impl Txn<'_> {
         self.tokens(key).held_until(key)
     }
 
-    /// As [`Txn::apply`], for a change that does not make what a refill is about to store any older.
+    /// Like [`Txn::apply`], but keeps the key's tokens. For changes that do not make a pending refill's value stale.
     pub(crate) fn apply_keeping_tokens(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let given = self.tokens(key).set_aside(key);
         self.apply(key, change);
         if let Some(given) = given {
-            // A tenure that has begun meanwhile voids them at the next look.
+            // If a new tenure has begun meanwhile, the next access voids these tokens.
             self.lane_mut(key).tokens.put_back(key, given);
         }
     }

@@ -4,7 +4,7 @@
 //! same items at that position. Items name keys and elements, so the members' hash orders do not matter. Counts reveal
 //! the keys and elements that only the replica has.
 //!
-//! Neither side waits for a lane, reads the disk tier, looks at the time, or counts a use of a key.
+//! Neither side waits for a lane, reads the disk tier, checks the time, or counts a use of a key.
 
 mod item;
 mod parts;
@@ -17,21 +17,22 @@ use crate::keyspace::{Entry, Key, LANE_COUNT, Lane, PREFETCH_STEPS, lane_of, slo
 use crate::record::{Change, take_u64};
 use crate::time::UnixMs;
 
-/// What an item costs of a probe's budget, besides its data.
+/// The fixed cost of an item in a probe's budget, in addition to its data.
 const ITEM_BYTES: usize = 32;
-/// How many entries one step may visit to count the keys of slots that may hold flushed ones.
+/// How many entries one step may visit to count keys in slots that may contain keys with flushed tags.
 const COUNTED_ENTRIES_MAX: usize = 8_192;
 /// The largest budget of a probe.
 const PROBE_BYTES_MAX: usize = 1 << 20;
-/// No primary digests a value of nearly this size at once, so the replica's value differs without being read.
+/// The primary never digests a value of nearly this size as one item. So if the replica's value is larger, it differs,
+/// and need not be read.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
 
-/// How far a pass over the data has come. It has a meaning only for the engine that returned it.
+/// The progress of a pass over the data. It is valid only for the engine that returned it.
 #[derive(Clone, Debug, Default)]
 pub struct CheckCursor {
     first_lane: usize,
     lanes_done: usize,
-    /// The slot's place in its lane.
+    /// The slot's index in its lane.
     place: usize,
     /// The hash of the next key.
     hash: u64,
@@ -55,7 +56,7 @@ impl CheckCursor {
 /// One step of a pass.
 #[derive(Debug)]
 pub struct Probe {
-    /// The digests show the data after this record.
+    /// The digests reflect the data after this record.
     pub at: Seq,
     /// The input of [`Engine::compare`].
     pub items: Vec<u8>,
@@ -73,7 +74,7 @@ pub enum Comparison {
     Undecided,
 }
 
-/// An item of a probe, as the replica has located it.
+/// A decoded item of a probe, with its slot and key at the replica.
 struct Expected<'a> {
     item: Item<'a>,
     slot: Slot,
@@ -107,7 +108,7 @@ impl Engine {
         (self.end_of_log().seq == at).then(|| self.compare_items(items)).flatten().unwrap_or(Comparison::Undecided)
     }
 
-    /// For tests: replaces a value by a string without a record, so that this copy differs. Returns whether it did.
+    /// For tests: replaces a value by a string without logging it, so that this copy differs. Returns whether it did.
     pub fn alter_copy(&self, db: Database, key: &[u8], now: UnixMs) -> bool {
         let key = Key::new(self.seed, db, key);
         let Ok(mut lane) = self.hold_unless_busy(lane_of(key.slot)) else { return false };
@@ -158,7 +159,7 @@ impl Engine {
 
     fn compare_items(&self, items: &[u8]) -> Option<Comparison> {
         let mut countable = COUNTED_ENTRIES_MAX;
-        // The primary may be of a version that has other slots in a lane.
+        // The primary may run a version that maps slots to lanes differently.
         for of_lane in self.decode(items)?.chunk_by(|a, b| lane_of(a.slot) == lane_of(b.slot)) {
             let lane = self.try_hold(lane_of(of_lane.first()?.slot))?;
             for batch in of_lane.chunks(PREFETCH_MAX) {
@@ -185,7 +186,7 @@ impl Engine {
         Some(decoded)
     }
 
-    /// The items are in the primary's hash order, so each lookup here would wait for memory.
+    /// The items are in the primary's hash order, so without prefetching each lookup here would miss the CPU cache.
     fn prefetch_expected(&self, lane: &Lane, batch: &[Expected<'_>]) {
         let (mut keys, mut elements) = (Vec::new(), Vec::new());
         for expected in batch {
@@ -217,8 +218,8 @@ impl Engine {
         found == Some(expected.digest)
     }
 
-    /// Counts the keys of a slot without those of flushed tags, which each member frees in its own time. Returns `None`
-    /// if that means visiting more than `countable` entries.
+    /// Counts the keys of a slot, except those with flushed tags, which each member frees at its own pace. Returns
+    /// `None` if that would visit more than `count_budget` entries.
     fn count_unflushed(&self, lane: &Lane, slot: Slot, countable: &mut usize) -> Option<u64> {
         let (count, _) = lane.keys_and_bytes(slot);
         if !lane.tagged().contains(slot) || self.has_freed_flushed_keys() {
@@ -241,7 +242,7 @@ impl Probe {
     }
 }
 
-/// About how much a digest of the value reads. A string's spare capacity does not count.
+/// About how many bytes a digest of the value reads. A string's spare capacity does not count.
 fn value_bytes(entry: &Entry) -> usize {
     entry.value().string().map_or_else(|| entry.bytes().saturating_sub(entry.key().len()), <[u8]>::len)
 }

@@ -1,19 +1,22 @@
-//! What an engine is made with.
+//! The engine's configuration and eviction policies.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// The settings of an engine. Memory and its policy can be changed later with [`Engine::set_maxmemory`](crate::Engine::set_maxmemory).
+/// The settings of an engine. The memory limit and the eviction policy can be changed later with
+/// [`Engine::set_maxmemory`](crate::Engine::set_maxmemory).
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// Keys the hash of every table, so that clients cannot make keys collide. Members between which a walk may be resumed share it.
+    /// Seeds the hash of every table, so that clients cannot force collisions. A keyspace scan can be resumed only
+    /// between members with the same seed.
     pub hash_seed: [u64; 2],
     /// 0 for no limit.
     pub maxmemory_bytes: u64,
     pub eviction: Eviction,
     /// How many bytes of records are kept for replicas to read.
     pub log_bytes_max: usize,
-    /// With it off, the keys of one command may be in several slots. The engine executes either; the shell checks slots.
+    /// If false, the keys of one command may be in several slots. The engine executes such commands either way; the
+    /// server checks the slots.
     pub cluster_mode: bool,
 }
 
@@ -29,16 +32,16 @@ impl Default for EngineConfig {
     }
 }
 
-/// What goes when `maxmemory` is reached: Redis's `maxmemory-policy`, and two more.
+/// The eviction policy: Redis's values of `maxmemory-policy`, and two more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Eviction {
     #[default]
     NoEviction,
     AllKeysLru,
     AllKeysLfu,
-    /// Not known to Redis: keys of a single use leave first, whoever scans.
+    /// Not in Redis: evicts keys that were used only once first, so that scans do not displace hot keys.
     AllKeysS3Fifo,
-    /// Not known to Redis: keys with the fewest uses for their idle time and size leave first.
+    /// Not in Redis: evicts the keys with the fewest uses relative to their idle time and size first.
     AllKeysDensity,
     AllKeysRandom,
     VolatileLru,
@@ -61,13 +64,13 @@ impl Eviction {
         Self::VolatileTtl,
     ];
 
-    /// Whether any key may have to go: then writes go on, however little room there is.
+    /// Whether the policy may evict any key (`allkeys-*`). If so, writes continue however full memory is.
     #[must_use]
     pub fn takes_any_key(self) -> bool {
         self != Self::NoEviction && !self.is_volatile()
     }
 
-    /// The policy of buckets: they give up any of their keys, by what this one has entries note of their uses.
+    /// The policy that buckets use: the `allkeys-*` policy that ranks by the same usage data as this one.
     #[must_use]
     pub fn in_buckets(self) -> Self {
         match self {
@@ -101,7 +104,7 @@ impl fmt::Display for Eviction {
     }
 }
 
-/// A name that is no eviction policy.
+/// The name does not match any eviction policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown eviction policy '{0}'")]
 pub struct UnknownEviction(pub String);

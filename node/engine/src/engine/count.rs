@@ -1,4 +1,4 @@
-//! What an engine tells of its keys and its memory, without a command.
+//! Key counts and memory statistics, read directly instead of through a command.
 
 use std::sync::atomic::Ordering;
 
@@ -9,17 +9,17 @@ use crate::keyspace::{LANE_COUNT, Lane, lane_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// From so many entries of each lane the mean time to live is estimated.
+/// How many entries of each lane are sampled to estimate the mean TTL.
 const SAMPLES_PER_LANE: usize = 4;
 
 impl Engine {
-    /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet count, too (as in
-    /// DBSIZE).
+    /// How many keys a database has in the slots that the shard owns. Keys that have expired but were not deleted yet
+    /// count, too (as in DBSIZE).
     pub fn dbsize(&self, db: Database) -> u64 {
         self.sum_over_lanes(|lane, own| lane.len_of_db(db, own))
     }
 
-    /// How many keys this member holds, also those that are on their way here or left over.
+    /// How many keys this member holds, including those of incoming slots and stale data of migrated slots.
     pub fn key_count(&self) -> u64 {
         self.sum_over_lanes(|lane, _| lane.len())
     }
@@ -39,7 +39,7 @@ impl Engine {
         [&self.expired, &self.expired_fields, &self.evicted].iter().for_each(|count| count.store(0, Ordering::Relaxed));
     }
 
-    /// How many keys this process removed to make room.
+    /// How many keys this process has evicted.
     pub fn evicted_keys(&self) -> u64 {
         self.evicted.load(Ordering::Relaxed)
     }
@@ -54,7 +54,7 @@ impl Engine {
         self.sum_over_lanes(|lane, own| lane.volatile_of_db(db, own))
     }
 
-    /// An estimate of how long these keys have to live on average. 0 if the sample has none of them.
+    /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
     pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
         let (mut sum_ms, mut count) = (0u128, 0);
         for lane in (0..LANE_COUNT).filter_map(|number| self.hold_unless_busy(number).ok()) {
@@ -71,15 +71,15 @@ impl Engine {
         Ok(lane.len_of_db(db, self.if_own(slot)) as u64)
     }
 
-    /// The first `count` of these keys in hash order.
+    /// The first `count` keys of a database in a slot, in hash order.
     pub fn keys_in_slot(&self, db: Database, slot: Slot, count: usize) -> Result<Vec<Vec<u8>>, LaneBusy> {
         let lane = self.hold_unless_busy(lane_of(slot))?;
         let entries = lane.entries_with(db, self.if_own(slot)).filter(|entry| entry.db() == db);
         Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
     }
 
-    /// A digest of every (database, key, value, expiry) of a slot, whatever their order: equal slots have equal digests on all members.
-    /// Waits for the slot's lane as long as it takes, so it is not for threads that serve clients.
+    /// An order-independent digest of every (database, key, value, expiry) of a slot: equal slots have equal digests on
+    /// all members. Blocks until the slot's lane is free, so do not call it on threads that serve clients.
     pub fn slot_digest(&self, slot: Slot) -> u64 {
         self.hold(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
     }
@@ -97,9 +97,9 @@ impl Engine {
         LaneSlots::of_ranges(number, &[SlotRange { first: slot, last: slot }]).and(self.slots.own_in(number))
     }
 
-    /// Sums up what is counted in each lane, which is given with its own slots.
+    /// Sums `count` over all lanes. It is called with each lane and the slots in it that the shard owns.
     pub(super) fn sum_over_lanes(&self, count: impl Fn(&Lane, LaneSlots) -> usize) -> u64 {
-        // Lanes that a long script holds are left out.
+        // Lanes that a suspended script holds are skipped.
         let lanes = (0..LANE_COUNT).filter_map(|number| self.hold_unless_busy(number).ok());
         lanes.map(|lane| count(&lane, self.slots.own_in(lane.number)) as u64).sum()
     }

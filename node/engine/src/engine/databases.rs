@@ -1,4 +1,4 @@
-//! Selecting a database, and swapping two.
+//! SELECT and SWAPDB.
 
 use ringmaster_ring::{Database, Feature};
 
@@ -13,10 +13,11 @@ fn entries_of(lane: &Lane, databases: [Database; 2]) -> impl Iterator<Item = &En
 }
 
 impl Engine {
-    /// The database that a client in `current` means by a number. It is never outside the client's bucket.
+    /// Resolves the argument of SELECT for a client in the database `current`. The result is never outside the client's
+    /// bucket.
     ///
     /// # Errors
-    /// The reply for the client.
+    /// The error reply for the client.
     pub fn select(&self, current: Database, number: &[u8]) -> Result<Database, &'static str> {
         let db = current.with_number(parse_database(number)?);
         if !self.has_database(db) {
@@ -32,9 +33,10 @@ impl Engine {
 }
 
 impl Txn<'_> {
-    /// Gives each of two databases what the other has. Every lane must be held.
+    /// Swaps the contents of two databases. Every lane must be held.
     ///
-    /// The record holds all of that data. It cannot tell a replica to swap: a replica that is being filled has only a part of each database.
+    /// The record contains all the swapped data. It cannot just instruct a replica to swap, because a replica in a full
+    /// sync has only a part of each database.
     pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
         let (now, clock, seed) = (self.now, self.clock, self.engine.seed);
         if self.engine.has_tier() {
@@ -72,7 +74,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Brings all values of two databases back to memory, if there is room for them.
+    /// Loads all cold values of two databases into memory, if they fit.
     fn warm_databases(&mut self, databases: [Database; 2]) -> Result<(), CommandError> {
         let cold = || self.held().flat_map(|lane| entries_of(lane, databases)).filter(|entry| entry.cold().is_some());
         let saved_bytes = cold().filter_map(Entry::cold).map(|cold| cold.saved_bytes()).sum();

@@ -1,7 +1,8 @@
-//! What DEBUG asks of the data: digests, how a key is stored, and whether every value survives being written and read again.
+//! The DEBUG subcommands that read data: digests, a key's encoding, and a check that every value survives DUMP and
+//! RESTORE.
 //!
-//! Digests are those of Valkey, so that two servers with the same data say the same, whichever they are. Source: there is no other
-//! documentation than the code of `DEBUG DIGEST`.
+//! The digests match Valkey's, so a Ringmaster and a Valkey server with the same data return the same digest. The
+//! algorithm is documented only by Valkey's code for `DEBUG DIGEST`.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,10 +18,10 @@ use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
 
 const NO_SUCH_KEY: &str = "ERR no such key";
-/// What a payload has besides the value.
+/// The size of a DUMP payload without the value.
 const FOOTER_BYTES: usize = 11;
 
-/// SHA-1 sums, combined so that order counts ([`Sum::mix`]) or does not ([`Sum::add`]).
+/// SHA-1 hashes, combined either in an order-dependent way ([`Sha1Sum::mix`]) or not ([`Sha1Sum::add`]).
 #[derive(Clone, Copy, Default)]
 struct Sum([u8; 20]);
 
@@ -49,7 +50,7 @@ impl Sum {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Adds a value to what is known of its key.
+    /// Adds an entry's type, value and expiry flag to the digest of its key.
     fn add_value(&mut self, entry: &Entry) {
         let value = entry.value();
         let number: u32 = match value.kind() {
@@ -85,7 +86,7 @@ impl Sum {
 }
 
 impl Engine {
-    /// `DEBUG DIGEST`: of all databases but buckets, at one moment.
+    /// `DEBUG DIGEST`: a point-in-time digest of all databases outside buckets.
     pub fn debug_digest(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), ctx) else { return Executed::NotPermitted };
         if !(ctx.permit)(Access::Read) {
@@ -122,7 +123,7 @@ impl Engine {
         self.end(&mut txn)
     }
 
-    /// `DEBUG DIGEST-VALUE key…`: of each value, zeros where there is none.
+    /// `DEBUG DIGEST-VALUE key…`: the digest of each value, or zeros for an absent key.
     pub fn debug_digests_of(&self, keys: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(ctx.db, keys), ctx) else {
             return Executed::NotPermitted;
@@ -141,7 +142,7 @@ impl Engine {
         self.end(&mut txn)
     }
 
-    /// `DEBUG OBJECT key [FAST]`: as `fast`, without the length of its dump.
+    /// `DEBUG OBJECT key [FAST]`. With `fast`, the serialized length is omitted.
     pub fn debug_object(&self, key: &[u8], fast: bool, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(ctx.db, &[key]), ctx) else {
             return Executed::NotPermitted;
@@ -157,7 +158,7 @@ impl Engine {
             };
             let encoding = value.encoding();
             let idle_s = entry.usage().idle_ms(self.eviction().usage_kind(), ctx.now) / 1_000;
-            // Where it is tells nobody anything, so it is not told.
+            // The value's address is useless to clients, so it is reported as 0.
             format!("Value at:0x0 refcount:1 encoding:{encoding}{length} lru:0 lru_seconds_idle:{idle_s}")
         };
         match txn.peek(&txn.key(key)).map(|entry| self.with_value(entry, describe)) {
@@ -168,7 +169,8 @@ impl Engine {
         self.end(&mut txn)
     }
 
-    /// `DEBUG RELOAD`: writes every value as DUMP does and reads it again, as RESTORE does, into a keyspace of its own. The data stays.
+    /// `DEBUG RELOAD`: serializes every value like DUMP, and restores it like RESTORE into a scratch lane. The data is
+    /// not changed.
     pub fn debug_reload(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         let Ok(mut txn) = self.begin_unless_busy(Lanes::None, ctx) else { return Executed::NotPermitted };
         let mut other = None;
@@ -193,7 +195,7 @@ impl Engine {
         self.end(&mut txn)
     }
 
-    /// Whether a value is the same once it was written and read again.
+    /// Whether a value is unchanged after DUMP and RESTORE.
     fn survives(&self, entry: &Entry, scratch: &mut Lane, ctx: &Ctx<'_>) -> bool {
         let key = Key::new(self.seed, entry.db(), entry.key());
         let mut description = RecordWriter::default();
@@ -211,7 +213,8 @@ impl Engine {
     }
 }
 
-/// A score as Valkey 9 writes it here: the fewest digits that mean it, with an exponent where that is much shorter.
+/// Formats a score as Valkey 9 does for digests: with the fewest digits that round-trip, and with an exponent where
+/// that is much shorter.
 fn shortest(number: f64) -> String {
     let scientific = format!("{:e}", number.abs());
     let sign = if number.is_sign_negative() { "-" } else { "" };
@@ -219,7 +222,7 @@ fn shortest(number: f64) -> String {
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let digits: String = mantissa.chars().filter(|c| *c != '.').collect();
     let count = i32::try_from(digits.len()).unwrap_or(0);
-    // How many zeros follow the last digit; if negative, how many digits are behind the point.
+    // How many zeros follow the last digit; if negative, how many digits follow the decimal point.
     let zeros = exponent - (count - 1);
     let magnitude = exponent.abs();
     let text = match usize::try_from(zeros) {

@@ -11,15 +11,17 @@ use crate::keyspace::{Key, is_bucket};
 use crate::table::CommandSpec;
 use crate::time::UnixMs;
 
-/// How many keys one write evicts at most before it goes on. The housekeeper evicts the rest.
+/// The most keys that one write normally evicts before it runs. Background eviction removes the rest.
 const EVICTIONS_PER_WRITE_MAX: usize = 16;
-/// How many where these are not enough: what is left then is the housekeeper's, and writes are refused meanwhile.
+/// The most keys that one write evicts while memory is far over the limit. Background eviction removes the rest, and
+/// writes are refused meanwhile.
 const EVICTIONS_AT_ONCE_MAX: usize = 20_000;
-/// With a policy that evicts, writes may go beyond the limit by this part of it while the evictor catches up.
+/// With a policy that evicts, writes may exceed the limit by 1/this while eviction catches up.
 pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
 
 impl Engine {
-    /// Evicts at most `budget` keys while memory is over its limit, as records; primaries only. Returns how many went.
+    /// Evicts at most `budget` keys while memory is over its limit, and logs the deletions. Primaries only. Returns how
+    /// many keys were evicted.
     pub fn evict_cycle(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.evict_in_background(now, permit, |txn| {
             let evicts = |_: &usize| {
@@ -31,14 +33,15 @@ impl Engine {
         })
     }
 
-    /// Calls `evict` with an execution that holds no lane. Both return how many keys went.
+    /// Calls `evict` with an execution that holds no lane. Both return how many keys were evicted.
     pub(super) fn evict_in_background(
         &self,
         now: UnixMs,
         permit: Permit<'_>,
         evict: impl FnOnce(&mut Txn<'_>) -> usize,
     ) -> usize {
-        // This only saves replicas the samples. Each eviction asks again while it holds its lane.
+        // This check only saves replicas from sampling. Each eviction requests the permit again while it holds its
+        // lane.
         if !permit(Access::Write) {
             return 0;
         }
@@ -50,16 +53,16 @@ impl Engine {
         gone
     }
 
-    /// Evicts before a write that needs memory, or refuses it.
+    /// Evicts before a write that needs memory, or refuses the write.
     pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
         self.check_container()?;
         // A request without keys holds no lane, and so has no permit. Its command rejects the arguments.
         if txn.write_permit().is_none() {
             return Ok(());
         }
-        // The record of a write that adds something is about as long as its request, unless the command knows better.
+        // Estimate the record's length from the request. Commands with longer records reserve more themselves.
         let bytes = args.iter().map(|arg| arg.len()).sum();
-        // A key that is being written is a poor choice.
+        // Avoid evicting the key that is being written.
         let written = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
         if is_bucket(txn.db) {
             self.make_room_in_bucket(txn, args, written())?;
@@ -75,7 +78,8 @@ impl Engine {
         self.evict_for(txn, spared.as_ref())
     }
 
-    /// The same before a script. In the middle of one nothing is evicted: its record is not written yet.
+    /// Like `make_room`, before a script starts. Nothing is evicted during a script, because its record is not in the
+    /// log yet.
     pub(super) fn make_room_for_script(&self, txn: &mut Txn<'_>, first_key: Option<&[u8]>) -> Result<(), CommandError> {
         if is_bucket(txn.db) {
             self.make_room_in_bucket(txn, &[], first_key)?;
@@ -87,7 +91,8 @@ impl Engine {
         self.evict_for(txn, None)
     }
 
-    /// Whether a script in a transaction has room. It evicts nothing, because earlier commands may have read the keys.
+    /// Checks that there is memory for a script in a transaction. It evicts nothing, because earlier commands may have
+    /// read the keys.
     pub(super) fn check_room_for_queued_script(&self, txn: &mut Txn<'_>) -> Result<(), CommandError> {
         if is_bucket(txn.db) && !txn.has_changed() {
             self.check_room_in_transaction(txn.db, &[])?;
@@ -107,7 +112,7 @@ impl Engine {
         if self.counted_bytes() > tolerated_bytes { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
-    /// Up to where writes are accepted: eviction may be a little late.
+    /// The memory use up to which writes are accepted. It allows for eviction that lags a little.
     fn tolerated_bytes(&self) -> u64 {
         let limit = self.maxmemory_bytes();
         if self.eviction() == Eviction::NoEviction { limit } else { limit.saturating_add(limit / OVERSHOOT_DIVISOR) }
@@ -116,7 +121,7 @@ impl Engine {
     fn evict_for(&self, txn: &mut Txn<'_>, spared: Option<&Key<'_>>) -> Result<(), CommandError> {
         let tolerated = self.tolerated_bytes();
         for evicted in 0..EVICTIONS_AT_ONCE_MAX {
-            // A few for each write are enough, unless the keys are much smaller than what is written.
+            // A few evictions per write are enough, unless the evicted keys are much smaller than the written ones.
             let is_urgent = self.counted_bytes() > tolerated;
             let is_needed = is_urgent || evicted < EVICTIONS_PER_WRITE_MAX && self.is_over_limit();
             if !is_needed || !self.evict_one(txn, EvictionRequest { db: Database::ZERO, spared, is_urgent }) {

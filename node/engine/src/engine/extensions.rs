@@ -1,4 +1,5 @@
-//! Writing strings that have an extension: marks, or tags. `keyspace::extension` says what these are.
+//! Writes strings that have an extension: tags, or marks (memcached's flags, stale bit and CAS value). See
+//! `keyspace::extension`.
 
 use ringmaster_ring::Feature;
 
@@ -14,7 +15,7 @@ impl Txn<'_> {
         if self.engine.has(Feature::Extensions) { Ok(()) } else { Err(CommandError::ExtensionsTooNew) }
     }
 
-    /// Makes a key this string with these marks, whatever it was.
+    /// Sets a key to a string with the given marks, replacing any previous value.
     pub(crate) fn put_marked(
         &mut self,
         key: &Key<'_>,
@@ -29,7 +30,7 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Gives a string other marks. Its value, expiry and tags stay.
+    /// Replaces a string's marks. Its value, expiry and tags are unchanged.
     pub(crate) fn set_marks(&mut self, key: &Key<'_>, marks: Marks) -> Result<(), CommandError> {
         let entry = self.peek(key).ok_or(CommandError::NoSuchKey)?;
         entry.value().string().ok_or(CommandError::WrongType)?;
@@ -42,14 +43,16 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// For a value that came from another key: its `cas` may be one that a client holds for this key.
+    /// Clears the CAS value of an entry that was copied or renamed from another key. It could equal a CAS value that a
+    /// client holds for this key.
     pub(super) fn forget_cas(&mut self, key: &Key<'_>) {
         if let Some(marks) = self.peek(key).map(|entry| entry.marks()).filter(|marks| marks.cas != 0) {
             self.write(key, &Change::Mark { marks: Marks { cas: 0, ..marks } });
         }
     }
 
-    /// Gives a key a value that was worked out from its present one. Its expiry, tags and marks stay, but for `cas`, which names a value.
+    /// Replaces a string by a value computed from the current one. Keeps its expiry, tags and marks, except `cas`,
+    /// which identifies the old value.
     pub(crate) fn replace_string(&mut self, key: &Key<'_>, value: &[u8]) {
         let kept = self.peek(key).map(|entry| (entry.expires_at(), entry.marks(), entry.extension().tags.to_vec()));
         let (expires_at, marks, tags) = kept.unwrap_or_default();

@@ -1,7 +1,8 @@
-//! Reading cold values. The engine asks a [`ColdStore`], whose threads read; whoever needs the values collects them in [`Fetches`].
+//! Asynchronous reads of cold values (values that are only on disk). The engine sends requests to a [`ColdStore`],
+//! whose threads do the reading. The requester collects the results in [`Fetches`].
 //!
-//! Those threads take no lane. The bytes stay with the one who asked, who puts them in place under its own lanes. So a request that is executed
-//! again finds what it has waited for, however short memory is.
+//! The reader threads lock no lane. The requester keeps the bytes, and installs them while it holds its own lanes. So a
+//! retried request always finds the values that it waited for, however short memory is.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,29 +16,30 @@ use bytes::Bytes;
 
 use crate::keyspace::Locator;
 
-/// The disk tier as an engine sees it. Both functions are called while lanes are held: they must neither block nor call the engine.
+/// The engine's interface to the disk tier. Both methods are called while lanes are held: they must neither block nor
+/// call the engine.
 pub trait ColdStore: Send + Sync {
-    /// Has a value read.
+    /// Queues a read of one value.
     fn fetch(&self, fetch: Fetch);
-    /// Somebody waits for values to leave memory.
+    /// Signals that a caller is waiting for values to be moved from memory to disk.
     fn hurry(&self);
 }
 
-/// The disk did not give back a value as it was written.
+/// The disk did not return a value as it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a value cannot be read from the disk tier")]
 pub struct Unreadable;
 
-/// One value that is to be read. If this is dropped without [`Fetch::finish`], the value counts as unreadable.
+/// A request to read one value. If it is dropped without [`Fetch::finish`], the value counts as unreadable.
 #[derive(Debug)]
 pub struct Fetch {
     pub locator: Locator,
-    /// A client waits for it, and not just a walk.
+    /// A client waits for the value, as opposed to a keyspace scan.
     pub is_urgent: bool,
-    /// That client is parked, and its thread serves others meanwhile.
+    /// The client waits asynchronously, and its thread serves other clients meanwhile.
     pub is_for_parked: bool,
     group: Weak<Group>,
-    /// Allocated by the one who asked: an allocator would keep memory of every size for each thread that reads.
+    /// Allocated by the requester. Otherwise the allocator would cache blocks of every size for each reader thread.
     payload: Vec<u8>,
     is_read: bool,
 }
@@ -48,7 +50,7 @@ impl Fetch {
         self.is_read = true;
     }
 
-    /// Whether the one who asked is still there.
+    /// Whether the requester still exists.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.group.strong_count() > 0
@@ -70,7 +72,7 @@ impl Drop for Fetch {
     }
 }
 
-/// The cold values that one client, stream or walk has asked for. A clone is another handle on the same.
+/// The cold values that one client, replication stream or keyspace scan has requested. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Fetches(Arc<Group>);
 
@@ -87,7 +89,7 @@ struct State {
     values: BTreeMap<(u64, u32), Option<Result<Bytes, Unreadable>>>,
     open: usize,
     bytes: usize,
-    /// Without it, whoever waits does so on `arrived`.
+    /// If `None`, the requester blocks on `arrived` instead.
     waker: Option<Waker>,
 }
 
@@ -104,7 +106,8 @@ impl fmt::Debug for Fetches {
 }
 
 impl Fetches {
-    /// For a client, who is woken when a request that was put off for the tier should be executed again.
+    /// Creates the fetches of a client. `waker` is woken when a request that was deferred for the disk tier should be
+    /// retried.
     #[must_use]
     pub fn waking(waker: Waker) -> Self {
         let fetches = Self::default();
@@ -112,13 +115,13 @@ impl Fetches {
         fetches
     }
 
-    /// Whether a request was put off for the tier since the last [`clear`](Self::clear).
+    /// Whether a request was deferred for the disk tier since the last [`clear`](Self::clear).
     #[must_use]
     pub fn has_waited(&self) -> bool {
         self.0.has_waited.load(Ordering::Relaxed)
     }
 
-    /// Forgets all values. To be called when no request needs them any more.
+    /// Drops all values. Call it when no request needs them any more.
     pub fn clear(&self) {
         if self.has_waited() {
             self.0.has_waited.store(false, Ordering::Relaxed);
@@ -127,13 +130,13 @@ impl Fetches {
         }
     }
 
-    /// How much memory the values take once they are all there.
+    /// How much memory the values take once they have all arrived.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         if self.has_waited() { self.0.state().bytes } else { 0 }
     }
 
-    /// Has a value read, unless it was asked for before. Says whether its outcome is there.
+    /// Requests a value, unless it was requested before. Returns whether its result has arrived.
     pub(crate) fn want(&self, store: &dyn ColdStore, locator: &Locator, is_urgent: bool) -> bool {
         let mut state = self.0.state();
         match state.values.entry(locator.id()) {
@@ -148,7 +151,7 @@ impl Fetches {
         false
     }
 
-    /// The bytes of a value. One that has not arrived counts as unreadable.
+    /// The bytes of a fetched value. A value that has not arrived counts as unreadable.
     pub(crate) fn payload(&self, locator: &Locator) -> Result<Bytes, Unreadable> {
         self.0.state().values.get(&locator.id()).cloned().flatten().unwrap_or(Err(Unreadable))
     }
@@ -175,7 +178,7 @@ impl Fetches {
         Poll::Pending
     }
 
-    /// Blocks until no value is being read, or for so long.
+    /// Blocks until no value is being read, or until the timeout.
     pub(crate) fn wait(&self, limit: Duration) {
         let mut state = self.0.state();
         state.waker = None;

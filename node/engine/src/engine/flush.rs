@@ -9,8 +9,8 @@ use crate::slots::{self, LaneSlots};
 
 impl Txn<'_> {
     /// Removes every key of one database, or of all, in the slots that the shard owns. In a bucket, "all" means the
-    /// bucket's databases. Every lane that can have such keys must be held. What the member holds of other slots is
-    /// on its way here, or is emptied as a whole.
+    /// bucket's databases. Every lane that can have such keys must be held. Keys of other slots are left alone: they
+    /// are either being imported, or stale data that is removed separately.
     pub(crate) fn flush(&mut self, db: Option<Database>) {
         let (engine, now, bucket) = (self.engine, self.now, Some(self.db).filter(|own| is_bucket(*own)));
         if engine.observed.is_on() {
@@ -42,7 +42,7 @@ impl Txn<'_> {
         }
     }
 
-    /// The same in some slots alone, whose lanes are held.
+    /// Like `flush`, but only in the given slots, whose lanes must be held.
     pub(super) fn flush_slots(&mut self, db: Option<Database>, ranges: &[SlotRange]) {
         if self.engine.observed.is_on() {
             self.announce(&Changed::all_of(db, Cause::Command(self.command)));

@@ -1,7 +1,9 @@
-//! Following a Redis or Valkey source: its data and commands arrive in pieces, and each is applied exactly once.
+//! Replicates from a Redis or Valkey source. Its data and commands arrive in pieces, and each piece is applied exactly
+//! once.
 //!
-//! A piece becomes one record, which includes the source position that it reaches. Positions also travel in walks, so
-//! whichever copy becomes the primary knows which piece comes next. They change only while the first lane is held.
+//! A piece becomes one record, which includes the source position that it reaches. Full syncs copy the positions too,
+//! so any copy that becomes the primary knows which piece comes next. Positions change only while the first lane is
+//! held.
 //!
 //! Nothing expires or is evicted here: the source sends its deletions, and its commands may arrive late.
 
@@ -25,7 +27,7 @@ use crate::slots::{LaneSlots, SlotState};
 use crate::table::{Flags, lookup};
 use crate::time::UnixMs;
 
-/// A message shows this much of a command's name and of its key.
+/// An error message shows at most this many bytes of a command's name and of its key.
 const SHOWN_BYTES_MAX: usize = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,18 +42,18 @@ pub enum FollowError {
     Bad(#[from] BadPiece),
 }
 
-/// What a shard holds of its source.
+/// How far a shard has replicated its source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceProgress {
     pub positions: Vec<SourcePosition>,
-    /// The number of keys in the slots that were asked about.
+    /// The number of keys in the requested slots.
     pub keys: u64,
     pub cluster_mode: bool,
 }
 
 impl Engine {
-    /// Applies a piece as one record, unless it was the last one applied. Returns the record to wait for, or `None` if
-    /// it is not permitted. It waits for lanes, so it is not for serving threads.
+    /// Applies a piece as one record, unless it repeats the last piece applied. Returns the sequence to wait for, or
+    /// `None` if the write is not permitted. It blocks on lanes, so do not call it on threads that serve clients.
     pub fn follow(&self, piece: &FollowPiece<'_>, now: UnixMs, permit: Permit<'_>) -> Result<Option<Seq>, FollowError> {
         let FollowPiece { from, to, steps } = piece;
         steps.iter().try_for_each(|step| self.check_step(step))?;
@@ -82,7 +84,8 @@ impl Engine {
         outcome.map(|()| Some(seq))
     }
 
-    /// The positions with the number of keys in `counted`, and the record to wait for before they are told.
+    /// Returns the source positions, the number of keys in `counted`, and the sequence that must be replicated before
+    /// they are reported.
     pub fn source_progress(&self, counted: &[SlotRange]) -> (SourceProgress, Seq) {
         let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.hold(number));
         let keys = lanes.map(|lane| lane.len_among(LaneSlots::of_ranges(lane.number, counted)) as u64).sum();
@@ -91,7 +94,7 @@ impl Engine {
         (SourceProgress { positions, keys, cluster_mode: self.cluster_mode }, self.log.end().seq)
     }
 
-    /// The position replaces all others for its slots.
+    /// Stores a source position. It replaces all other positions for its slots.
     pub(super) fn note_source(&self, position: SourcePosition) {
         let mut sources = self.lock_sources();
         sources.retain_mut(|other| {
@@ -125,7 +128,7 @@ impl SourcePosition {
 }
 
 impl Txn<'_> {
-    /// Whether the command comes from a followed source.
+    /// Whether the command was replicated from a source that the cluster migrates from.
     pub(crate) fn is_replayed(&self) -> bool {
         self.now != self.clock
     }
@@ -142,7 +145,8 @@ impl Txn<'_> {
         self.db = db;
         reply.clear();
         run(spec, args, self, reply)?;
-        // A write is a use. Otherwise the disk tier would take the busiest keys, and so would eviction later.
+        // Count the write as a use. Otherwise the disk tier, and later eviction, would choose the most often written
+        // keys.
         if let Some(name) = spec.keys_of(args).ok().and_then(|mut keys| keys.next()) {
             let (key, clock) = (self.key(name), self.clock);
             self.lane_mut(&key).read(&key, clock);
@@ -154,7 +158,7 @@ impl Txn<'_> {
         let engine = self.engine;
         let outcome = self.with_lanes(|lanes| engine.carry_out(content, lanes, false));
         if outcome.is_err() {
-            // Some effects may have been applied. Replicas see none of them, so nothing can stay.
+            // Some effects may have been applied. Replicas receive none of them, so all data must be flushed.
             self.flush_slots(None, &[SlotRange::ALL]);
             self.reach(SourcePosition::nowhere());
         } else if let Some(first) = &mut self.first {

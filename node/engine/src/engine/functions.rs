@@ -1,7 +1,8 @@
-//! Libraries of functions, for FUNCTION and FCALL: their code, and what each function says of itself.
+//! Stores the function libraries of FUNCTION and FCALL: their code, and each function's metadata.
 //!
-//! They are replicated as scripts are: a change is a part of a record, and a walk begins with all of them. Only the caller's interpreter can tell
-//! which functions a code registers, so that comes in with the code.
+//! Libraries are replicated like scripts: each change is a part of a record, and a keyspace scan starts with all of
+//! them. Only the caller's Lua interpreter can determine which functions the code registers, so the caller passes that
+//! list with the code.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,27 +23,28 @@ pub struct Library {
     pub functions: Vec<Function>,
 }
 
-/// What a function says of itself.
+/// The metadata that a function was registered with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Function {
     pub name: String,
     pub description: Option<Vec<u8>>,
-    /// As they are written: `no-writes`.
+    /// The flags as the library spells them, such as `no-writes`.
     pub flags: Vec<String>,
 }
 
 impl Library {
-    /// The id of its code.
+    /// The SHA-1 of the library's code.
     #[must_use]
     pub fn id(&self) -> ScriptId {
         script_id(&self.code)
     }
 }
 
-/// A change of the libraries that are known.
+/// A change to the set of loaded libraries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LibraryChange {
-    /// Adds libraries, or none of them if that is refused. With `flush`, all others go; with `replace`, those of the same names do.
+    /// Adds all of the libraries, or none if the change is refused. `flush` first removes all existing libraries, and
+    /// `replace` those with the same names.
     Put {
         libraries: Vec<Library>,
         flush: bool,
@@ -55,7 +57,7 @@ pub enum LibraryChange {
 }
 
 impl LibraryChange {
-    /// The changes that a record holds for it.
+    /// Encodes the change as the operations that a record stores.
     pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
         match self {
             Self::Flush => vec![vec![op::FLUSH]],
@@ -77,7 +79,7 @@ pub(crate) struct Libraries {
     bytes: AtomicU64,
 }
 
-/// What records say of libraries.
+/// The opcodes of library changes in records.
 mod op {
     pub(super) const FLUSH: u8 = 0;
     pub(super) const DELETE: u8 = 1;
@@ -85,7 +87,7 @@ mod op {
 }
 
 impl Libraries {
-    /// The change that removes all libraries, as a record holds it.
+    /// The encoded change that removes all libraries.
     pub(super) const FLUSH: &[u8] = &[op::FLUSH];
 
     pub(super) fn bytes(&self) -> u64 {
@@ -96,12 +98,12 @@ impl Libraries {
         self.by_name.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Each library as a change that a record holds.
+    /// Encodes each library as a change that adds it.
     pub(crate) fn describe(&self) -> impl Iterator<Item = Vec<u8>> {
         self.all().into_iter().map(|library| put(&library))
     }
 
-    /// Whether a change that a record holds adds a library, or replaces it.
+    /// Whether an encoded change adds or replaces a library.
     pub(crate) fn adds(change: &[u8]) -> bool {
         change.first() == Some(&op::PUT)
     }
@@ -110,7 +112,7 @@ impl Libraries {
         self.change(BTreeMap::clear);
     }
 
-    /// Carries out what a record says.
+    /// Applies an encoded change from a record.
     pub(crate) fn apply(&self, mut change: &[u8]) -> Result<(), BadRecord> {
         let rest = &mut change;
         match take_u8(rest).ok_or(BadRecord::Short)? {
@@ -135,7 +137,7 @@ impl Libraries {
         self.bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// By how many bytes a change that is not refused makes the code of all libraries longer.
+    /// How many bytes of code an accepted change adds.
     fn growth(&self, change: &LibraryChange) -> usize {
         let LibraryChange::Put { libraries, flush, .. } = change else { return 0 };
         let known = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
@@ -144,7 +146,8 @@ impl Libraries {
         added.saturating_sub(replaced.map(|old| old.code.len()).sum())
     }
 
-    /// Why a change is refused. Nobody else changes the libraries meanwhile: that takes a lane.
+    /// Returns the error reply if a change must be refused. The libraries cannot change meanwhile, because every change
+    /// needs the lane that the caller holds.
     fn check(&self, change: &LibraryChange) -> Result<(), String> {
         let known = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
         match change {
@@ -209,7 +212,7 @@ impl Engine {
         self.libraries.all()
     }
 
-    /// The library that has a function, whatever the case of its letters.
+    /// The library that defines a function. The name is case-insensitive.
     pub fn library_of(&self, function: &[u8]) -> Option<Arc<Library>> {
         let libraries = self.libraries.by_name.read().unwrap_or_else(PoisonError::into_inner);
         let has = |library: &&Arc<Library>| {
@@ -218,7 +221,7 @@ impl Engine {
         libraries.values().find(has).cloned()
     }
 
-    /// Changes the libraries, here and, by a record, at every replica. Replies with an error if the change is refused.
+    /// Changes the libraries, and replicates the change in a record. Replies with an error if the change is refused.
     pub fn change_libraries(&self, change: &LibraryChange, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
         self.change_scripts(ctx, |txn| self.change_libraries_in(txn, change, reply))
     }
@@ -239,7 +242,8 @@ impl Engine {
             changes.retain(|change| change != Libraries::FLUSH);
         }
         for change in &changes {
-            // Known before its record is written, so a walk finds it in one of the two.
+            // Apply the change before its record is appended, so that a keyspace scan finds it in the libraries or in
+            // the log.
             let applied = self.libraries.apply(change);
             debug_assert!(applied.is_ok(), "what was written is read");
             txn.note(&Effect::Libraries { change });
@@ -248,7 +252,7 @@ impl Engine {
 }
 
 impl QueuedScript<'_, '_> {
-    /// As [`Engine::change_libraries`].
+    /// Like [`Engine::change_libraries`], inside a transaction.
     pub fn change_libraries(self, change: &LibraryChange, reply: &mut ReplyBuf) {
         self.engine.change_libraries_in(self.txn, change, reply);
     }

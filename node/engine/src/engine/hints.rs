@@ -16,17 +16,17 @@ impl Engine {
         self.has(Feature::UsageHints).then(|| self.common.hints.next(cursor, now))?
     }
 
-    /// At a replica: takes over the usage that keys have at the primary.
+    /// At a replica: adopts the usage data that keys have at the primary.
     pub fn apply_primary_hints(&self, hints: &[u8], now: UnixMs) {
         self.apply_hints(hints, |lane, key, hint| lane.adopt_usage(key, hint, now));
     }
 
-    /// At the primary: counts a replica's reads as uses. That gives hints for the other replicas.
+    /// At the primary: counts a replica's reads as uses, which in turn generates hints for the other replicas.
     pub fn apply_replica_hints(&self, hints: &[u8], now: UnixMs) {
         self.apply_hints(hints, |lane, key, hint| lane.add_remote_use(key, hint, now));
     }
 
-    /// Skips the keys of busy lanes, and whatever cannot be decoded.
+    /// Skips keys in busy lanes, and hints that cannot be decoded.
     fn apply_hints(&self, hints: &[u8], apply: impl Fn(&mut Lane, &Key<'_>, UsageHint)) {
         for effect in record::effects(hints) {
             if let Ok(Effect::Usage { db, key, hint }) = effect {

@@ -1,9 +1,11 @@
 //! Estimates the hit ratio with less and with more memory, for each bucket and for the keys outside buckets.
 //!
 //! Keys are sampled by their hash, and the sampling rate falls until they fit a fixed budget (SHARDS: Waldspurger et
-//! al., FAST 2015). Four miniature caches replay the lookups and writes of these keys (the same authors, ATC 2017).
-//! An estimate is the measured miss ratio plus the difference between two miniatures, so that errors which they have in
+//! al., FAST 2015). Four miniature caches replay the lookups and writes of these keys (the same authors, ATC 2017). An
+//! estimate is the measured miss ratio plus the difference between two miniatures, so that errors which they have in
 //! common cancel out.
+//!
+//! A *pool* is one bucket, or all keys outside buckets.
 
 mod miniature;
 
@@ -24,14 +26,14 @@ const KEYS_MIN: usize = 512;
 const KEYS_OF_ALL_BUCKETS: usize = 4 * KEYS_MAX;
 /// How many lookups and writes the miniatures replay between two updates. This bounds their CPU time.
 const EVENTS_MAX: usize = 5_000;
-/// After this long with few keys and events, the sampling rate doubles.
+/// The sampling rate doubles after this many seconds with few sampled keys and events.
 const SPARSE_S: f64 = 60.0;
-/// Counts lose their weight with this time constant.
+/// The time constant with which the counts decay exponentially.
 const WINDOW_S: f64 = 600.0;
-/// An estimate needs this many recent lookups, and this many of sampled keys.
+/// An estimate needs this many recent lookups in total, and this many of sampled keys.
 const LOOKUPS_MIN: f64 = 1_000.0;
 const SAMPLED_LOOKUPS_MIN: f64 = 200.0;
-/// The largest miniature is warming while it has gained this share of its data recently.
+/// The largest miniature counts as still warming up while it has recently gained this share of its data.
 const WARMING_SHARE: f64 = 0.25;
 
 /// The estimators by bucket number, with 0 for the keys outside buckets.
@@ -46,30 +48,30 @@ pub(super) struct HitCurves {
 struct Estimator {
     threshold: u32,
     pool: PoolState,
-    /// With the present memory, and then with each of [`HitCurve::MEMORY_FACTORS`].
+    /// One miniature for the current memory size, and one for each of [`HitCurve::MEMORY_FACTORS`].
     miniatures: [Miniature; 4],
     updated_at: UnixMs,
     /// The member's counters at the last update.
     totals: Lookups,
-    /// Since the last update.
+    /// The lookups and writes replayed since the last update.
     events: usize,
     new: Replayed,
-    /// For how long there have been lookups since the sampling rate last rose.
+    /// The seconds with lookups since the sampling rate last rose.
     active_s: f64,
-    /// For how long there have been few sampled keys and events.
+    /// For how many seconds there have been few sampled keys and events.
     sparse_s: f64,
     window: Window,
 }
 
-/// What the miniatures found.
+/// The results of replaying lookups in the miniatures.
 #[derive(Clone, Copy, Debug, Default)]
 struct Replayed {
     lookups: f64,
-    /// How many more misses each other size had than the present one, scaled to all keys.
+    /// How many more misses each other size had than the current size, scaled to all keys.
     extra_misses: [f64; 3],
 }
 
-/// Recent counts.
+/// Recent counts, which decay exponentially.
 #[derive(Debug, Default)]
 struct Window {
     seconds: f64,
@@ -78,7 +80,7 @@ struct Window {
     /// The real lookups during the time that `replayed` covers.
     covered_lookups: f64,
     replayed: Replayed,
-    /// What the largest miniature holds, scaled to all keys, and by how much that has grown.
+    /// The size of the largest miniature, scaled to all keys, and its recent growth.
     largest_bytes: f64,
     growth_bytes: f64,
 }
@@ -90,8 +92,8 @@ impl Default for HitCurves {
 }
 
 impl Engine {
-    /// Starts or continues the estimates, and should be called about once a second. `totals` gives the member's
-    /// counters for a bucket, or for the keys outside buckets.
+    /// Updates the estimates. Call it about once a second. `totals` returns the member's counters for a bucket, or for
+    /// the keys outside buckets.
     pub fn update_hit_curves(&self, now: UnixMs, totals: impl Fn(Option<u8>) -> Lookups) {
         let buckets = self.buckets.all().filter(|db| self.bucket_bytes_max(*db) > 0).count();
         let keys_max = (KEYS_OF_ALL_BUCKETS / buckets.max(1)).clamp(KEYS_MIN, KEYS_MAX);
@@ -113,7 +115,7 @@ impl Engine {
         self.hit_curves.update(Database::ZERO, pool, now, || totals(None));
     }
 
-    /// The recent lookups at this member, in a bucket or outside buckets. `None` if there were none.
+    /// The hit curve of this member's recent lookups, in a bucket or outside buckets. `None` if there were none.
     pub fn hit_curve(&self, bucket: Option<u8>) -> Option<HitCurve> {
         self.hit_curves.lock(Database::from_byte(bucket.unwrap_or(0)))?.as_ref()?.window.curve()
     }
@@ -137,7 +139,7 @@ impl HitCurves {
         }
     }
 
-    /// Replays a change of a key that is no eviction. `entry` gives the result.
+    /// Replays a change of a key other than an eviction. `entry` returns the key's state after the change.
     #[inline]
     pub(super) fn note_write<'e>(&self, key: &Key<'_>, entry: impl Fn() -> Option<&'e Entry>, now: UnixMs) {
         if self.is_sampled(key) {
@@ -158,7 +160,7 @@ impl HitCurves {
         }
     }
 
-    /// Forgets a pool's keys and counts.
+    /// Discards a pool's sampled keys and counts.
     pub(super) fn reset(&self, db: Database) {
         if let Some(mut estimator) = self.lock(db) {
             *estimator = None;
@@ -207,13 +209,13 @@ impl HitCurves {
         }
     }
 
-    /// The holder takes no other lock.
+    /// Locks a pool's estimator. The caller must take no other lock while it holds this one.
     fn lock(&self, db: Database) -> Option<MutexGuard<'_, Option<Box<Estimator>>>> {
         Some(self.estimators.get(index_of(db))?.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// One database of each pool.
+/// Yields one database to represent each pool.
 fn pools() -> impl Iterator<Item = Database> {
     BUCKET_DATABASES.chain([0]).map(Database::from_byte)
 }
@@ -262,7 +264,7 @@ impl Estimator {
         self.new.extra_misses.iter_mut().zip(others).for_each(|(extra, other)| *extra += present - other);
     }
 
-    /// Drops expired keys. Unless that is enough, it halves the sampling rate.
+    /// Drops expired keys, and halves the sampling rate if that is not enough.
     fn shrink(&mut self) {
         let now = self.updated_at;
         self.miniatures.iter_mut().for_each(|miniature| miniature.retain(|key| !key.is_expired(now)));
@@ -285,7 +287,7 @@ impl Estimator {
         let hits = (totals.hits - before.hits) as f64;
         let lookups = hits + (totals.misses - before.misses) as f64;
         self.active_s += if lookups > 0.0 { seconds } else { 0.0 };
-        // A new member has keys that the miniatures have not met. Those that nobody asks for soon do not matter.
+        // A new member has keys that the miniatures have not seen. Keys that no client requests soon do not matter.
         let [present, .., largest] = self.miniatures.each_ref().map(|it| it.bytes() as f64 / self.rate());
         let knows_the_data = present >= pool.used_bytes as f64 / 2.0;
         let replayed = Some(std::mem::take(&mut self.new)).filter(|_| knows_the_data || self.active_s >= WINDOW_S);
@@ -304,7 +306,7 @@ impl Window {
         let weight = (-seconds / WINDOW_S).exp();
         let add = |sum: &mut f64, new: f64| *sum = *sum * weight + new;
         add(&mut self.lookups, lookups);
-        // A promoted replica must not average over the time in which it served nobody.
+        // A promoted replica must not average over the time in which it served no clients.
         self.seconds = if self.is_empty() { 0.0 } else { self.seconds * weight + seconds };
         add(&mut self.growth_bytes, largest_bytes - std::mem::replace(&mut self.largest_bytes, largest_bytes));
         add(&mut self.hits, hits);
@@ -327,7 +329,7 @@ impl Window {
         let estimates = is_known.then(|| {
             let [half, double, fourfold] =
                 self.replayed.extra_misses.map(|extra| (hit_ratio - extra / self.covered_lookups).clamp(0.0, 1.0));
-            // Noise must not suggest that more memory does harm.
+            // Sampling noise must not suggest that more memory lowers the hit ratio.
             [half.min(hit_ratio), double.max(hit_ratio), fourfold.max(double).max(hit_ratio)]
         });
         let is_warming = self.growth_bytes > self.largest_bytes * WARMING_SHARE;

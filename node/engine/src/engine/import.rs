@@ -1,15 +1,16 @@
-//! Slots that come from another shard, and slots that have gone to one.
+//! The engine's side of slot migration: imports incoming slots, and removes the data of slots that have left.
 //!
-//! An import is a walk over a range of another shard's slots, with that shard's log between the walk's chunks ([`Engine::walk_slots`],
-//! [`Engine::filter_slots`]). Unlike a full sync it is written: each chunk and each batch becomes one record of the own log, which also says how
-//! far the import has come ([`Import`]). So every replica knows as much as the primary, and whoever follows the primary goes on from there.
+//! An import receives a keyspace scan of a range of the source shard's slots, with the source's log records between the
+//! chunks ([`Engine::scan_slots`], [`Engine::filter_slots`]). Unlike a full sync, an import is logged: each chunk and
+//! each batch becomes one record of this shard's log, which also stores the progress ([`Import`]). So every replica
+//! knows the progress, and a new primary can resume from there.
 //!
 //! ```text
-//! begin_import ─▶ slots emptied, `whole` = 0
-//! import_log, import_walk, import_log … ─▶ `position` and `whole` grow
-//! broken off: begin_import with what `imports` says ─▶ slots that are not whole are emptied, the walk goes on at the first of them
+//! begin_import ─▶ slots emptied, `slots_done` = 0
+//! import_log, import_chunk, import_log … ─▶ `position` and `slots_done` grow
+//! interrupted: begin_import with the state from `imports` ─▶ incomplete slots emptied, the scan resumes at the first
 //! ```
-//! Nobody is served from these slots meanwhile: [`SlotStates`] says so.
+//! [`SlotStates`] ensures that no client is served from these slots meanwhile.
 
 use std::sync::{MutexGuard, PoisonError};
 
@@ -21,26 +22,27 @@ use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
 use crate::slots::{LaneSlots, SlotStates, lanes_of, overlap, ranges_of};
 
-/// How much of a chunk is prefetched: what a processor's cache holds beside the entries that are made of it.
+/// How much of a chunk is prefetched: as much as fits into the CPU cache next to the entries built from it.
 const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
 
-/// How far an import of slots has come.
+/// The progress of an import of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Import {
     pub slots: SlotRange,
-    /// The ring that began the move. An import goes on only for the move for which it was begun.
+    /// The ring epoch in which the migration started. An import is resumed only for the same migration.
     pub begun: RingEpoch,
     pub from: ShardId,
-    /// The last record of the source shard's log that the whole slots show.
+    /// The last record of the source shard's log that the complete slots reflect.
     pub position: Position,
-    /// How many slots from the first on have arrived whole. The others have to be sent anew if the import breaks off.
+    /// How many slots, from the first on, have arrived completely. If the import is interrupted, the others must be
+    /// sent again.
     pub whole: u16,
-    /// The ring that the primary of the target knew.
+    /// The latest ring epoch that the target shard's primary knew.
     pub ring: RingEpoch,
 }
 
 impl Import {
-    /// The slots that have not arrived whole.
+    /// The slots that have not arrived completely.
     #[must_use]
     pub fn missing(&self) -> Option<SlotRange> {
         let first = self.slots.first.number().checked_add(self.whole).and_then(Slot::new)?;
@@ -54,13 +56,14 @@ impl Engine {
         &self.slots
     }
 
-    /// The imports that the log tells of, also those that came to their end. An import is forgotten once its slots are emptied.
+    /// The imports recorded in the log, including finished ones. An import is removed once its slots are emptied.
     pub fn imports(&self) -> Vec<Import> {
         self.lock_imports().clone()
     }
 
-    /// Begins an import, or has one go on: empties the slots that are not whole, and notes the import. Returns the number of its last record, or
-    /// `None` if it is not permitted: then some of these slots may have been emptied, as if their import had broken off.
+    /// Starts or resumes an import: empties the incomplete slots, and logs the import. Returns the sequence of the last
+    /// record, or `None` if the write is not permitted. In that case some of these slots may have been emptied, as if
+    /// the import had been interrupted.
     pub fn begin_import(&self, import: &Import, permit: Permit<'_>) -> Option<Seq> {
         if import.whole == 0 && !self.forget_libraries_unless_known(permit) {
             return None;
@@ -68,13 +71,15 @@ impl Engine {
         let first = lane_of(import.slots.first);
         let emptied = import.missing().filter(|_| Rule::ImportEmptiesFirst.holds());
         let mut begun = None;
-        // In the end the import is noted, whatever there was.
+        // The first slot's lane comes last, and always gets a record, so the import is logged even if all slots were
+        // empty.
         for number in emptied.iter().flat_map(lanes_of).filter(|number| *number != first).chain([first]) {
             let Some(mut lane) = self.hold(number) else { continue };
             let among = LaneSlots::of_ranges(number, emptied.as_slice());
             let logged = lane.slots_with_keys(among);
             if number != first && logged == LaneSlots::NONE {
-                // Slots may come back before they were emptied as leftovers, and absent keys have tokens and watchers, too.
+                // Empty the slots anyway: they may return before their stale data was removed, and absent keys can have
+                // tokens and watchers too.
                 lane.empty(among);
                 continue;
             }
@@ -93,22 +98,24 @@ impl Engine {
         begun
     }
 
-    /// Takes a chunk that [`walk_slots`](Self::walk_slots) wrote at the source. `import` says how far the import has come with it. `None`: it is not
-    /// permitted, and nothing was done.
+    /// Applies a chunk that [`scan_slots`](Self::scan_slots) wrote at the source. `import` is the progress including
+    /// this chunk. Returns `None`, and does nothing, if the write is not permitted.
     ///
     /// # Errors
-    /// The chunk does not fit. What had arrived of the import is void: it has to begin anew.
+    /// The chunk is malformed or does not match the data. Everything imported so far is invalid, and the import must
+    /// restart.
     pub fn import_walk(&self, import: &Import, chunk: &[u8], permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
-        // Another thread has read it. Decoding jumps from value to value, and would wait for memory at each.
+        // Another thread received the chunk. Decoding jumps from value to value, and would miss the CPU cache at each.
         prefetch_bytes(chunk, CHUNK_PREFETCH_BYTES);
         self.import(import, &[chunk], permit)
     }
 
-    /// The same for records that [`filter_slots`](Self::filter_slots) returned at the source. They become one record, which is written even if
-    /// they change nothing here: it says up to where the source's log was seen.
+    /// Like [`import_chunk`](Self::import_chunk), for records that [`filter_slots`](Self::filter_slots) returned at the
+    /// source. They become one record, which is appended even if they change nothing here, because it stores the
+    /// position in the source's log.
     ///
     /// # Errors
-    /// As [`import_walk`](Self::import_walk).
+    /// As for [`import_chunk`](Self::import_chunk).
     pub fn import_log(&self, import: &Import, batch: &Batch, permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
         let (mut rest, mut contents) = (&batch.bytes[..], Vec::new());
         while let Some((content, behind)) = record::split_frame(rest) {
@@ -123,9 +130,10 @@ impl Engine {
         self.import(import, &contents, permit)
     }
 
-    /// Empties slots that belong to another shard and are not on their way here: one lane at a time, each by a record of its own. Their memory is
-    /// freed elsewhere ([`take_dropped`](Self::take_dropped)). `ring` is the ring that says whose they are. Returns the number of the last record;
-    /// `None` if there was nothing to empty, or if it was not permitted.
+    /// Empties slots that belong to another shard and are not being imported, one lane at a time, with one record per
+    /// lane. Their memory is freed lazily ([`take_garbage`](Self::take_garbage)). `ring` is the epoch of the ring that
+    /// assigns them to the other shard. Returns the sequence of the last record, or `None` if there was nothing to
+    /// empty or the write was not permitted.
     pub fn empty_slots(&self, slots: &[SlotRange], ring: RingEpoch, permit: Permit<'_>) -> Option<Seq> {
         let mut numbers: Vec<usize> = slots.iter().flat_map(lanes_of).collect();
         numbers.sort_unstable();
@@ -135,10 +143,11 @@ impl Engine {
             let Some(mut lane) = self.hold(number) else { continue };
             let among = LaneSlots::of_ranges(number, slots);
             let is_noted = |import: &Import| LaneSlots::of_ranges(number, &[import.slots]).overlaps(among);
-            // A lane's slots are not adjacent, so each costs an effect. Replicas need those with keys or with an import.
+            // A lane's slots are not adjacent, so each needs its own effect. Log only slots that have keys or an
+            // import.
             let logged = if self.lock_imports().iter().any(is_noted) { among } else { lane.slots_with_keys(among) };
             if logged == LaneSlots::NONE {
-                // Who watches a key there has to know all the same.
+                // No record is needed, but clients that watch a key in these slots must still be notified.
                 lane.empty(among);
                 continue;
             }
@@ -160,8 +169,9 @@ impl Engine {
         last
     }
 
-    /// Removes the keys of one database, or of all, in slots of this shard. For a client that asks this of another shard, whose slots they were a moment
-    /// ago. Skips slots that a client has flushed here since they came. Not permitted unless all slots are served.
+    /// Removes the keys of one database, or of all, in some slots of this shard. This completes a flush that a client
+    /// sent to the shard that owned the slots a moment ago. Skips slots that a client has flushed here since they
+    /// arrived. Not permitted unless all of the slots are served.
     pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> Executed {
         let Some(mut txn) = self.begin_write_in(slots, ctx) else { return Executed::NotPermitted };
         let unflushed = self.slots.flushed.unflushed(db, slots);
@@ -177,7 +187,7 @@ impl Engine {
             ahead.finish();
         }
         let numbers = lanes_of_import(import, contents)?;
-        // Changes of libraries take the first lane.
+        // Changes of libraries always lock the first lane.
         let rewritten = if numbers.first() == Some(&0) { self.sparing_own_libraries(contents)? } else { None };
         let rewritten = rewritten.as_ref().map(|writer| [writer.content()]);
         let contents = rewritten.as_ref().map_or(contents, |contents| &contents[..]);
@@ -185,7 +195,7 @@ impl Engine {
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
         if let Err(bad) = contents.iter().try_for_each(|content| self.carry_out(content, &mut lanes, false)) {
-            // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
+            // Some effects may have been applied. Replicas have received none of them, so the slots must be emptied.
             self.empty(&mut lanes, &[import.slots], &mut record);
             self.append_apart(permit, lanes, record);
             self.log.notify();
@@ -205,8 +215,9 @@ impl Engine {
         Ok(Some(seq))
     }
 
-    /// Clients load and delete libraries at each shard that they know, and they know those that have slots. Such a shard keeps its libraries whatever
-    /// is deleted at the source: these are the contents without that, if there is any. A shard without slots follows the source in everything.
+    /// Returns `contents` without the effects that delete libraries, or `None` if `contents` can be used unchanged.
+    /// Clients load and delete libraries themselves at every shard that has slots, so such a shard ignores deletions at
+    /// the source. A shard without slots applies all of the source's changes.
     fn sparing_own_libraries(&self, contents: &[&[u8]]) -> Result<Option<RecordWriter>, BadRecord> {
         let effects = || contents.iter().flat_map(|content| record::effects(content));
         let removes = |effect: &Effect<'_>| matches!(effect, Effect::Libraries { change } if !Libraries::adds(change));
@@ -223,7 +234,8 @@ impl Engine {
         Ok(Some(writer))
     }
 
-    /// A shard without slots has its libraries from an import that came to nothing, or from before clients forgot it. Says whether that was permitted.
+    /// Deletes the libraries of a shard without slots: they remain from an abandoned import, or from when clients still
+    /// used the shard. Returns `false` if the write was not permitted.
     fn forget_libraries_unless_known(&self, permit: Permit<'_>) -> bool {
         if self.libraries().is_empty() || self.slots.owns_any() {
             return true;
@@ -238,7 +250,7 @@ impl Engine {
         true
     }
 
-    /// Empties the slots of `ranges` that are in these lanes, and forgets the imports of which they are a part.
+    /// Empties the slots of `ranges` that are in these lanes, and removes the imports that include them.
     pub(super) fn empty(&self, lanes: &mut [HeldLane<'_>], ranges: &[SlotRange], record: &mut RecordWriter) {
         let mut emptied = Vec::new();
         for lane in lanes {
@@ -250,7 +262,7 @@ impl Engine {
         self.note_emptied(emptied.into_iter(), record);
     }
 
-    /// Adds these ascending slots to a record as emptied, and forgets the imports of which they are a part.
+    /// Adds `EmptySlots` effects for these ascending slots to a record, and removes the imports that include them.
     fn note_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
         for slots in ranges_of(emptied) {
             record.push(&Effect::EmptySlots { slots });
@@ -258,7 +270,8 @@ impl Engine {
         }
     }
 
-    /// Notes how far an import has come, before its record is appended: a full sync that begins meanwhile finds it in one of the two.
+    /// Stores an import's progress. Call it before the record is appended, so that a full sync that starts meanwhile
+    /// finds the progress either here or in the log.
     pub(super) fn note_import(&self, import: &Import) {
         self.slots.note_ring(import.ring);
         let mut imports = self.lock_imports();
@@ -274,7 +287,7 @@ impl Engine {
         self.imports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends a record that no command has written, and lets its lanes go. The caller notifies the log's readers.
+    /// Appends a record that no command wrote, and unlocks its lanes. The caller must notify the log's readers.
     pub(super) fn append_apart(&self, permit: WritePermit, lanes: Vec<HeldLane<'_>>, record: RecordWriter) -> Seq {
         let seq = self.append_record(permit, record);
         let_go(lanes, |lane| lane.last_seq = seq);
@@ -289,9 +302,9 @@ impl Engine {
         }
     }
 
-    /// Locks these ascending lanes. At first it does not wait for one while it holds another, which clients may need.
-    /// On a busy member they may never be free at the same time, so later attempts wait for commands, and the last one for
-    /// suspended scripts, too.
+    /// Locks these ascending lanes. The first attempts do not wait for one lane while holding another, which clients
+    /// may need. On a busy member the lanes may never be free at the same time, so later attempts wait for commands,
+    /// and the last one also waits for suspended scripts.
     pub(super) fn hold_together(&self, numbers: &[usize]) -> Vec<HeldLane<'_>> {
         if let [number] = numbers {
             return self.hold(*number).into_iter().collect();
@@ -311,22 +324,22 @@ impl Engine {
 }
 
 const LOCK_ATTEMPTS: usize = 8;
-/// The log takes a longer record without a copy, in an allocation of its own.
+/// A longer record is moved into the log as a separate allocation, instead of being copied.
 const COPIED_BYTES_MAX: usize = 64 << 10;
-/// More than what a record says of its import.
+/// An upper bound on the size of an encoded [`Import`].
 const IMPORT_BYTES_MAX: usize = 80;
 
-/// Marks and unlocks the lanes of a record that no command has written.
+/// Calls `mark` on each lane of a record that no command wrote, and unlocks the lanes.
 fn let_go(mut lanes: Vec<HeldLane<'_>>, mark: impl Fn(&mut HeldLane<'_>)) {
     for lane in &mut lanes {
         mark(lane);
-        // Nobody waits for data in slots that are not served.
+        // No client is blocked on keys in slots that are not served.
         lane.waiting.forget_touched();
     }
 }
 
-/// The lanes that contents of an import touch, in ascending order; at least one, so that a barrier waits for the import. Fails if they concern
-/// anything but the import's slots, scripts and functions.
+/// The lanes that an import's effects touch, in ascending order. There is at least one, so that a barrier waits for the
+/// import. Fails if an effect concerns anything but the import's slots, scripts and functions.
 fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, BadRecord> {
     let mut numbers = Vec::new();
     for effect in contents.iter().flat_map(|content| record::effects(content)) {

@@ -18,7 +18,8 @@ impl Engine {
         entry.map_or(Ok(None), |entry| self.with_value(entry, |entry| Fingerprint::of_entry(entry, now)))
     }
 
-    /// Offers the keys of a slot to `take`, from a hash on. Returns the hash of the first key that it refuses.
+    /// Passes the keys of a slot to `take`, starting at the hash `from`. Returns the hash of the first key for which
+    /// `take` returns `false`.
     pub fn list_keys(&self, slot: Slot, from: u64, mut take: impl FnMut(Database, &[u8]) -> bool) -> Option<u64> {
         let lane = self.hold(lane_of(slot))?;
         lane.in_hash_order(slot, from).find(|(_, entry)| !take(entry.db(), entry.key())).map(|(hash, _)| hash)

@@ -1,6 +1,7 @@
-//! Locking lanes: which of them a command needs, and how a thread waits for one.
+//! Lane locking: which lanes a command needs, and how a thread waits for one.
 //!
-//! A thread that serves clients never waits for a lane that a suspended script holds: the script may go on only on that very thread.
+//! A thread that serves clients never waits for a lane that a suspended script holds, because only that same thread may
+//! be able to resume the script.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -13,12 +14,12 @@ use crate::keyspace::{LANE_COUNT, lane_of};
 use crate::slots::{self, LaneSlots};
 use crate::table::{CommandSpec, Flags, Keys, KeysError};
 
-/// How a request waits for a lane while scripts run: this many times it only lets other threads run, then it sleeps for this long before
-/// each look.
+/// While scripts run, a request polls for a contended lane. It yields this many times, and then sleeps for
+/// `POLL_INTERVAL` between polls.
 const LOOKS_BEFORE_SLEEP: u32 = 64;
 const LOOK_AGAIN: Duration = Duration::from_micros(50);
 
-/// Which lanes to hold: numbers in ascending order, each once.
+/// The numbers of the lanes to lock, ascending and without duplicates.
 pub(super) enum Lanes {
     None,
     One(usize),
@@ -47,8 +48,8 @@ impl Lanes {
 }
 
 impl Engine {
-    /// Locks and unlocks every lane once. If the caller changed the permit before the call, no execution under the old permit is running
-    /// any more when the call returns. Returns the end of the log.
+    /// Locks and unlocks every lane once. If the caller changed the permit before the call, no execution under the old
+    /// permit is running any more when the call returns. Returns the end of the log.
     pub fn barrier(&self) -> Result<Position, LaneBusy> {
         (0..LANE_COUNT).try_for_each(|number| self.hold_unless_busy(number).map(drop))?;
         Ok(self.log.end())
@@ -63,7 +64,7 @@ impl Engine {
         if let Some(slot) = db.slot() {
             return Ok(Lanes::One(lane_of(slot)));
         }
-        // In cluster mode the command refuses patterns that lead to another slot.
+        // In cluster mode, SORT refuses BY and GET patterns that refer to another slot.
         if !self.cluster_mode && spec.unnamed_keys(args).is_some() {
             return Ok(Lanes::all());
         }
@@ -75,7 +76,8 @@ impl Engine {
         }
     }
 
-    /// Locks all of these lanes, or none. Whoever may touch any key waits while slots are parked.
+    /// Locks all of these lanes, or none. An execution that needs every lane gets `LaneBusy` while any slot is parked
+    /// (paused for a migration).
     #[inline(always)]
     pub(super) fn begin_unless_busy<'e>(&'e self, lanes: Lanes, ctx: &Ctx<'e>) -> Result<Txn<'e>, LaneBusy> {
         self.set_now(ctx.now);
@@ -92,7 +94,8 @@ impl Engine {
         Ok(Txn::new(self, lanes.into_iter(), ctx))
     }
 
-    /// Locks the lanes of these slots, if all of them are served and a write is permitted. Other slots may be parked.
+    /// Locks the lanes of these slots, if all of the slots are served and a write is permitted. Other slots may be
+    /// parked.
     pub(super) fn begin_write_in<'e>(&'e self, ranges: &[SlotRange], ctx: &Ctx<'e>) -> Option<Txn<'e>> {
         self.set_now(ctx.now);
         let numbers = Lanes::many(ranges.iter().flat_map(slots::lanes_of).collect()).numbers();
@@ -124,7 +127,8 @@ impl Engine {
             if let Some(lane) = self.try_hold(number) {
                 return Ok(lane);
             }
-            // The thread that holds the lane may itself wait for a lane of a suspended script, which this very thread may have suspended.
+            // The lane's holder may itself be waiting for a lane of a suspended script, which the current thread may
+            // have suspended.
             let may_wait_for_rest = self.pressing.load(Ordering::Acquire) > 0 && self.scripts.any_rests();
             if self.scripts.rest_in(number) || may_wait_for_rest {
                 return Err(LaneBusy);
@@ -138,14 +142,14 @@ impl Engine {
         }
     }
 
-    /// Waits for a lane as long as it takes. Not for threads that serve clients: one of them may have suspended a script that holds the
-    /// lane.
+    /// Blocks until a lane is free. Do not call it on threads that serve clients: such a thread may have suspended a
+    /// script that holds the lane.
     pub(crate) fn hold(&self, number: usize) -> Option<HeldLane<'_>> {
         if let Some(lane) = self.try_hold(number) {
             return Some(lane);
         }
         self.pressing.fetch_add(1, Ordering::Relaxed);
-        // A panic while a lane is held ends the process: its data may be half changed.
+        // Poisoning can be ignored: a panic while a lane is held exits the process, since the data may be half changed.
         let guard = self.lanes.get(number).map(|lane| lane.lock().unwrap_or_else(PoisonError::into_inner));
         self.pressing.fetch_sub(1, Ordering::Relaxed);
         Some(HeldLane::new(self, number, guard?))

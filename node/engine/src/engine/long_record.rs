@@ -1,9 +1,11 @@
-//! Records that are long: what they may take of the member's memory, and when they may be written.
+//! Admission control for long records: how much memory they may take, and when they may be written.
 //!
-//! A record holds all that a command changed. That of RENAME, COPY or ZUNIONSTORE is as long as the collection, however short the request was. It is
-//! held twice: in the log, beside its budget if it must be, and by each replica that receives it. So it is measured before the command changes
-//! anything. A record for which there is no memory is refused as Redis refuses a write without memory. A command whose record would push out of
-//! the log what replicas still lack has to wait: otherwise they would lose their places. Scripts and transactions that have begun go on.
+//! A record contains everything that a command changed. For RENAME, COPY or ZUNIONSTORE it is as long as the
+//! collection, however short the request was. It is held twice: in the log, beyond the log's budget if necessary, and
+//! by each replica that receives it. So it is measured before the command changes anything. If there is no memory for
+//! the record, the command is refused with Redis's OOM error. If the record would push records that replicas still need
+//! out of the log, the command waits, because these replicas would lose their positions. Scripts and transactions that
+//! have already started do not wait.
 
 use super::{Engine, Txn};
 use crate::commands::CommandError;
@@ -11,43 +13,46 @@ use crate::keyspace::{Entry, Key, ValueRef, is_bucket};
 use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect, RecordWriter};
 
-/// A frame of a stream carries no more than 2 GiB.
+/// A frame of a replication stream carries at most 2 GiB.
 const RECORD_BYTES_MAX: usize = (2 << 30) - LONG_RECORD_BYTES;
-/// What a record may take although the data has filled its memory: this part of that memory. A member's container has room for it.
+/// A record may take 1/this of the memory limit even when the data has reached that limit. A member's container has
+/// room for it.
 const BESIDE_DATA_DIVISOR: u64 = 16;
-/// The same at least.
+/// The lower bound of that headroom.
 const BESIDE_DATA_BYTES_MIN: u64 = (32 << 20) + LONG_RECORD_BYTES as u64;
-/// A description takes no more than so many times what its entry takes in memory.
+/// An entry's description (the changes that recreate it) is at most this many times its size in memory.
 const DESCRIPTION_FACTOR_MAX: usize = 8;
-/// About what the removal of a member takes in a record beside the member: its kind and the member's length.
+/// The approximate overhead of removing one member in a record: the opcode and the member's length.
 const REMOVAL_BYTES: usize = 3;
 
 impl Txn<'_> {
-    /// Makes room for so many more bytes of the record. To be called before the command changes anything, where the record may be long.
+    /// Reserves `bytes` more bytes for the record. A command whose record may be long must call it before it changes
+    /// anything.
     pub(crate) fn reserve_record(&mut self, bytes: usize) -> Result<(), CommandError> {
         let Some(first) = &mut self.first else { return Ok(()) };
         let record_bytes = first.record.len().saturating_add(bytes);
         if record_bytes > self.record_bytes_max {
             self.engine.admit_record(record_bytes, self.may_put_off)?;
             first.record.reserve(bytes);
-            // Scripts write little by little.
+            // Reserve extra, because scripts grow their record in many small steps.
             self.record_bytes_max = record_bytes.saturating_add(LONG_RECORD_BYTES);
         }
         Ok(())
     }
 
-    /// The same for the elements of a result that is stored, which have to fit into a bucket, too.
+    /// Like `reserve_record`, for the elements of a result that will be stored. They must also fit into the bucket.
     pub(crate) fn reserve_result(&mut self, elements: usize, bytes: usize) -> Result<(), CommandError> {
         self.check_result(elements, bytes)?;
         self.reserve_record(bytes)
     }
 
-    /// The same for the removal of members that the request does not name.
+    /// Like `reserve_record`, for removing members that the request does not name.
     pub(crate) fn reserve_removal(&mut self, members: usize, bytes: usize) -> Result<(), CommandError> {
         self.reserve_record(bytes.saturating_add(members.saturating_mul(REMOVAL_BYTES)))
     }
 
-    /// No longer result is stored, and why. A command that cannot measure its result beforehand stops there.
+    /// The largest result that may be stored, and the error for a larger one. A command that cannot measure its result
+    /// beforehand stops at this size.
     pub(crate) fn result_bytes_max(&self) -> (usize, CommandError) {
         if is_bucket(self.db) {
             return (self.engine.bucket_bytes_max(self.db), CommandError::LargerThanBucket);
@@ -56,7 +61,7 @@ impl Txn<'_> {
         (room.min(RECORD_BYTES_MAX), CommandError::OutOfMemory)
     }
 
-    /// Makes room for a record that describes what a key holds, as another key.
+    /// Reserves the record space for recreating the value of `from` under the key `to`.
     pub(super) fn reserve_description(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
         // The description of a stream repeats two names for each pending entry.
         let may_be_long = |entry: &&Entry| {
@@ -67,11 +72,11 @@ impl Txn<'_> {
         self.reserve_record(bytes)
     }
 
-    /// Makes `to` what `from` is.
+    /// Copies the entry of `from` to `to`, replacing any previous value.
     pub(crate) fn copy(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
         self.check_result(0, self.peek(from).map_or(0, Entry::bytes))?;
         self.reserve_description(from, to)?;
-        // Also where it has expired: it must lend nothing to what comes.
+        // Delete the destination even if it has expired, so that the copy inherits nothing from it.
         if self.peek(to).is_some() {
             self.make_way(to, self.peek(from).is_some());
         } else if self.lane(to).entry(to).is_some() {
@@ -84,7 +89,7 @@ impl Txn<'_> {
         if let Some(entry) = self.peek(from) {
             entry.describe(|change| record.push(&Effect::Keyed { db: to.db, key: to.bytes, change }));
         }
-        // What was written down is carried out, so that a long value is described once.
+        // Apply the changes from the record, so that a long value is described only once.
         let is_observed = self.engine.observed.is_on() && record.len() > start;
         if is_observed {
             self.tell_if_new(to);
@@ -104,8 +109,9 @@ impl Txn<'_> {
 }
 
 impl Engine {
-    /// Whether a record of this length may be written now. An execution that has begun cannot wait half-way for room in the log: only a lack of
-    /// memory refuses its record. The log may then drop what a replica lacks that is not in sync yet, and that replica begins anew.
+    /// Checks that a record of this length may be written now. An execution that has started cannot wait half-way for
+    /// room in the log, so only a lack of memory refuses its record. The log may then drop records that a replica
+    /// outside the in-sync set still needs, and that replica restarts its sync.
     fn admit_record(&self, bytes: usize, may_put_off: bool) -> Result<(), CommandError> {
         let lacks_memory = |beside_budget: usize| self.lacks_memory_for(bytes, beside_budget);
         if bytes > RECORD_BYTES_MAX
@@ -119,14 +125,14 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether there is no memory for a record while the log holds so many bytes beside its budget.
+    /// Whether there is no memory for a record while the log exceeds its budget by `over_budget` bytes.
     fn lacks_memory_for(&self, bytes: usize, beside_budget: usize) -> bool {
-        // With replicas it is held twice: in the log, and in what it makes of the data or of a replica's buffers.
+        // With replicas the record is held twice: in the log, and as new data or in a replica's buffers.
         let times = if self.log.is_kept() { 2 } else { 1 };
         self.lacks_memory(times * bytes as u64, beside_budget)
     }
 
-    /// Whether there is no memory for what a command copies before it writes a record or a reply, which may be as long again.
+    /// Whether there is no memory for a command's temporary copies, plus a record or reply of the same size.
     pub(super) fn lacks_memory_for_copies(&self, bytes: usize) -> bool {
         self.lacks_memory(2 * bytes as u64, self.log.bytes_beside_budget())
     }
@@ -143,7 +149,7 @@ impl Engine {
     }
 }
 
-/// How long the changes are that describe an entry under a key.
+/// The encoded size of the changes that recreate an entry under the key `to`.
 fn description_bytes(entry: &Entry, to: &Key<'_>) -> usize {
     let (mut scratch, mut bytes) = (RecordWriter::default(), 0);
     entry.describe(|change: Change<'_>| {

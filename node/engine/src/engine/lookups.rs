@@ -1,8 +1,8 @@
-//! Keyspace hits and misses.
+//! Counts keyspace hits and misses.
 //!
 //! A command may look a key up several times, so only marked lookups count: the first one of a read-only command, and
-//! those that a command announces with [`Txn::count_next_lookup`]. They are the ones that Valkey counts. The sums leave
-//! with the reply, so threads share no counter, and an execution that is discarded counts nothing.
+//! those that a command announces with [`Txn::count_next_lookup`]. Valkey counts the same lookups. The counts are
+//! returned with the reply, so threads share no counter, and a discarded execution counts nothing.
 
 use std::cell::Cell;
 
@@ -20,11 +20,11 @@ pub(super) struct LookupCounter {
 impl LookupCounter {
     #[inline]
     pub(super) fn begin(&self, spec: &CommandSpec) {
-        // MEMORY USAGE inspects the server, and is no read by an application.
+        // MEMORY USAGE inspects the server, and does not count as an application's read.
         self.counts_next.set(spec.flags.has(Flags::READONLY) && spec.group != Group::Server);
     }
 
-    /// Notes a lookup. Returns whether it counted.
+    /// Records a lookup. Returns whether it counted.
     #[inline]
     pub(super) fn note(&self, is_found: bool) -> bool {
         let counts = self.counts_next.take();

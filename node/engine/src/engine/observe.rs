@@ -1,6 +1,6 @@
-//! Telling somebody which keys change, as they change: for client tracking and keyspace notifications.
+//! Notifies observers of key changes as they happen, for client tracking and keyspace notifications.
 //!
-//! Nobody observes, nearly always: then a change pays one look at that for it.
+//! Usually there is no observer, and a change costs only one check of a flag.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,16 +19,16 @@ use crate::stream_change::StreamChange;
 pub struct Changed<'a> {
     /// [`Database::ALL`] if all databases were flushed.
     pub db: Database,
-    /// None: every key of the database went away.
+    /// `None` if all keys of the database were removed.
     pub key: Option<&'a [u8]>,
     pub cause: Cause,
     pub what: What,
-    /// The key is not there any more.
+    /// The key no longer exists.
     pub is_gone: bool,
 }
 
 impl Changed<'_> {
-    /// Every key of a database went away, or every key of all.
+    /// The removal of all keys of one database, or of all databases.
     pub(crate) fn all_of(db: Option<Database>, cause: Cause) -> Self {
         Self { db: db.unwrap_or(Database::ALL), key: None, cause, what: What::Other, is_gone: true }
     }
@@ -37,22 +37,22 @@ impl Changed<'_> {
 /// Why a key changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// A command of this name; for XGROUP with that of its subcommand: `xgroup-create`.
+    /// The name of the command. For XGROUP it includes the subcommand: `xgroup-create`.
     Command(&'static str),
     Expired,
     Evicted,
-    /// This is a replica, and its primary said so.
+    /// This member is a replica, and applied a record from its primary.
     Primary,
 }
 
-/// What was done to a key.
+/// The kind of change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
-    /// It is about to be created. The change that creates it follows.
+    /// The key is about to be created. The change that creates it follows.
     New,
-    /// A read did not find it. Nothing has changed.
+    /// A read did not find the key. Nothing has changed.
     Miss,
-    /// It became a string; with an expiry or without.
+    /// The key was set to a string, with or without an expiry.
     Put {
         expires: bool,
     },
@@ -64,7 +64,7 @@ pub enum What {
     /// Fields of a hash got an expiry, or lost theirs.
     ExpireFields,
     PersistFields,
-    /// An element of a collection was set, added, or inserted at its start or elsewhere.
+    /// An element of a collection was set, added or inserted. `at_start` means the head of a list.
     Add {
         at_start: bool,
     },
@@ -72,17 +72,17 @@ pub enum What {
         at_start: bool,
     },
     Replace,
-    /// The oldest entries of a stream went away.
+    /// The oldest entries of a stream were removed.
     Trim,
     /// A stream's ids, groups or consumers were changed.
     Arrange,
-    /// Something that has no events.
+    /// A change that has no keyspace notification.
     Other,
 }
 
 type Observer = dyn Fn(&Changed<'_>) + Send + Sync;
 
-/// Who is told.
+/// The registered observers, and whether notifications are enabled.
 #[derive(Default)]
 pub(crate) struct ChangeObserver {
     is_on: AtomicBool,
@@ -119,16 +119,18 @@ impl ChangeObserver {
 }
 
 impl Engine {
-    /// Names who is told of changes, once [`observe`](Self::observe) said so: on the thread that makes them, while the key's lane is held, so
-    /// it must neither block nor call the engine. Who was named before is told, too.
+    /// Adds an observer, in addition to any earlier ones. It is called for every change while
+    /// [`set_observing`](Self::set_observing) has enabled notifications. It runs on the writing thread while the key's
+    /// lane is held, so it must neither block nor call the engine.
     pub fn on_change(&self, observer: impl Fn(&Changed<'_>) + Send + Sync + 'static) {
         self.observed.observers.add(Box::new(observer));
     }
 
-    /// Begins or ends telling of changes. A change that is made after this returns is told.
+    /// Enables or disables notifications. After enabling, every change made after this call returns is reported.
     pub fn observe(&self, on: bool) {
         if self.observed.is_on.swap(on, Ordering::SeqCst) != on {
-            // Whoever was in a lane has left it afterwards; but for scripts that take long, whose keys nobody reads before they end.
+            // Wait for running executions to leave their lanes. Suspended scripts are skipped: no client can read their
+            // keys before they end.
             for number in 0..LANE_COUNT {
                 drop(self.hold_unless_busy(number));
             }

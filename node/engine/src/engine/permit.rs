@@ -1,6 +1,7 @@
-//! How the engine asks the gate for permission, and the proof of its consent that every append to the log requires.
+//! The callback through which the engine asks the gate for permission, and the proof of permission that every append to
+//! the log requires.
 
-/// What an execution wants to do.
+/// The kind of access that an execution requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,

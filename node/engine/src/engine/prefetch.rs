@@ -1,7 +1,7 @@
-//! Loading keys into the processor's caches before their requests are executed.
+//! Loads keys into the CPU caches before their requests are executed.
 //!
-//! A lookup is a chain of waits for memory. Here each link is asked for, for all keys, before any key's next link is read: so the keys of a batch wait
-//! together, once for each link.
+//! A lookup is a chain of dependent cache misses. This module prefetches one step of the chain for all keys of a batch
+//! before it reads the next step for any key. So the misses of a batch overlap, and the batch waits only once per step.
 
 use std::sync::Mutex;
 
@@ -12,20 +12,23 @@ use crate::keyspace::{Entry, Kind, Lane, SlotTable, Value, lane_of, place_of, pr
 
 /// How many keys are prefetched at once.
 pub const PREFETCH_MAX: usize = 32;
-/// Data of fewer bytes is near in any case: processors have caches of a megabyte or two. Tests have little data, and are to prefetch, too.
+/// Less data than this stays in the CPU caches anyway, which hold a megabyte or two. Debug builds use a low threshold,
+/// so that tests with little data prefetch too.
 const NEAR_BYTES: u64 = if cfg!(debug_assertions) { 1 << 10 } else { 1 << 20 };
-/// A longer argument is a value as a rule, and takes longer to hash than a wait for memory does.
+/// A longer argument is usually a value, and hashing it takes longer than a cache miss.
 const ELEMENT_BYTES_MAX: usize = 256;
 const NOWHERE: Located = Located { db: Database::ZERO, slot: Slot::FIRST, hash: 0 };
 
 impl Engine {
-    /// Prefetches the first [`PREFETCH_MAX`] of these keys, for requests that are executed soon. Keys whose lanes are busy are left out.
+    /// Prefetches the first [`PREFETCH_MAX`] of these keys, for requests that are executed soon. Keys in busy lanes are
+    /// skipped.
     pub fn prefetch(&self, keys: impl Iterator<Item = Located>) {
         self.prefetch_lines::<2>(keys);
     }
 
-    /// The same, and the elements that the requests name in large collections. `elements` has the keys again, each with the first and the last
-    /// argument behind it: commands on hashes and sets name the element first, those on sorted sets last.
+    /// Like [`Engine::prefetch`], and also prefetches the elements that the requests name in large collections.
+    /// `elements` repeats the keys, each with the first and the last argument after it: hash and set commands name the
+    /// element first, sorted set commands last.
     pub fn prefetch_requests<'a>(
         &self,
         keys: impl Iterator<Item = Located>,
@@ -39,17 +42,19 @@ impl Engine {
         }
     }
 
-    /// The same as [`Engine::prefetch`] for items of memcached. Their flags and CAS values stand behind the value, which is often in a third cache line.
+    /// Like [`Engine::prefetch`], for memcached items. Their flags and CAS values are stored after the value, often in
+    /// a third cache line.
     pub fn prefetch_items(&self, keys: impl Iterator<Item = Located>) {
         self.prefetch_lines::<3>(keys);
     }
 
-    /// Whether there is so much data that prefetching pays.
+    /// Whether the data is large enough for prefetching to pay off.
     pub fn is_far(&self) -> bool {
         self.used_bytes() >= NEAR_BYTES
     }
 
-    /// Returns the kind of the first key's value, if that has its elements in a table.
+    /// Prefetches `LINES` cache lines of each key's entry. Returns the type of the first key's value, if that value
+    /// keeps its elements in a hash table.
     fn prefetch_lines<const LINES: usize>(&self, keys: impl Iterator<Item = Located>) -> Option<Kind> {
         if !self.is_far() {
             return None;
@@ -70,7 +75,8 @@ impl Engine {
             false
         });
         let to_value = |lane: &Lane, (key, ()), step| likely_value(lane, key).is_some_and(|value| value.prefetch(step));
-        // The keys of a batch are alike as a rule, and short strings are not to pay for another look.
+        // The keys of a batch are usually alike. Test only the first, so that short strings do not pay for another
+        // pass.
         if !self.take_step(first, 0, to_value) {
             return None;
         }
@@ -95,7 +101,8 @@ impl Engine {
         });
     }
 
-    /// Takes step 0 for all keys, then step 1 for those that said that another follows, and so on. Changes the order of the keys.
+    /// Calls `action` with step 0 for all keys, then with step 1 for the keys for which it returned `true`, and so on.
+    /// Reorders the keys.
     #[inline(always)]
     fn in_steps<T: Copy>(&self, mut keys: &mut [(Located, T)], take: impl Fn(&Lane, (Located, T), u8) -> bool) {
         let mut step = 0;

@@ -1,15 +1,16 @@
 //! The hard limit of a bucket with `whenFull: Reject`.
 //!
-//! Nothing evicts what such a bucket stores above its share, so it would keep its neighbours' memory. A script is
-//! measured when it ends, and rolled back. Other writes are estimated before they run.
+//! Such a bucket never evicts, so anything that it stores above its share would permanently take memory from other
+//! buckets. A script is measured when it ends, and rolled back if it exceeds the limit. Other writes are estimated
+//! before they run.
 
 use ringmaster_ring::Database;
 
 use super::{Engine, Txn};
 use crate::commands::CommandError;
 
-/// The hard limit exceeds the share by this fraction of it, so that the workers of a full queue can still take jobs.
-/// The slack of all buckets fits into the tenth of a member's memory that their shares leave free.
+/// The hard limit exceeds the share by 1/this, so that the workers of a full job queue can still take jobs. The slack
+/// of all buckets fits into the tenth of a member's memory that their shares leave free.
 const SLACK_DIVISOR: u64 = 16;
 
 /// A bucket's size as one execution sees it.
@@ -22,7 +23,7 @@ pub(super) struct BucketSize {
 }
 
 impl Engine {
-    /// Whether a bucket rejects writes when full, and would be above its hard limit with so many more bytes.
+    /// Whether a bucket rejects writes when full, and would exceed its hard limit with `added_bytes` more.
     pub(super) fn exceeds_hard_limit(&self, db: Database, added_bytes: usize) -> bool {
         if !self.rejects_when_full(db) {
             return false;

@@ -1,13 +1,15 @@
-//! Refill tokens: a client may store what it read from its database only if the key has not changed since it missed it.
+//! Refill tokens: after a cache miss, a client may store the value from its own database only if the key has not
+//! changed since the miss.
 //!
-//! Owns what a token is and for how long it lasts; `keyspace::tokens` keeps the valid ones. The rules:
+//! This file defines tokens and their lifetime; `keyspace::tokens` stores the valid ones. The rules:
 //!
-//! 1. A token is of one key and one *tenure*: the time for which this process is the primary of one epoch.
-//! 2. A command that writes or deletes a key, or sets its expiry, voids the key's tokens, also if the key is absent.
-//! 3. A new tenure voids all tokens, and a slot that leaves or comes voids its own. So tokens need no records.
-//! 4. Each caller gets a new token, and all since the key's last change are valid.
-//! 5. A key that expires or is evicted keeps its tokens: that says nothing about the database.
-//! 6. A refill is refused if one of its tags was flushed after its token was given.
+//! 1. A token belongs to one key and one *tenure*: the time for which this process is the primary in one epoch.
+//! 2. A command that writes or deletes a key, or sets its expiry, voids the key's tokens, even if the key is absent.
+//! 3. A new tenure voids all tokens, and a slot migration in either direction voids the slot's tokens. So tokens need
+//!    not be replicated.
+//! 4. Each caller gets a new token, and all tokens issued since the key's last change are valid.
+//! 5. A key that expires or is evicted keeps its tokens, because neither means that the client's database has changed.
+//! 6. A refill is refused if one of its tags was flushed after its token was issued.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,14 +22,14 @@ use crate::keyspace::{Key, LANE_COUNT, TOKEN_KEY_BYTES, Tag, TokenCounts, Tokens
 use crate::slots::SlotState;
 use crate::time::UnixMs;
 
-/// Tokens may take this part of the memory's limit, beside the data.
+/// Tokens may take 1/this of the memory limit, in addition to the data.
 const MEMORY_DIVISOR: u64 = 64;
-/// What they may take where memory has no limit.
+/// The memory that tokens may take if there is no memory limit.
 const UNLIMITED_BYTES_MAX: u64 = 64 << 20;
-/// A token counts as abandoned so long after its hold has ended.
+/// A token counts as abandoned this long after its hold (its client's exclusive time to refill) has ended.
 const ABANDONED_MS: u64 = 10 * 60 * 1_000;
 
-/// What the lanes' tokens have in common.
+/// The token state that all lanes share.
 #[derive(Debug, Default)]
 pub(super) struct Refills {
     tenure: AtomicU64,
@@ -44,23 +46,24 @@ impl Refills {
     }
 }
 
-/// What INFO and the metrics tell of refills.
+/// Refill statistics for INFO and the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefillCounts {
     /// How many keys have tokens now.
     pub keys: u64,
-    /// How many tokens this process gave.
+    /// How many tokens this process has issued.
     pub given: u64,
-    /// How many refills it refused.
+    /// How many refills this process has refused.
     pub refused: u64,
 }
 
-/// Its text begins with a letter, so that no client takes it for a number and rounds it.
+/// A refill token. Its text begins with a letter, so that no client parses it as a number and rounds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
-    /// A hash of the tenure, the key and the number.
+    /// A hash of the tenure, the key and the token's number.
     pub(super) seal: u64,
-    /// The number behind a mask that follows from the seal: it counts the tokens of all databases, which is no business of a bucket.
+    /// The token's number, XORed with a mask derived from the signature. The number counts the tokens of all databases,
+    /// which a bucket must not learn.
     masked: u64,
 }
 
@@ -78,12 +81,14 @@ impl fmt::Display for Token {
 }
 
 impl Engine {
-    /// Voids all tokens: another primary may have changed their keys. To be called before this process serves an epoch. Waits for no lane.
+    /// Voids all tokens, because another primary may have changed their keys. Call it before this process serves an
+    /// epoch. Waits for no lane.
     pub fn begin_tenure(&self, boot: BootId, epoch: ShardEpoch) {
         self.refills.tenure.store(self.hash_words([boot.0, epoch.0]), Ordering::Release);
     }
 
-    /// Gives a token to the next waiting request where a hold has ended without a refill, and forgets abandoned tokens. To be called often.
+    /// Issues a token to the next blocked request wherever a hold has ended without a refill, and drops abandoned
+    /// tokens. Call it often.
     pub fn refill_cycle(&self, now: UnixMs, permit: Permit<'_>) {
         if !self.refills.needs_cycle.swap(false, Ordering::Relaxed) {
             return;
@@ -103,7 +108,7 @@ impl Engine {
         if needs_another || !due.is_empty() {
             self.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
-        // The next cycle finds those again that cannot be served now.
+        // Requests that cannot be served now are found again by the next cycle.
         due.retain(|(db, key)| self.slots.of(db.slot_of(key)) == SlotState::Served);
         if !due.is_empty() && permit(Access::Write) {
             self.serve_apart(due, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
@@ -132,7 +137,8 @@ impl Engine {
         token.masked ^ self.mask(token.seal)
     }
 
-    /// A hash that no client can learn. Cursors show the hashes of keys, so it is made in a database that has none.
+    /// A hash that no client can learn. SCAN cursors reveal the hashes of keys, so it is computed for a database that
+    /// has no keys.
     pub(super) fn mask(&self, word: u64) -> u64 {
         self.seed.hash_key(Database::ALL, &word.to_le_bytes())
     }
@@ -145,7 +151,7 @@ impl Engine {
         self.bytes_beside_data() / TOKEN_KEY_BYTES
     }
 
-    /// What tokens may take, and flushed tags as much again.
+    /// The memory budget of tokens. Flushed tags have a separate budget of the same size.
     pub(super) fn bytes_beside_data(&self) -> usize {
         let bytes = match self.maxmemory_bytes() {
             0 => UNLIMITED_BYTES_MAX,
@@ -156,7 +162,7 @@ impl Engine {
 }
 
 impl Txn<'_> {
-    /// A new token, unless another caller holds the key's refill.
+    /// Issues a new token, unless another client is already refilling the key.
     pub(crate) fn give_token(&mut self, key: &Key<'_>, held_until: UnixMs) -> Option<Token> {
         if self.is_refill_held(key) {
             return None;
@@ -178,7 +184,7 @@ impl Txn<'_> {
         is_valid
     }
 
-    /// The same for a refill with tags.
+    /// Like `admit_refill`, and also refuses the refill if one of `tags` was flushed after the token was issued.
     pub(crate) fn admit_tagged_refill(&mut self, key: &Key<'_>, token: Token, tags: &[Tag]) -> bool {
         if !self.admit_refill(key, token) {
             return false;
@@ -186,14 +192,14 @@ impl Txn<'_> {
         let is_void = self.engine.common.flushed_tags.voids(self.engine.number_of(token), key, tags);
         if is_void {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
-            // The next caller need not wait for the end of the hold.
+            // Void the tokens, so that the next client can refill without waiting for this token's hold to end.
             self.void_tokens(key);
         }
         !is_void
     }
 
-    /// For a command that finds nothing to change, but would have changed what a refill under way is about to store. Every change voids the
-    /// key's tokens by itself.
+    /// Voids the key's tokens. For a command that finds nothing to change, but would have changed the value that a
+    /// pending refill is about to store. Real changes void the tokens automatically.
     #[inline]
     pub(crate) fn void_tokens(&mut self, key: &Key<'_>) {
         self.lane_mut(key).void_tokens(key);

@@ -1,4 +1,4 @@
-//! Being a replica: applying what a primary sends.
+//! The replica's side of replication: applies the records and full sync chunks that the primary sends.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -12,14 +12,15 @@ use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Change, Effect};
 use crate::slots::{self, LaneSlots};
 
-/// So many effects of a record take no more than some milliseconds, unless one of them is itself long.
+/// Applying this many effects of a record takes at most a few milliseconds, unless one of them is itself large.
 const EFFECTS_A_STEP: usize = 4_096;
 
 impl Engine {
-    /// Applies what a primary sent, in order, and adopts it into the log. The batch must follow on the log's end.
+    /// Applies a batch of the primary's records in order, and adds them to the log. The batch must start right after
+    /// the log's end.
     ///
-    /// Whoever reads meanwhile sees the data after some whole number of records. On an error some of the batch may have been applied and the
-    /// log's end did not move: the replica must be made anew.
+    /// Concurrent readers never see a partly applied record. On an error, a part of the batch may have been applied
+    /// while the log's end has not moved, so the replica needs a full sync.
     pub fn apply(&self, batch: &Batch) -> Result<(), BadRecord> {
         let Batch { first, last, ref bytes, .. } = *batch;
         let (mut rest, mut found) = (&bytes[..], 0);
@@ -45,7 +46,7 @@ impl Engine {
         })
     }
 
-    /// Where the first key of each of the next few records is.
+    /// Locates the first key of each of the next few records.
     fn first_keys(&self, records: &[u8]) -> impl Iterator<Item = Located> {
         let frames = std::iter::successors(record::split_frame(records), |(_, behind)| record::split_frame(behind));
         frames.take(PREFETCH_MAX).filter_map(|(content, _)| match record::effects(content).next()? {
@@ -54,24 +55,25 @@ impl Engine {
         })
     }
 
-    /// Runs `work` while no other batch is applied. In the middle of a batch the data is ahead of the log's end, so a
-    /// [`walk`](Self::walk) at a replica has to read each chunk in here.
+    /// Runs `work` while no batch is being applied. In the middle of a batch the data is ahead of the log's end, so a
+    /// [keyspace scan](Self::scan_chunk) at a replica must read each chunk inside this function.
     pub fn between_batches<T>(&self, work: impl FnOnce() -> T) -> T {
         let _applying = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
         work()
     }
 
-    /// Changes again and again while [`apply`](Self::apply) gets on with a long record.
+    /// A counter that keeps increasing while [`apply`](Self::apply) makes progress on a long record.
     pub fn steps_applied(&self) -> u64 {
         self.steps_applied.load(Ordering::Relaxed)
     }
 
-    /// Applies a chunk that [`walk`](Self::walk) wrote.
+    /// Applies a chunk that [`scan_chunk`](Self::scan_chunk) wrote.
     pub fn apply_walk(&self, chunk: &[u8]) -> Result<(), BadRecord> {
         self.apply_content(chunk, Seq(0))
     }
 
-    /// Ends a walk: the data is everything up to `end`, and so is what any read of it waits for.
+    /// Completes a full sync. The data now reflects all records up to `end`, so every read of it waits until `end` is
+    /// replicated.
     pub fn finish_walk(&self, end: Position) {
         for number in 0..LANE_COUNT {
             if let Some(mut lane) = self.hold(number) {
@@ -79,12 +81,12 @@ impl Engine {
             }
         }
         self.log.reset(end);
-        // A scan says nothing about the order in which clients use keys.
+        // The order of a full sync does not reflect the order in which clients use keys.
         self.hit_curves.reset_all();
     }
 
-    /// Applies one record's effects while it holds every lane that they touch. They are read twice, and never kept: one record may hold
-    /// millions.
+    /// Applies one record's effects while holding every lane that they touch. The effects are decoded twice instead of
+    /// being collected, because one record may contain millions.
     fn apply_content(&self, content: &[u8], seq: Seq) -> Result<(), BadRecord> {
         // Nearly every record has one lane, which needs no allocation.
         let (mut one, mut many);
@@ -101,13 +103,13 @@ impl Engine {
         self.carry_out(content, lanes, self.observed.is_on())?;
         lanes.iter_mut().for_each(|lane| {
             lane.last_seq = lane.last_seq.max(seq);
-            // Nobody is served at a replica.
+            // A replica serves no blocked requests.
             lane.waiting.forget_touched();
         });
         Ok(())
     }
 
-    /// Makes the changes that a content holds, in lanes that are held. `is_told` says whether observers hear of them.
+    /// Applies the effects in a record's content to the held `lanes`. Reports them to observers if `notifies` is true.
     pub(super) fn carry_out<'c>(
         &self,
         content: &'c [u8],
@@ -148,7 +150,7 @@ impl Engine {
                 }
                 Effect::Import(import) => {
                     self.note_import(&import);
-                    // Nobody was served from these slots, so nobody knows what changes there.
+                    // No client was served from these slots, so none needs to be notified of their changes.
                     is_told = false;
                 }
                 Effect::Source { position } => {
@@ -170,12 +172,13 @@ impl Engine {
                         self.warm_for_record(lane, &key, now).map_err(|Unreadable| BadRecord::Unreadable)?;
                     }
                     lane.apply(&key, &change, now)?;
-                    // A deletion may be an eviction, which a larger cache would not have needed.
+                    // Skip deletions: one may be an eviction, which a larger cache would not have needed.
                     if !matches!(change, Change::Del) {
                         self.hit_curves.note_write(&key, || lane.entry(&key), now);
                     }
                     if is_long && !lane.garbage.is_empty() {
-                        // What a long record replaces may be as large as what it brings: there is no room for both.
+                        // Free replaced values at once: they may be as large as the long record's new values, and both
+                        // may not fit.
                         drop(std::mem::take(&mut lane.garbage));
                     }
                     if is_told {
@@ -189,7 +192,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The log's end while a lane is held: what the lane shows is everything up to there that concerns it.
+    /// The log's end. While the caller holds a lane, that lane reflects all records up to this position.
     pub(crate) fn end_of_log(&self) -> Position {
         self.log.end()
     }
@@ -200,7 +203,7 @@ fn lane_among<'l, 'e>(lanes: &'l mut [HeldLane<'e>], key: &Key<'_>) -> Result<&'
     at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)
 }
 
-/// The lanes that have slots of a range, each with these slots.
+/// The lanes that contain slots of `range`, each with these slots.
 fn parts_of<'l, 'e>(
     range: SlotRange,
     lanes: &'l mut [HeldLane<'e>],
@@ -211,13 +214,14 @@ fn parts_of<'l, 'e>(
     })
 }
 
-/// The lanes that a record's effects touch, in ascending order. Nothing of a record that does not decode is applied.
+/// The lanes that a record's effects touch, in ascending order. Fails if the record does not decode, so that none of it
+/// is applied.
 pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
     let (mut numbers, mut last) = (Vec::new(), None);
     let mut previous: &[u8] = &[];
     for effect in record::effects(content) {
         let number = match effect? {
-            // The elements of a collection share one key.
+            // Consecutive effects on one collection share the same key slice.
             Effect::Keyed { key, .. } | Effect::Usage { key, .. }
                 if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) =>
             {
@@ -232,12 +236,12 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
                 continue;
             }
             Effect::Import(_) | Effect::KnownRing(_) => continue,
-            // A walk of this member begins in this lane, and there takes all bodies with it.
+            // A keyspace scan of this member starts in lane 0, and copies all script bodies while it holds that lane.
             Effect::Script { .. } | Effect::FlushScripts | Effect::BucketScripts { .. } | Effect::Libraries { .. } => 0,
             Effect::Source { .. } => 0,
             Effect::Keyed { db, key, .. } | Effect::Usage { db, key, .. } => lane_of(db.slot_of(key)),
         };
-        // Effects of one lane come one behind another.
+        // Effects of the same lane are usually consecutive, so skip repeats.
         numbers.extend(last.replace(number).filter(|before| *before != number));
     }
     Ok(match last {

@@ -1,8 +1,9 @@
-//! Data that comes from a backup: cut to the slots of one shard, and written to that shard's log.
+//! Restores from a backup: selects the data of one shard's slots, and writes it to that shard's log.
 //!
-//! A backup holds a walk over each shard, with the records between its chunks. Their effects make the data if they are carried out in order,
-//! and those of one slot do so without the others. So any shard can take any part of them, whatever its hash seed. No key may expire or be
-//! evicted meanwhile: later effects rest on it.
+//! A backup contains a keyspace scan of each shard, with the log records between its chunks. Applying their effects in
+//! order rebuilds the data, and the effects of one slot do not depend on other slots. So any shard can restore any
+//! subset of the slots, whatever its hash seed. No key may expire or be evicted meanwhile, because later effects build
+//! on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +17,14 @@ use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
 use crate::slots::{SlotState, overlap};
 
-/// Collects what a snapshot says of some slots, as pieces for [`Engine::restore`].
+/// Collects a snapshot's effects on some slots into pieces for [`Engine::restore`].
 #[derive(Debug)]
 pub struct Cut {
     slots: Vec<SlotRange>,
-    /// The new number of each bucket. Those of other buckets are left out.
+    /// Maps old bucket numbers to new ones. Keys of unlisted buckets are skipped.
     buckets: BTreeMap<u8, u8>,
     databases: BTreeSet<u8>,
-    /// The databases of which it has passed on keys, as the snapshot names them.
+    /// The databases whose keys have been added to pieces, by their numbers in the snapshot.
     written: BTreeSet<Database>,
     writer: RecordWriter,
 }
@@ -40,13 +41,14 @@ pub enum BadPiece {
 }
 
 impl Cut {
-    /// A bucket on one shard changes its slot with its number. It is taken if `buckets` lists it, whatever `slots` are.
+    /// The slot of a single-shard bucket depends on its number. So such a bucket is included if `buckets` lists it,
+    /// regardless of `slots`.
     #[must_use]
     pub fn new(slots: Vec<SlotRange>, buckets: BTreeMap<u8, u8>) -> Self {
         Self { slots, buckets, databases: BTreeSet::new(), written: BTreeSet::new(), writer: RecordWriter::default() }
     }
 
-    /// Takes a chunk that [`Engine::walk`] wrote.
+    /// Adds a chunk that [`Engine::scan_chunk`] wrote.
     pub fn add_walk(&mut self, chunk: &[u8]) -> Result<(), BadRecord> {
         record::effects(chunk).try_for_each(|effect| effect.map(|effect| self.add(effect)))
     }
@@ -60,7 +62,7 @@ impl Cut {
         if rest.is_empty() { Ok(()) } else { Err(BadRecord::Short) }
     }
 
-    /// How long the next piece is so far.
+    /// The size of the next piece so far.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.writer.content().len()
@@ -73,7 +75,8 @@ impl Cut {
         framed.slice(framed.len().saturating_sub(length)..)
     }
 
-    /// The [accounts](Database::account) in which the snapshot has changed keys of these slots so far.
+    /// The [accounts](Database::account) (databases or buckets) in which the snapshot has so far changed keys of these
+    /// slots.
     #[must_use]
     pub fn databases(&self) -> &BTreeSet<u8> {
         &self.databases
@@ -97,13 +100,13 @@ impl Cut {
             Effect::FlushSlots { db, slots } => self.add_flush(db, slots, None),
             Effect::EmptySlots { slots } => self.add_flush(None, slots, None),
             Effect::FlushTag { db, tag, slots } => self.add_flush(Some(db), slots, Some(tag)),
-            // A restored bucket is a new one, with another cache.
+            // A restored bucket is a new bucket, with its own script cache.
             Effect::BucketScripts { .. } => {}
             Effect::Import(_) | Effect::KnownRing(_) | Effect::Source { .. } | Effect::Usage { .. } => {}
         }
     }
 
-    /// Flushes only databases that this cut has written: the same slots may hold a bucket from another snapshot.
+    /// Flushes only databases that this builder has written: the same slots may hold a bucket from another snapshot.
     fn add_flush(&mut self, only: Option<Database>, flushed: SlotRange, tag: Option<Tag>) {
         for old in self.written.iter().filter(|old| only.is_none_or(|only| only == **old)) {
             let Some(db) = self.renumbered(*old) else { continue };
@@ -127,7 +130,8 @@ impl Cut {
 }
 
 impl Engine {
-    /// Removes all keys, scripts and functions by one record: an earlier restore may have broken off. Returns as [`restore`](Self::restore).
+    /// Removes all keys, scripts and functions in one record, because an earlier restore may have been interrupted.
+    /// Returns the same as [`restore`](Self::restore).
     pub fn begin_restore(&self, permit: Permit<'_>) -> Result<Option<Seq>, BadPiece> {
         let mut piece = RecordWriter::default();
         let effects =
@@ -139,11 +143,12 @@ impl Engine {
         self.restore(piece.content(), permit)
     }
 
-    /// Carries out a piece of a [`Cut`], and appends it to the log. Returns the number of its record, or `None` if it is not permitted: then
-    /// nothing was done.
+    /// Applies a piece from a [`PieceBuilder`], and appends it to the log. Returns the sequence of its record. Returns
+    /// `None`, and does nothing, if the write is not permitted.
     ///
     /// # Errors
-    /// The piece does not fit. What was restored before is void, and some of it may be gone.
+    /// The piece is malformed or does not match this shard. Everything restored so far is invalid, and some of it may
+    /// have been removed.
     pub fn restore(&self, piece: &[u8], permit: Permit<'_>) -> Result<Option<Seq>, BadPiece> {
         self.check_piece(piece)?;
         let mut numbers: Vec<usize> = lanes_of(piece)?.numbers().collect();
@@ -160,7 +165,7 @@ impl Engine {
                 record.reserve(piece.len());
                 record.push_content(piece);
             }
-            // Some of it may have been carried out. Replicas have seen none of it, so none of it stays.
+            // Some effects may have been applied. Replicas have received none of them, so the lanes must be emptied.
             Err(_) => self.empty(&mut lanes, &[SlotRange::ALL], &mut record),
         }
         let seq = self.append_apart(permit, lanes, record);
@@ -172,7 +177,7 @@ impl Engine {
         let mut previous: &[u8] = &[];
         for effect in record::effects(piece) {
             match effect? {
-                // The elements of a collection share one key.
+                // Consecutive effects on one collection share the same key slice.
                 Effect::Keyed { key, .. }
                     if std::ptr::eq::<[u8]>(std::mem::replace::<&[u8]>(&mut previous, key), key) => {}
                 Effect::Keyed { db, .. } if !self.has_database(db) => {

@@ -1,4 +1,5 @@
-//! Takes samples across all lanes, in which every key of a pool is equally likely.
+//! Samples keys across all lanes, so that every key of a pool (a bucket, or all keys outside buckets) is equally
+//! likely.
 //!
 //! Each lane contributes in proportion to its keys, so hash tags and uneven slots bias nothing.
 
@@ -8,7 +9,8 @@ use crate::slots::LaneSlots;
 
 /// About how many keys one sample has. A smaller pool is sampled whole.
 pub(super) const SAMPLE_KEYS: usize = 1_024;
-/// Where few keys have an expiry, a sample of those shrinks until it passes at most this many others, within a bound.
+/// When only keys with an expiry are sampled and they are rare, the sample shrinks so that it skips at most this many
+/// other keys, but not below `SAMPLE_KEYS_MIN`.
 const PASSED_KEYS_MAX: usize = 1 << 18;
 const SAMPLE_KEYS_MIN: usize = 64;
 const FRACTION_BITS: u32 = 24;
@@ -17,23 +19,23 @@ const FRACTION_BITS: u32 = 24;
 pub(super) struct Sampler {
     /// Empty until the first sample.
     lanes: Vec<SampledLane>,
-    /// The sums over the lanes.
+    /// The sums of `pool_len` and `all_len` over all lanes.
     pool_len: usize,
     all_len: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SampledLane {
-    /// How many keys of the pool, and how many in all, the lane had at its last visit.
+    /// How many keys of the pool, and how many keys in total, the lane had when it was last sampled.
     pool_len: usize,
     all_len: usize,
-    /// The fraction of a key that earlier samples left over.
+    /// The fraction of a key carried over from earlier samples, in fixed point.
     credit: u64,
     hand: Hand,
 }
 
 impl Sampler {
-    /// How many keys the pool had at the last visits to its lanes.
+    /// How many keys the pool had when its lanes were last sampled.
     pub(super) fn pool_len(&self) -> usize {
         self.pool_len
     }
@@ -42,7 +44,7 @@ impl Sampler {
         self.lanes.get(number).map_or(0, |lane| lane.pool_len)
     }
 
-    /// Visits a lane's part of the next sample. `skipped` is the number of keys in lanes that the sample leaves out.
+    /// Visits one lane's share of the next sample. `skipped` is the number of keys in lanes that the sample leaves out.
     pub(super) fn sample(
         &mut self,
         lane: &HeldLane<'_>,

@@ -1,7 +1,7 @@
 //! A savepoint: the state to which an execution can roll back (docs/internals/adr/0024).
 //!
-//! Nobody sees an execution's changes before it ends: it holds their lanes, its record is not in the log, and blocked
-//! requests are served afterwards. Observers would hear of them at once, so their events wait here.
+//! No client sees an execution's changes before it ends: it holds their lanes, its record is not in the log, and
+//! blocked requests are served afterwards. Observers would be notified immediately, so their events are buffered here.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,10 +12,11 @@ use super::{Changed, Txn, What};
 use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
 use crate::record::Change;
 
-/// Misses are dropped once the held events take this much: no other limit bounds a script that only reads.
+/// Miss events are dropped once the buffered events take this many bytes: no other limit bounds a script that only
+/// reads.
 const MISS_BYTES_MAX: usize = 4 << 20;
 
-/// An event, and its key.
+/// A buffered event, and its key.
 type HeldEvent = (Changed<'static>, Option<Box<[u8]>>);
 
 #[derive(Debug, Default)]
@@ -46,7 +47,7 @@ impl Txn<'_> {
         self.savepoint = Some(Box::new(Savepoint { record_len, footprint_bytes, ..Savepoint::default() }));
     }
 
-    /// Keeps the changes since the savepoint, if there is one, and tells observers of them.
+    /// Keeps the changes since the savepoint, if there is one, and notifies observers of them.
     pub(super) fn release_savepoint(&mut self) {
         let Some(savepoint) = self.savepoint.take() else { return };
         savepoint.undo.discard(self);
@@ -73,7 +74,8 @@ impl Txn<'_> {
         (self.footprint_bytes() + held_bytes).saturating_sub(savepoint.footprint_bytes)
     }
 
-    /// Tells observers of a change, once it can no longer be rolled back.
+    /// Notifies observers of a change. With a savepoint, the event is buffered until the change can no longer be rolled
+    /// back.
     pub(super) fn announce(&self, changed: &Changed<'_>) {
         match &self.savepoint {
             Some(savepoint) => savepoint.hold(changed),
@@ -89,7 +91,7 @@ impl Txn<'_> {
         }
     }
 
-    /// To be called before a change is applied.
+    /// Saves the undo information for a change. Call it before the change is applied.
     #[cold]
     pub(super) fn log_undo(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let (Some(mut savepoint), now) = (self.savepoint.take(), self.now) else { return };

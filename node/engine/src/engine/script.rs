@@ -1,14 +1,15 @@
-//! The engine's part in scripts: the execution of a script as one record.
+//! Executes a script as one record, and tracks suspended scripts.
 //!
-//! Owns which lanes a script holds and what it may do there ([`ScriptTxn`]); the interpreter belongs to the caller. In the middle
-//! of a script there are no more lanes to be had. So a script that may write holds all lanes from its start to its end,
-//! unless it is known to use its declared keys alone: then it holds theirs. A script that only reads is run again with
-//! all lanes if it asks for a key in another one. A bucket on one shard has all its keys in one lane.
+//! This file decides which lanes a script holds and what it may do in them ([`ScriptTxn`]); the caller provides the
+//! interpreter. A running script cannot lock more lanes. So a script that may write holds all lanes from start to end,
+//! unless it is known to use only its declared keys: then it holds their lanes. A read-only script is restarted with
+//! all lanes if it accesses a key in another lane. A single-shard bucket has all its keys in one lane.
 //!
-//! **A script may be suspended** with its lanes held, while its thread does other things ([`ScriptTxn::rest`]). So may a long transaction.
-//! Therefore a thread must not simply wait for a lane: the thread that suspended the script may be the same one, or may wait for this one.
-//! [`Engine::hold_unless_busy`] gives up on the lanes of suspended scripts. It blocks only while no execution runs that may be suspended;
-//! and such an execution begins only once no thread blocks in this way any more.
+//! **A script may be suspended** with its lanes held, while its thread does other work ([`ScriptTxn::suspend`]). So may
+//! a long transaction. Therefore a thread must not simply block on a lane: it may have suspended the script itself, or
+//! the thread that did may be waiting for it. [`Engine::lock_unless_busy`] gives up on the lanes of suspended scripts.
+//! It blocks only while no suspendable execution is running, and such an execution starts only once no thread is
+//! blocked in this way.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
@@ -23,14 +24,13 @@ use crate::resp::ReplyBuf;
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags, Handler, Keys};
 
-/// The executions that may be suspended.
+/// Tracks the suspendable executions: scripts and long transactions.
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
-    /// How many executions are under way that may be suspended.
+    /// How many suspendable executions are running.
     running: AtomicUsize,
-    /// How many threads block for a lane because they found that no such execution is under way.
+    /// How many threads are blocked on a lane because they found no suspendable execution running.
     blocked: AtomicUsize,
-    /// The lanes that suspended executions hold.
     resting: Resting,
 }
 
@@ -48,7 +48,8 @@ impl Default for Resting {
     }
 }
 
-/// A suspended execution and its lanes. No thread waits for these lanes as long as this lives.
+/// Marks an execution's lanes as suspended. No thread that serves clients waits for these lanes until the guard is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct Rest<'e> {
     resting: &'e Resting,
@@ -80,7 +81,7 @@ impl Drop for Rest<'_> {
 }
 
 impl Scripts {
-    /// Waits for a lane as long as it takes, if no script runs. No script begins meanwhile.
+    /// Calls `wait`, which may block on a lane, unless a suspendable execution is running. None can start meanwhile.
     pub(super) fn unless_running<T>(&self, wait: impl FnOnce() -> T) -> Option<T> {
         self.blocked.fetch_add(1, Ordering::SeqCst);
         let waited = (self.running.load(Ordering::SeqCst) == 0).then(wait);
@@ -99,20 +100,21 @@ impl Scripts {
     }
 }
 
-/// What a script is executed with.
+/// The parameters of one script execution.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptCall<'a> {
     /// The declared keys, which are in one slot in cluster mode.
     pub keys: &'a [&'a [u8]],
-    /// A new body, to be kept once the script is permitted to run.
+    /// A new script body, to be cached once the script is permitted to run.
     pub new_body: Option<&'a [u8]>,
-    /// The bucket whose cache keeps that body.
+    /// The bucket whose cache stores `new_body`.
     pub bucket: Option<BucketId>,
     /// Whether the script may write.
     pub access: Access,
-    /// Whether the script is known to use no key but the declared ones.
+    /// Whether the script is known to use only its declared keys.
     pub uses_declared_keys_alone: bool,
-    /// In cluster mode: whether all its keys have to be in one slot. Otherwise each command's keys have to be.
+    /// In cluster mode: whether all keys of the script must be in one slot. Otherwise this applies only to the keys of
+    /// each command.
     pub one_slot: bool,
 }
 
@@ -121,24 +123,24 @@ pub struct ScriptCall<'a> {
 pub enum Called {
     /// The reply, which may be an error, is in the buffer.
     Replied,
-    /// The script has to begin anew with more lanes: end it at once. It has changed nothing so far.
+    /// The script must be restarted with more lanes, so abort it at once. It has changed nothing so far.
     NeedsLanes,
-    /// A write found no room after earlier ones had succeeded. The error is in the buffer.
+    /// A write ran out of memory after earlier writes had succeeded. The error is in the buffer.
     OutOfMemory,
 }
 
-/// The interpreter's part: it runs the script, which calls commands as it likes, and writes the reply. It is called a second time if the
-/// first call ended by [`Called::NeedsLanes`].
+/// The callback that runs the script in the interpreter and writes the reply. It is called a second time if the first
+/// run ended with [`CallOutcome::NeedsLanes`].
 pub type ScriptFn<'a> = &'a mut dyn FnMut(&mut ScriptTxn<'_, '_>, &mut ReplyBuf);
 
-/// The data as a running script sees it.
+/// A running script's access to the data.
 pub struct ScriptTxn<'t, 'e> {
     txn: &'t mut Txn<'e>,
     engine: &'e Engine,
     cluster_mode: bool,
     /// In cluster mode: the slot of the first key.
     slot: Option<Slot>,
-    /// The slot of the keys that the script declared. It was served when its lane was taken.
+    /// The slot of the keys that the script declared. It was served when its lane was locked.
     declared: Option<Slot>,
     one_slot: bool,
     read_only: bool,
@@ -159,7 +161,7 @@ impl std::fmt::Debug for ScriptTxn<'_, '_> {
 }
 
 impl ScriptTxn<'_, '_> {
-    /// Executes one command on data, in the script's database.
+    /// Executes one data command, in the script's database.
     pub fn call(&mut self, spec: &CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) -> Called {
         let start = reply.len();
         match self.try_call(spec, args, reply) {
@@ -185,24 +187,24 @@ impl ScriptTxn<'_, '_> {
         self.room = self.engine.check_container();
     }
 
-    /// Makes the script's writes undoable. To be called before its first command. The script must not swap databases
-    /// then, nor flush all databases of the cluster.
+    /// Makes the script's writes undoable. Call it before the first command. After that, the script must neither swap
+    /// databases nor flush all databases of the cluster.
     pub fn set_savepoint(&mut self) {
         self.txn.set_savepoint();
     }
 
-    /// Undoes the script's writes, if it has a savepoint. It must call no further command.
+    /// Undoes the script's writes, if it has a savepoint. The script must run no further command.
     pub fn roll_back(&mut self) {
         self.txn.roll_back();
     }
 
-    /// How much memory its writes have taken since the savepoint: for data, the record, and the undo log.
+    /// How much memory the script's writes have taken since the savepoint: for data, the record, and the undo log.
     #[must_use]
     pub fn added_bytes(&self) -> usize {
         self.txn.bytes_since_savepoint()
     }
 
-    /// Whether the script has grown a bucket that evicts nothing beyond its hard limit. If that holds when the script
+    /// Whether the script has grown a non-evicting bucket beyond its hard limit. If that is still true when the script
     /// ends, it must be rolled back.
     #[must_use]
     pub fn has_overfilled_bucket(&self) -> bool {
@@ -215,20 +217,20 @@ impl ScriptTxn<'_, '_> {
         self.txn.db.slot().is_some() || (0..LANE_COUNT).all(|number| self.engine.slots.own_in(number).is_all())
     }
 
-    /// Whether the script has changed anything. If so, it must not be ended half-way without a rollback.
+    /// Whether the script has changed anything. If so, it must not be aborted without a rollback.
     #[must_use]
     pub fn has_written(&self) -> bool {
         self.wrote
     }
 
-    /// To be called before the script is suspended. From now on until the script ends, requests do not wait for its lanes: they are not
-    /// permitted.
+    /// Call this before suspending the script. From then until the script ends, requests that need its lanes return
+    /// `NotPermitted` instead of waiting.
     pub fn rest(&mut self) {
         let (engine, txn) = (self.engine, &*self.txn);
         self.rest.get_or_insert_with(|| Rest::begin(engine, txn.held_numbers()));
     }
 
-    /// Whether a thread that serves no clients waits for a lane. As a rule it has records to apply at a replica.
+    /// Whether a background thread is waiting for a lane. Usually that thread has records to apply at a replica.
     #[must_use]
     pub fn is_in_the_way(&self) -> bool {
         self.engine.pressing.load(Ordering::Relaxed) > 0
@@ -248,12 +250,13 @@ impl ScriptTxn<'_, '_> {
         if writes && self.read_only {
             return Err(CommandError::Other("ERR Write commands are not allowed from read-only scripts."));
         }
-        // Once it has written, a script comes to its end.
+        // Once a script has written, it is allowed to finish even if memory is full.
         if writes && !self.wrote && spec.flags.has(Flags::DENYOOM) {
             self.room.clone()?;
         }
         let lanes = self.lanes_of(spec, args)?;
-        // Another shard may serve a parked slot by now. Who asks for all lanes waits until that is known.
+        // Another shard may already serve a parked slot. A restart with all lanes waits until the slot's owner is
+        // known.
         let is_in_doubt = |slot: Slot| Some(slot) != self.declared && self.engine.slots.of(slot) == SlotState::Parked;
         let waits = self.txn.slot.is_some_and(is_in_doubt);
         if !self.has_all && (waits || !lanes.numbers().all(|number| self.txn.held_mut(number).is_some())) {
@@ -263,7 +266,7 @@ impl ScriptTxn<'_, '_> {
             self.needs_lanes = true;
             return Ok(Called::NeedsLanes);
         }
-        // Nobody has asked yet whose slot it is if the script did not declare the key.
+        // If the script did not declare the key, the ownership of its slot has not been checked yet.
         if self.cluster_mode && self.txn.slot.is_some_and(|slot| !self.engine.slots.is_own(slot)) {
             return Err(CommandError::Other("ERR Script attempted to access a non local key in a cluster node"));
         }
@@ -285,7 +288,7 @@ impl ScriptTxn<'_, '_> {
 
     /// Which lanes a command touches. In cluster mode its keys are in one slot.
     fn lanes_of(&mut self, spec: &CommandSpec, args: &[&[u8]]) -> Result<Lanes, CommandError> {
-        // That of the command before.
+        // Reset the slot that the previous command set.
         self.txn.slot = self.txn.db.slot();
         if let Some(slot) = self.txn.slot {
             return Ok(Lanes::One(lane_of(slot)));
@@ -293,13 +296,13 @@ impl ScriptTxn<'_, '_> {
         if spec.keys == Keys::None {
             return Ok(if access_of(spec).is_some() { Lanes::all() } else { Lanes::None });
         }
-        // If a command's keys cannot be found, the command replies with an error before it looks for any key.
+        // If a command's keys cannot be extracted, the command replies with an error before it looks up any key.
         let Ok(keys) = spec.keys_of(args) else { return Ok(Lanes::None) };
         if !self.cluster_mode {
             return Ok(self.engine.lanes_of(self.txn.db, spec, args).unwrap_or_else(|_| Lanes::all()));
         }
-        // A subcommand that reads data and names no key (MEMORY STATS) reads all data. Any other command needs a key, and its reply says
-        // so.
+        // A subcommand that reads data but names no key (MEMORY STATS) reads all data. Any other command without a key
+        // replies with an error.
         let looks_at_all = spec.keys == Keys::Subcommand && access_of(spec).is_some();
         let mut lanes = if looks_at_all { Lanes::all() } else { Lanes::None };
         let mut first = None;
@@ -319,7 +322,7 @@ impl ScriptTxn<'_, '_> {
 }
 
 impl Engine {
-    /// Whether a script or a long transaction is suspended half-way. Whoever wants all lanes has to wait for it.
+    /// Whether a script or a long transaction is suspended. A caller that needs all lanes must wait until it ends.
     pub fn is_any_suspended(&self) -> bool {
         self.scripts.any_rests()
     }
@@ -357,7 +360,7 @@ impl Engine {
             };
             let room = match txn.write_permit().filter(|_| writes) {
                 Some(_) => self.make_room_for_script(&mut txn, call.keys.first().copied()),
-                // The script only reads, or it holds no lane and starts again with lanes when it asks for a key.
+                // The script only reads, or it holds no lane and is restarted with lanes when it accesses a key.
                 None => Ok(()),
             };
             if self.run_script(&mut txn, call, room, wide, script, reply) {
@@ -376,7 +379,8 @@ impl Engine {
         }
     }
 
-    /// Runs a script in an execution whose lanes are held. Returns whether the script came to its end.
+    /// Runs a script in an execution whose lanes are held. Returns `false` if the script must be restarted with more
+    /// lanes.
     pub(super) fn run_script<'e>(
         &'e self,
         txn: &mut Txn<'e>,
@@ -413,8 +417,8 @@ impl Engine {
     }
 
     pub(super) fn change_scripts(&self, ctx: &Ctx<'_>, change: impl FnOnce(&mut Txn<'_>)) -> Executed {
-        // A walk begins in this lane, and takes all script bodies with it from there. A bucket on one shard uses its
-        // own lane, so that the change cannot overlap the end of its slot's migration.
+        // A keyspace scan starts in lane 0, and copies all script bodies while it holds that lane. A single-shard
+        // bucket uses its own lane, so that the change cannot overlap the end of its slot's migration.
         let Ok(mut txn) = self.begin_unless_busy(Lanes::One(ctx.db.slot().map_or(0, lane_of)), ctx) else {
             return Executed::NotPermitted;
         };
@@ -434,14 +438,15 @@ pub(super) fn lanes_of_keys(db: Database, keys: &[&[u8]]) -> Lanes {
     }
 }
 
-/// Counts an execution that may be suspended, for as long as it lasts.
+/// Counts a suspendable execution as running until the guard is dropped.
 pub(super) struct Running<'a>(&'a Scripts);
 
 impl<'a> Running<'a> {
     /// The caller must hold no lane.
     pub(super) fn begin(scripts: &'a Scripts) -> Self {
         scripts.running.fetch_add(1, Ordering::SeqCst);
-        // The threads that block for a lane have found that no script runs. They get the lane soon, and must not find it held by a script.
+        // Blocked threads assumed that no script is running. Wait until they have their lanes, so that none of them
+        // finds its lane held by a script.
         while scripts.blocked.load(Ordering::SeqCst) > 0 {
             std::thread::yield_now();
         }

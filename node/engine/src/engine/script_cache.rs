@@ -1,6 +1,6 @@
 //! The script bodies that EVALSHA finds: one cache for the cluster, and one for each bucket.
 //!
-//! The caches are replicated with the data: a new body is a part of the record of the execution that brought it, and of
+//! The caches are replicated with the data: a new body is a part of the record of the execution that added it, and of
 //! every keyspace scan. Where a function takes a `bucket`, `None` means the cluster's cache.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,20 +13,22 @@ use sha1::{Digest, Sha1};
 use super::{Ctx, Engine, Executed, Txn};
 use crate::record::Effect;
 
-/// How many bodies that EVAL brought are kept: clients that generate scripts would fill the memory. Bodies that SCRIPT LOAD brought stay.
+/// How many bodies from EVAL are cached: otherwise clients that generate scripts would fill the memory. Bodies from
+/// SCRIPT LOAD are pinned, and never evicted.
 const EVALUATED_MAX: usize = 500;
-/// The same limit in bytes.
+/// The limit on the total size of the bodies from EVAL.
 const EVALUATED_BYTES_MAX: usize = 16 << 20;
-/// The same for a bucket. The bodies that it loads may take as much again.
+/// The limit on the size of a bucket's bodies from EVAL. Its bodies from SCRIPT LOAD have a separate limit of the same
+/// size.
 const BUCKET_BYTES_MAX: usize = 2 << 20;
-/// When one of these bodies has to be removed, up to this many that were used in the meantime move to the end of the queue instead.
+/// Before a body is evicted, up to this many recently used bodies move from the front of the queue to its end.
 const SPARED_MAX: usize = 8;
-/// How many removed bodies are remembered by their ids.
+/// How many IDs of removed bodies are remembered.
 const GONE_MAX: usize = 64;
 
-/// Loaded scripts and libraries may take this part of the memory limit. Nothing evicts them.
+/// Loaded scripts and libraries may take 1/this of the memory limit. They are never evicted.
 const CODE_DIVISOR: u64 = 4;
-/// About what a body takes beside its text.
+/// The approximate overhead of a body, in addition to its text.
 const BODY_BYTES: usize = 128;
 
 /// The id of a script: the SHA-1 of its body.
@@ -51,7 +53,7 @@ impl BucketId {
 /// A change of one cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CacheChange<'a> {
-    /// A body that does not stay may be evicted for others.
+    /// Adds a body. Unless it is pinned, it may later be evicted.
     Insert {
         body: &'a [u8],
         stays: bool,
@@ -103,7 +105,7 @@ impl ScriptCaches {
         self.owners().for_each(|bucket| self.apply(bucket, CacheChange::Flush));
     }
 
-    /// Visits the effects that would fill empty caches in the same way.
+    /// Visits the effects that recreate the current contents of all caches.
     pub(crate) fn describe(&self, mut visit: impl FnMut(&Effect<'_>)) {
         for bucket in self.owners() {
             for (body, stays) in self.read(bucket, ScriptCache::all) {
@@ -125,10 +127,10 @@ impl ScriptCaches {
 
 #[derive(Debug, Default)]
 struct ScriptCache {
-    /// Raised whenever bodies are removed.
+    /// Incremented whenever bodies are removed.
     generation: AtomicU64,
     bodies: RwLock<Bodies>,
-    /// How many bodies may be removed to make room.
+    /// How many bodies are evictable.
     evaluated: AtomicUsize,
     /// The size of all bodies in bytes.
     bytes: AtomicU64,
@@ -137,10 +139,10 @@ struct ScriptCache {
 #[derive(Debug, Default)]
 struct Bodies {
     by_id: BTreeMap<ScriptId, Body>,
-    /// The bodies that may be removed, the next one first, and their size together in bytes.
+    /// The queue of evictable bodies, with the next victim first, and their total size in bytes.
     evaluated: VecDeque<ScriptId>,
     evaluated_bytes: usize,
-    /// The bodies that were removed, the latest one last. `None`: all bodies were removed.
+    /// The IDs of removed bodies, newest last. `None` records that all bodies were removed.
     gone: VecDeque<Option<ScriptId>>,
 }
 
@@ -152,7 +154,7 @@ struct Body {
 }
 
 impl Bodies {
-    /// The last body stays, however large it is: it is about to be executed.
+    /// The newest body is kept however large it is, because it is about to be executed.
     fn has_too_many(&self, bytes_max: usize) -> bool {
         let count = self.evaluated.len();
         count > EVALUATED_MAX || self.evaluated_bytes > bytes_max && count > 1
@@ -165,8 +167,8 @@ impl ScriptCache {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Adds a body: for good if it `stays`, otherwise at the end of the queue. If there are too many bodies, the first one in the queue is
-    /// removed. All members that are told the same remove the same one.
+    /// Adds a body: permanently if it is pinned, otherwise at the end of the eviction queue. If there are too many
+    /// bodies, evicts from the front of the queue. Members that apply the same changes evict the same bodies.
     fn insert(&self, body: &[u8], stays: bool, evaluated_bytes_max: usize) {
         let id = script_id(body);
         let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
@@ -179,7 +181,7 @@ impl ScriptCache {
             bodies.evaluated.remove(place);
             bodies.evaluated_bytes -= body.len();
         }
-        // A body that stays does so even if it is evaluated later.
+        // A pinned body stays pinned, even if EVAL sends it again.
         if !stays && (is_new || place.is_some()) {
             bodies.evaluated.push_back(id);
             bodies.evaluated_bytes += body.len();
@@ -213,8 +215,8 @@ impl ScriptCache {
         self.generation.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// The bodies that would be removed next although they were used since they came. Each has to be inserted anew, here and at every
-    /// replica.
+    /// The bodies at the front of the eviction queue that were used since they were queued. The caller reinserts them,
+    /// here and at every replica.
     fn spared(&self) -> Vec<Arc<[u8]>> {
         if self.evaluated.load(Ordering::Relaxed) < EVALUATED_MAX {
             return Vec::new();
@@ -235,7 +237,7 @@ impl ScriptCache {
         }
     }
 
-    /// All bodies, each with whether it stays. Those that may be removed come last, in the order of their queue.
+    /// All bodies, each with whether it is pinned. The evictable ones come last, in queue order.
     fn all(&self) -> Vec<(Arc<[u8]>, bool)> {
         let bodies = self.bodies();
         let evaluated: BTreeSet<&ScriptId> = bodies.evaluated.iter().collect();
@@ -244,7 +246,7 @@ impl ScriptCache {
         staying.chain(others).map(|(body, stays)| (Arc::clone(&body.text), stays)).collect()
     }
 
-    /// What the bodies take that are never evicted.
+    /// The memory that the pinned bodies take.
     fn loaded_bytes(&self) -> usize {
         let bodies = self.bodies();
         let overhead = (bodies.by_id.len() - bodies.evaluated.len()) * BODY_BYTES;
@@ -267,12 +269,12 @@ impl Engine {
         self.script_caches.read(bucket, |cache| cache.bodies().by_id.get(id).map(|body| Arc::clone(&body.text)))
     }
 
-    /// Notes that a script is executed, so that its body is not the next one to be removed.
+    /// Marks a script as used, so that its body is not the next one to be evicted.
     pub fn note_script_use(&self, bucket: Option<BucketId>, id: &ScriptId) {
         self.script_caches.read(bucket, |cache| cache.note_use(id));
     }
 
-    /// Whether all members can read the records of buckets' caches.
+    /// Whether all members can read the records that change a bucket's script cache.
     pub fn allows_bucket_scripts(&self) -> bool {
         self.has(Feature::OneServer)
     }
@@ -281,7 +283,7 @@ impl Engine {
         self.script_caches.owners().flatten().collect()
     }
 
-    /// The cluster's scripts that were removed since a generation. `None` if they are not known one by one any more.
+    /// The cluster's scripts that were removed since `generation`. `None` if they can no longer be listed individually.
     pub fn scripts_gone_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
         let bodies = self.script_caches.cluster.bodies();
         let count = usize::try_from(self.scripts_generation().saturating_sub(generation)).unwrap_or(usize::MAX);
@@ -289,12 +291,12 @@ impl Engine {
         bodies.gone.iter().skip(first).copied().collect()
     }
 
-    /// Raised whenever bodies are removed: a script that was found before may be unknown now.
+    /// Incremented whenever bodies are removed. After a change, a script that was found before may be unknown.
     pub fn scripts_generation(&self) -> u64 {
         self.script_caches.cluster.generation.load(Ordering::Acquire)
     }
 
-    /// How many of the cluster's scripts are kept, and their size in bytes.
+    /// How many scripts the cluster's cache holds, and their size in bytes.
     pub fn scripts_kept(&self) -> (usize, usize) {
         let bodies = self.script_caches.cluster.bodies();
         (bodies.by_id.len(), bodies.by_id.values().map(|body| body.text.len()).sum())
@@ -303,7 +305,7 @@ impl Engine {
     /// Refuses a body that would make loaded scripts and libraries take too much of the memory.
     ///
     /// # Errors
-    /// The text of the reply.
+    /// The error reply for the client.
     pub fn check_room_for_script(
         &self,
         bucket: Option<BucketId>,
@@ -335,19 +337,19 @@ impl Engine {
         Ok(())
     }
 
-    /// Changes a cache, here and, by a record, at every replica.
+    /// Changes a script cache, and replicates the change in a record.
     pub fn change_script_cache(&self, bucket: Option<BucketId>, change: CacheChange<'_>, ctx: &Ctx<'_>) -> Executed {
         self.change_scripts(ctx, |txn| txn.change_script_cache(bucket, change))
     }
 
-    /// Keeps a body at this member alone, until others need its place.
+    /// Caches an evictable body at this member only, without a record.
     pub fn keep_script(&self, bucket: Option<BucketId>, body: &[u8]) {
         if self.may_cache(bucket, body) {
             self.script_caches.apply(bucket, CacheChange::Insert { body, stays: false });
         }
     }
 
-    /// Keeps a body that EVAL brought, as a part of the record.
+    /// Caches a body from EVAL, and adds it to the execution's record.
     pub(super) fn keep_evaluated(&self, txn: &mut Txn<'_>, bucket: Option<BucketId>, body: &[u8]) {
         if self.may_cache(bucket, body) {
             let spared = self.script_caches.read(bucket, ScriptCache::spared);
@@ -357,7 +359,8 @@ impl Engine {
         }
     }
 
-    /// The full caches of many buckets would not fit into a small member.
+    /// Whether a body fits into the budget that all buckets share: the full caches of many buckets would not fit into a
+    /// small member.
     fn may_cache(&self, bucket: Option<BucketId>, body: &[u8]) -> bool {
         let (limit, used) = (self.maxmemory_bytes(), self.script_caches.bucket_bytes.load(Ordering::Relaxed));
         bucket.is_none() || limit == 0 || used + body.len() as u64 <= limit / CODE_DIVISOR
@@ -366,7 +369,8 @@ impl Engine {
 
 impl Txn<'_> {
     pub(super) fn change_script_cache(&mut self, bucket: Option<BucketId>, change: CacheChange<'_>) {
-        // The cache changes before the record is written, so a keyspace scan finds the change in one of the two.
+        // The cache changes before the record is appended, so a keyspace scan finds the change in the cache or in the
+        // log.
         self.engine.script_caches.apply(bucket, change);
         self.note(&change.effect(bucket));
     }

@@ -1,4 +1,5 @@
-//! The sizes of slots and keys. They are tracked on every write, so reading them does not touch a collection's elements.
+//! The sizes of slots and keys. They are tracked on every write, so reading them does not touch a collection's
+//! elements.
 
 use ringmaster_ring::{Database, Slot};
 
@@ -6,7 +7,7 @@ use super::{Engine, LaneBusy};
 use crate::keyspace::{Entry, ValueRef, lane_of};
 use crate::time::UnixMs;
 
-/// What a slot holds in all databases and buckets. Values in the disk tier count as if they were in memory.
+/// The size of a slot over all databases and buckets. Values in the disk tier count as if they were in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotSize {
     pub keys: u64,
@@ -34,8 +35,8 @@ impl Engine {
         Ok(Some(SlotSize { keys, bytes }))
     }
 
-    /// Visits the live keys among `count` keys of a slot, from a hash on, without counting a use. Returns the hash at
-    /// which to continue.
+    /// Visits the live keys among the next `count` keys of a slot, starting at the hash `from`, without counting a use.
+    /// Returns the hash at which to continue.
     pub fn key_sizes(
         &self,
         (slot, from): (Slot, u64),

@@ -1,4 +1,5 @@
-//! Flushing a tag, and freeing what it has ended. `keyspace::tags` says which entries these are, and docs/internals/adr/0015 when a flush is forgotten.
+//! FLUSHTAG, and the sweep that frees the keys that it invalidated. `keyspace::tags` decides which keys these are.
+//! docs/internals/adr/0015 explains when a flush is forgotten.
 
 use std::sync::PoisonError;
 
@@ -9,20 +10,21 @@ use crate::keyspace::{FLUSH_BYTES, LANE_COUNT, Tag, slot_at};
 use crate::record::Effect;
 use crate::slots::LaneSlots;
 
-/// Room for flushes is short: each database may still have this part of it, so that none takes FLUSHTAG from the others.
+/// When the table of flushes is full, each database may still use 1/this of it, so that one database cannot block
+/// FLUSHTAG for the others.
 const DATABASE_DIVISOR: usize = 256;
 
-/// The pass over all slots that frees flushed entries.
+/// The state of the sweep over all slots that frees the entries with flushed tags.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// The flushes up to this number have no entries left.
+    /// All entries of the flushes up to this number have been freed.
     done: u64,
     under_way: Option<Pass>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Pass {
-    /// The number of the last flush before it began.
+    /// The number of the last flush before the pass began.
     through: u64,
     lane: usize,
     place: usize,
@@ -30,8 +32,9 @@ struct Pass {
 }
 
 impl Engine {
-    /// Ends the keys of `ctx.db` that have a tag, in slots of this shard, and refuses refills with it that are under way. Its time does not
-    /// depend on their number. Not permitted unless all of the slots are served, nor while there is no room to remember the flush.
+    /// Invalidates the keys of `ctx.db` that have `tag` in the given slots of this shard, and refuses pending refills
+    /// with that tag. Its cost does not depend on the number of keys. Not permitted unless all of the slots are served
+    /// and there is room to record the flush.
     pub fn flush_tag(&self, slots: &[SlotRange], tag: Tag, ctx: &Ctx<'_>) -> Executed {
         let (flushed, flushes_max) = (&self.common.flushed_tags, self.flushes_max());
         if flushed.len() >= flushes_max && flushed.len_of_db(ctx.db) > flushes_max / DATABASE_DIVISOR {
@@ -47,8 +50,9 @@ impl Engine {
         self.end(&mut txn)
     }
 
-    /// Frees flushed entries, looking at no more than about `budget`, and forgets flushes that nothing needs any more. It writes no record,
-    /// and is for replicas, too. To be called often. Returns whether room for flushes is short: then it should be called again at once.
+    /// Frees entries with flushed tags, checking about `budget` entries at most, and forgets flushes that are no longer
+    /// needed. It writes no record, so replicas run it too. Call it often. Returns whether the table of flushes is
+    /// filling up, in which case it should be called again at once.
     pub fn tag_cycle(&self, mut budget: usize) -> bool {
         let flushed = &self.common.flushed_tags;
         if flushed.len() == 0 {
@@ -67,7 +71,8 @@ impl Engine {
             }
         }
         let is_short = flushed.len() > self.flushes_max() / 2;
-        // To forget a flush refuses all older refills with tags. So it is kept for them while there is room.
+        // Once a flush is forgotten, all tagged refills with older tokens are refused. So while there is room, keep
+        // flushes that are newer than the oldest token.
         flushed.forget_through(if is_short { sweep.done } else { sweep.done.min(self.oldest_token()) }, forgotten_max);
         is_short
     }
@@ -77,12 +82,12 @@ impl Engine {
         self.common.flushed_tags.len() as u64
     }
 
-    /// Whether no entry of a flushed tag is left. It returns false rather than wait for a sweep.
+    /// Whether all entries with flushed tags have been freed. Returns `false` instead of waiting for a running sweep.
     pub(super) fn has_freed_flushed_keys(&self) -> bool {
         self.tag_sweep.try_lock().is_ok_and(|sweep| sweep.done >= self.common.flushed_tags.newest())
     }
 
-    /// Notes a flush while the lanes of its slots are held. Observers are told with `cause`, if there is one.
+    /// Records the flush of a tag, while the lanes of its slots are held. Notifies observers if a `cause` is given.
     pub(super) fn end_tagged<'a, 'e: 'a>(
         &self,
         lanes: impl Iterator<Item = &'a mut HeldLane<'e>>,
@@ -96,7 +101,7 @@ impl Engine {
         }
         self.common.flushed_tags.note(db, tag, slots);
         if let Some(cause) = cause.filter(|_| has_tags) {
-            // Nobody knows which keys these are.
+            // The affected keys are not known, so report all keys of the database.
             self.observed.tell(&Changed::all_of(Some(db), cause));
         }
     }
@@ -117,7 +122,7 @@ impl Engine {
         }
     }
 
-    /// The number of the oldest token of all lanes; 0 if one of them cannot be asked.
+    /// The number of the oldest refill token in any lane; 0 if a lane is busy.
     fn oldest_token(&self) -> u64 {
         let of = |number| self.hold_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
         (0..LANE_COUNT).filter_map(of).min().unwrap_or(u64::MAX)

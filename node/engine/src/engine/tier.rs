@@ -1,12 +1,13 @@
-//! The disk tier: how much data an engine may hold with one, which values leave memory, and who waits for that (docs/internals/adr/0016).
+//! The engine's side of the disk tier: how much data it may hold, which values move to disk, and which requests wait
+//! for that (docs/internals/adr/0016).
 //!
-//! The owner of the tier calls these functions in rounds, on a thread that serves nobody:
+//! The tier's owner calls these functions in rounds, on a thread that serves no clients:
 //!
 //! ```text
-//! bytes_to_cool ─ choose_leaving ─ (the owner writes and syncs the copies) ─ cool ─ end_round
+//! bytes_to_offload ─ choose_outgoing ─ (the owner writes and syncs the copies) ─ make_cold ─ end_round
 //! ```
-//! The data counts for what it would take in memory, wherever it lies, and may be as large as memory and tier together. So every copy of a shard
-//! has room for what its primary holds, although each chooses its cold values by itself.
+//! Data is counted at its in-memory size wherever it is stored, and may be as large as memory and tier together. So
+//! every copy of a shard has room for its primary's data, although each copy chooses its own cold values.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -20,19 +21,21 @@ use crate::keyspace::{LANE_COUNT, Leaving, Locator, Movable, Pool, Seen, Segment
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
-/// Values leave once less than this part of the memory is free, so that writes need not wait for the disk.
+/// Values move to disk once less than 1/this of the memory is free, so that writes need not wait for the disk.
 const KEPT_FREE_DIVISOR: u64 = 16;
-/// One round moves this part of the memory, within these bounds.
+/// One round moves 1/this of the memory limit, within the bounds below.
 const ROUND_DIVISOR: u64 = 64;
 const ROUND_BYTES_MIN: u64 = 64 << 10;
 const ROUND_BYTES_MAX: u64 = 4 << 20;
-/// A round moves the least used of so many times as many values.
+/// A round samples this many times the bytes that it needs, and moves the least used values.
 const CHOICE_FACTOR: usize = 4;
-/// A round looks at about so many entries at most.
+/// A round examines at most about this many entries.
 const LOOKS_MAX: usize = 1 << 20;
-/// A round that has found too little says nothing about this part of the memory that is written after it.
+/// After a round has found too little to move, the tier counts as exhausted until memory use grows by 1/this of the
+/// limit: new data may be movable.
 const NEWS_DIVISOR: u64 = 32;
-/// What cannot be put off at once may go beyond the memory by this part of it. A member's container has room for twice as much.
+/// Writes that cannot be deferred may exceed the memory limit by 1/this. A member's container has room for twice as
+/// much.
 const BEYOND_DIVISOR: u64 = 8;
 
 /// The settings of a disk tier.
@@ -44,39 +47,40 @@ pub struct TierConfig {
     pub value_bytes_min: usize,
 }
 
-/// What an engine tells of its tier.
+/// Statistics of the disk tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TierCounts {
     pub size_bytes: u64,
     pub values: u64,
     /// How much more memory the data would take without the tier.
     pub saved_bytes: u64,
-    /// Memory is full of keys and of values that do not move.
+    /// Memory is full of keys and of values that cannot move to disk.
     pub is_exhausted: bool,
-    /// How often a command could not be put off, and held its lanes while a value was read.
+    /// How often a command could not be deferred, and held its lanes while a value was read.
     pub held_reads: u64,
 }
 
-/// The values that are to leave memory in one round.
+/// The values that one round moves to disk.
 #[derive(Debug, Default)]
 pub struct Choice {
     pub values: Vec<Leaving>,
-    /// There are fewer than were asked for.
+    /// The values add up to fewer bytes than were requested.
     pub is_short: bool,
 }
 
 pub(super) struct Tier {
     pub(super) config: TierConfig,
     pub(super) store: Box<dyn ColdStore>,
-    /// The disk takes no values.
+    /// The disk accepts no more values.
     is_stopped: AtomicBool,
-    /// No round would help while the memory in use is at most this; 0 if one would.
+    /// No round can free memory while the memory in use is at most this. 0 if the tier is not exhausted.
     exhausted_through: AtomicU64,
     /// The last round found too little to move.
     was_short: AtomicBool,
-    /// The keys of cold values took most of the memory that the policy may free when a round last found too little to move.
+    /// When a round last found too little to move, the keys of cold values took most of the memory that eviction may
+    /// free.
     is_mostly_cold: AtomicBool,
-    /// The clients whose requests wait for room.
+    /// The wakers of the clients whose requests wait for free memory.
     awaiting: Mutex<Vec<Waker>>,
     sampler: Mutex<Sampler>,
     pub(super) held_reads: AtomicU64,
@@ -88,8 +92,9 @@ impl Tier {
         !self.is_stopped() && !self.is_exhausted(used_bytes)
     }
 
-    /// Whether other keys than cold ones should go where memory is short: a cold key makes next to no room there. Where cold keys themselves
-    /// fill it, they take their turn, or each new key would be evicted before the oldest.
+    /// Whether eviction should avoid cold keys when memory is short, because evicting one frees almost nothing. If cold
+    /// keys themselves fill the memory, they are evicted like any others; otherwise new keys would be evicted before
+    /// the oldest.
     pub(super) fn spares_cold(&self, used_bytes: u64) -> bool {
         self.is_stopped() || self.is_exhausted(used_bytes) && !self.is_mostly_cold.load(Ordering::Relaxed)
     }
@@ -114,7 +119,7 @@ impl Tier {
 }
 
 impl Engine {
-    /// Gives the engine a disk tier, for good. A second call does nothing.
+    /// Attaches a disk tier permanently. A second call does nothing.
     pub fn attach_tier(&self, config: TierConfig, store: Box<dyn ColdStore>) {
         self.tier.get_or_init(|| Tier {
             config,
@@ -134,7 +139,7 @@ impl Engine {
         self.tier.get().is_some()
     }
 
-    /// Has a value read for a walk.
+    /// Requests a low-priority read of a value for a keyspace scan.
     pub(crate) fn fetch_for_walk(&self, locator: &Locator, fetches: &Fetches) {
         if let Some(tier) = self.tier.get() {
             fetches.want(&*tier.store, locator, false);
@@ -151,13 +156,13 @@ impl Engine {
         })
     }
 
-    /// What the data would take if all of it were in memory.
+    /// How much memory the data would take if all values were in memory.
     pub fn data_bytes(&self) -> u64 {
         self.used_bytes().saturating_add(self.common.cold.saved_bytes.load(Ordering::Relaxed))
     }
 
-    /// What counts against `maxmemory` for eviction. With a tier that is the data beyond the tier's size, or the memory in use if that is more and
-    /// the tier cannot lower it.
+    /// The bytes that eviction compares with `maxmemory`. With a tier, that is the data in excess of the tier's size,
+    /// or the memory in use if that is more and the tier cannot reduce it.
     #[inline]
     pub fn counted_bytes(&self) -> u64 {
         let used = self.used_bytes();
@@ -166,7 +171,8 @@ impl Engine {
         if tier.makes_room(used) { beyond_tier } else { beyond_tier.max(used) }
     }
 
-    /// Whether data comes faster than it leaves memory. Whoever applies records or loads files should then wait: those are never refused.
+    /// Whether data arrives faster than it moves to disk. Callers that apply records or load files should then wait,
+    /// because their writes are never refused.
     pub fn outruns_tier(&self) -> bool {
         let Some(tier) = self.tier.get() else { return false };
         let outruns = self.is_far_beyond_memory() && !tier.is_exhausted(self.used_bytes());
@@ -176,7 +182,7 @@ impl Engine {
         outruns
     }
 
-    /// How many bytes the next round should move; 0 if there is room enough.
+    /// How many bytes the next round should move to disk; 0 if enough memory is free.
     pub fn bytes_to_cool(&self) -> usize {
         let limit = self.maxmemory_bytes();
         if limit == 0 || self.used_bytes() <= limit - limit / KEPT_FREE_DIVISOR {
@@ -185,7 +191,8 @@ impl Engine {
         (limit / ROUND_DIVISOR).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX) as usize
     }
 
-    /// Whether half of the memory that rounds keep free is gone. Writes then come faster than rounds at leisure make room.
+    /// Whether half of the free reserve is used up. Writes then arrive faster than rounds at the normal pace free
+    /// memory.
     pub fn needs_round_soon(&self) -> bool {
         let limit = self.maxmemory_bytes();
         self.used_bytes() > limit - limit / KEPT_FREE_DIVISOR / 2
@@ -196,14 +203,14 @@ impl Engine {
         self.tier.get().is_some_and(|tier| tier.was_short.load(Ordering::Relaxed)) && self.needs_round_soon()
     }
 
-    /// Whether a write waits for the next round.
+    /// Whether writes must wait for the next round.
     pub fn awaits_round(&self) -> bool {
         let used = self.used_bytes();
         self.is_beyond_memory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
     }
 
-    /// Copies values that take about so much memory: the least used of a sample from all lanes.
-    /// That takes milliseconds: `between` is called every few microseconds, with no lane held.
+    /// Copies about `bytes` bytes of values: the least used ones in a sample from all lanes. This takes milliseconds,
+    /// so it calls `between` every few microseconds, with no lane held.
     pub fn choose_leaving(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> Choice {
         let Some(tier) = self.tier.get() else { return Choice::default() };
         let bytes_min = tier.config.value_bytes_min;
@@ -230,9 +237,9 @@ impl Engine {
             }
         }
         drop(sampler);
-        // Among values that are used alike the hash decides, so that all slots give some.
+        // The hash breaks ties between equally cold values, so that all slots contribute.
         found.sort_unstable_by_key(|movable| (std::cmp::Reverse(movable.coldness), movable.hash));
-        // The last sample may have met the first one's keys again.
+        // The last sample may have wrapped around to keys of the first.
         found.dedup_by_key(|movable| movable.hash);
         let found_bytes: usize = found.iter().map(|movable| movable.bytes).sum();
         let is_short = found_bytes < bytes && !was_busy;
@@ -245,7 +252,7 @@ impl Engine {
             chosen_bytes += movable.bytes;
             is_wanted
         });
-        // In the order of a walk, which then reads neighbours one after the other.
+        // Sort in the order of a keyspace scan, so that a scan reads the disk sequentially.
         found.sort_unstable_by_key(|movable| (movable.slot, movable.hash));
         let copy = |movable: Movable| {
             between();
@@ -255,13 +262,15 @@ impl Engine {
         Choice { values, is_short }
     }
 
-    /// Frees the memory of a value whose copy is on the disk, unless the value has changed meanwhile. Says whether it did.
+    /// Frees the memory of a value whose copy is on disk, unless the value has changed meanwhile. Returns whether it
+    /// did.
     pub fn cool(&self, leaving: &Leaving, locator: Locator) -> bool {
         let lane = self.hold_unless_busy(lane_of(leaving.slot)).ok();
         lane.and_then(|mut lane| lane.cool(leaving, locator)).is_some()
     }
 
-    /// Ends a round, also one that had nothing to do, and wakes those who wait for room. `is_short` is that of its [`Choice`].
+    /// Ends a round, even one that had nothing to do, and wakes the clients that wait for memory. `is_short` comes from
+    /// the round's [`OffloadBatch`].
     pub fn end_round(&self, is_short: bool) {
         let Some(tier) = self.tier.get() else { return };
         tier.was_short.store(is_short, Ordering::Relaxed);
@@ -274,7 +283,7 @@ impl Engine {
         tier.wake_all();
     }
 
-    /// Tells whether the disk takes values. While it does not, memory is made by eviction, as without a tier.
+    /// Sets whether the disk has stopped accepting values. While it has, only eviction frees memory, as without a tier.
     pub fn set_tier_stopped(&self, is_stopped: bool) {
         if let Some(tier) = self.tier.get() {
             tier.is_stopped.store(is_stopped, Ordering::Relaxed);
@@ -282,17 +291,17 @@ impl Engine {
         }
     }
 
-    /// Whether the value of this slot and hash that was written at `locator` is still wanted there.
+    /// Whether the key with this slot and hash still refers to the value at `locator`.
     pub fn is_cold_at(&self, slot: Slot, hash: u64, locator: &Locator) -> Result<bool, LaneBusy> {
         Ok(self.hold_unless_busy(lane_of(slot))?.names(slot, hash, locator))
     }
 
-    /// The hash and the place of each value of a slot that lies in this segment. It looks at every key of the slot.
+    /// The hash and the locator of each value of a slot that is stored in `segment`. It visits every key of the slot.
     pub fn cold_in(&self, slot: Slot, segment: &Segment) -> Result<Vec<(u64, Locator)>, LaneBusy> {
         Ok(self.hold_unless_busy(lane_of(slot))?.cold_in(slot, segment))
     }
 
-    /// Tells that the bytes at `from` are at `to` as well, so that their segment can go.
+    /// Points a key at `to`, a copy of its value at `from`, so that the old segment can be deleted.
     pub fn relocate(&self, slot: Slot, hash: u64, from: &Locator, to: Locator) -> Result<(), LaneBusy> {
         self.hold_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
         Ok(())
@@ -307,7 +316,7 @@ impl Engine {
         limit > 0 && self.used_bytes() > limit.saturating_add(limit / BEYOND_DIVISOR)
     }
 
-    /// Whether a value can come back to memory without making another one leave soon.
+    /// Whether a value can be loaded into memory without soon forcing another one to disk.
     pub(super) fn has_memory_to_spare(&self) -> bool {
         let limit = self.maxmemory_bytes();
         limit == 0 || self.used_bytes() <= limit - 2 * (limit / KEPT_FREE_DIVISOR)

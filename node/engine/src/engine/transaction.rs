@@ -1,5 +1,5 @@
-//! What a transaction is made of: the commands that were queued, what executes those that are not on data alone, and the keys that were
-//! watched. [`Engine::execute_transaction_with`] executes it.
+//! The inputs of a MULTI/EXEC transaction: its queued commands, its watched keys, and the callbacks for session
+//! commands and scripts. [`Engine::execute_transaction_with`] executes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ pub struct Queued<'a> {
 }
 
 impl Queued<'_> {
-    /// Whether it is one of those that bring scripts or libraries, or forget them: `SCRIPT LOAD`, `FUNCTION DELETE`.
+    /// Whether the command adds or removes scripts or libraries, such as `SCRIPT LOAD` or `FUNCTION DELETE`.
     #[must_use]
     pub fn changes_scripts(&self) -> bool {
         self.is_about_scripts()
@@ -34,37 +34,39 @@ impl Queued<'_> {
     }
 }
 
-/// Executes the session commands of a transaction: writes one reply, and returns the database if it changed that (SELECT). It is called
-/// while lanes are held, so it must neither block nor ask the engine for one.
+/// Executes a session command of a transaction and writes its reply. Returns the new database if the command changed it
+/// (SELECT). It is called while lanes are held, so it must neither block nor lock a lane.
 pub type SessionFn<'a> = &'a mut dyn FnMut(&Queued<'_>, &mut ReplyBuf) -> Option<Database>;
 
-/// Executes one command of a transaction that runs a script, by [`QueuedScript::run`], or is about scripts: writes one reply.
+/// Executes a command of a transaction that runs a script (with [`QueuedScript::run`]) or manages scripts, and writes
+/// its reply.
 pub type QueuedScriptFn<'a> = &'a mut dyn FnMut(QueuedScript<'_, '_>, &Queued<'_>, &mut ReplyBuf);
 
-/// Asked now and then in a long transaction. It may leave the transaction half-way, its lanes held, if it calls what it is given before that.
+/// Called periodically during a long transaction. It may suspend the transaction with its lanes held, but must first
+/// call the function that it is passed.
 pub type RestFn<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 
-/// Gets the place of a command in its transaction, and its reply.
+/// Receives the index of a command in its transaction, and its reply.
 pub type EndedFn<'a> = &'a mut dyn FnMut(usize, &[u8]);
 
-/// What executes those commands of a transaction that are not on data alone.
+/// The callbacks that the engine needs to execute a transaction.
 pub struct Parts<'a> {
     pub session: SessionFn<'a>,
     pub script: Option<QueuedScriptFn<'a>>,
-    /// None if it is to be executed in one go.
+    /// `None` if the transaction must not be suspended.
     pub rest: Option<RestFn<'a>>,
-    /// Told the place of each command once that has ended: the engine has no clock to say how long it took.
+    /// Called after each command, so that the caller can time it: the engine has no clock.
     pub ended: Option<EndedFn<'a>>,
 }
 
-/// The data that a script of a transaction works on: the lanes of all keys of the transaction.
+/// A script's access to the transaction that contains it, and to the lanes that the transaction holds.
 pub struct QueuedScript<'t, 'e> {
     pub(super) engine: &'e Engine,
     pub(super) txn: &'t mut Txn<'e>,
 }
 
 impl QueuedScript<'_, '_> {
-    /// Runs a script. It gets no more lanes than it has: a command elsewhere is an error.
+    /// Runs a script. It cannot lock more lanes, so a command on a key in another lane is an error.
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
         let (start, db) = (reply.len(), self.txn.db);
         let has_all = self.txn.held_numbers().len() == LANE_COUNT;
@@ -73,17 +75,17 @@ impl QueuedScript<'_, '_> {
             reply.truncate(start);
             reply.error("ERR a script in a transaction must declare its keys");
         }
-        // What it found out and chose is of no use to the commands behind it.
+        // The script's selected database and cached slot must not affect the following commands.
         (self.txn.db, self.txn.slot) = (db, None);
     }
 
-    /// As [`Engine::change_script_cache`].
+    /// Like [`Engine::change_script_cache`], inside a transaction.
     pub fn change_cache(self, bucket: Option<BucketId>, change: CacheChange<'_>) {
         self.txn.change_script_cache(bucket, change);
     }
 }
 
-/// Knows whether a key has changed since [`Engine::watch`].
+/// Detects whether a key has changed since [`Engine::watch`].
 #[derive(Clone, Debug)]
 pub struct Watch {
     pub(super) changed: Arc<AtomicBool>,
@@ -92,7 +94,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// That it has expired meanwhile is a change, too, whether it was taken out or not.
+    /// Expiry also counts as a change, whether or not the key has been deleted yet.
     #[must_use]
     pub fn has_changed(&self, now: UnixMs) -> bool {
         self.changed.load(Ordering::Acquire) || self.expires_at.is_some_and(|at| at <= now)

@@ -1,27 +1,28 @@
-//! What a command copies while it works out its result: how much of the member's memory that may take.
+//! Limits the memory for the temporary copies that a command makes while it computes its result.
 //!
-//! A short request can ask for copies of most of the data: SORT with GET, or a union of large sets. No limit of a reply or a record sees them, since
-//! neither is written yet.
+//! A short request can copy most of the data: SORT with GET, or a union of large sets. The limits on replies and
+//! records do not cover these copies, because neither has been written yet.
 
 use super::{Engine, Txn};
 use crate::commands::CommandError;
 use crate::log::LONG_RECORD_BYTES;
 use crate::resp::ReplyBuf;
 
-/// Counts the copies of one command. They may take as much as a reply of the client, or as the record of a write.
+/// Counts the temporary copies of one command. They may take as much memory as the client's reply or a write's record
+/// may.
 #[derive(Debug)]
 pub(crate) struct Transient<'e> {
     engine: &'e Engine,
     bytes: usize,
-    /// Up to here no memory has to be asked for.
+    /// Copies up to this size need no further check of free memory.
     granted_bytes: usize,
-    /// Beyond that, a bucket gets no more than this.
+    /// In a bucket, the limit for copies beyond `granted_bytes`.
     bucket_bytes_max: Option<usize>,
 }
 
 impl<'e> Transient<'e> {
     pub(crate) fn new(txn: &Txn<'e>, reply: &ReplyBuf) -> Self {
-        // A reply without a limit says nothing about the memory that there is.
+        // An unlimited reply buffer says nothing about the available memory.
         let reply_bytes = if reply.is_limited() { reply.room() } else { 0 };
         Self {
             engine: txn.engine,

@@ -1,4 +1,5 @@
-//! One execution: the lanes that it holds, what it reads and changes there, and the record of its changes.
+//! The state of one execution (a command, transaction or script): the lanes that it holds, its access to their keys,
+//! and the record of its changes.
 
 use std::ops::{ControlFlow, Deref, DerefMut};
 use std::sync::atomic::Ordering;
@@ -20,7 +21,7 @@ use crate::log::LONG_RECORD_BYTES;
 use crate::record::{Change, Effect};
 use crate::time::UnixMs;
 
-/// A locked lane. Unlocking it brings the engine's accounts up to date.
+/// A locked lane. Dropping the guard updates the engine's memory usage.
 pub(crate) struct HeldLane<'e> {
     engine: &'e Engine,
     pub(super) number: usize,
@@ -34,7 +35,7 @@ impl<'e> HeldLane<'e> {
         Self { engine, number, guard, used_bytes_before }
     }
 
-    /// Adds the changes so far to the engine's accounts.
+    /// Adds the lane's change in size so far to the engine's memory usage.
     pub(super) fn settle(&mut self) {
         let used_bytes = self.guard.used_bytes();
         let (before, after) = (self.used_bytes_before as u64, used_bytes as u64);
@@ -70,12 +71,13 @@ impl DerefMut for HeldLane<'_> {
     }
 }
 
-/// One execution. Commands read entries through it and change them through [`Txn::apply`], which also adds the change to the record.
+/// One execution. Commands read entries through it and change them through [`Txn::apply`], which also adds the change
+/// to the record.
 pub(crate) struct Txn<'e> {
     pub(crate) engine: &'e Engine,
     /// The time by which keys and fields expire. It is 0 for the commands of a followed source, so that none do.
     pub(crate) now: UnixMs,
-    /// The real time, also for those commands.
+    /// The real time, even for the commands of a followed source.
     pub(crate) clock: UnixMs,
     pub(crate) db: Database,
     /// Whether [`Txn::entry`] counts as a use of the key.
@@ -84,34 +86,35 @@ pub(crate) struct Txn<'e> {
     /// Set once the gate has allowed writes to the held lanes.
     write_permit: Option<WritePermit>,
     pub(super) fetches: Option<&'e Fetches>,
-    /// The slot of all keys that are touched, if it is known beforehand.
+    /// The slot of all keys that are accessed, if it is known beforehand.
     pub(super) slot: Option<Slot>,
     /// The locked lanes in ascending order of their numbers. There is nearly always one, which needs no allocation.
     pub(super) first: Option<HeldLane<'e>>,
     others: Vec<HeldLane<'e>>,
-    /// A key that was located before. It is recognized by the address of its name.
+    /// A key whose location the caller has already computed. It is recognized by the address of its name.
     known: Option<Known>,
     /// The highest sequence number of the lanes that were visited and unlocked again.
     visited: Seq,
-    /// Whether any record was appended, be it for keys that were evicted: then the streams to replicas have to be woken.
+    /// Whether any record was appended, even if only for evicted keys. If so, the replication streams must be woken.
     pub(super) appended: bool,
-    /// The running command, and the last change that observers were told of. They are not told of further changes of the same kind.
+    /// The running command, and the last event reported to observers. Further events of the same kind for the same key
+    /// are not reported.
     pub(super) command: &'static str,
     told: Option<(Box<[u8]>, What)>,
     pub(super) lookups: LookupCounter,
     pub(super) savepoint: Option<Box<Savepoint>>,
-    /// How the command that ran last would wait for data.
+    /// What the last command would block on, if it found no data.
     pub(crate) wait: Option<Wait>,
-    /// A command that waits for data is tried again, and may find nothing again.
+    /// A blocked command is being retried, and may again find no data.
     pub(crate) asks_again: bool,
-    /// Whether the execution may still be put off: its request is then tried again later. Not so for a transaction that has begun, nor for
-    /// a script.
+    /// Whether the execution can still be deferred, so that its request is retried later. False for a script, and for a
+    /// transaction that has started.
     pub(super) may_put_off: bool,
-    /// The length of the record, in bytes, up to which no further room has to be asked for.
+    /// The record may grow to this many bytes without another admission check.
     pub(super) record_bytes_max: usize,
 }
 
-/// The address of a key's name, and where the key is.
+/// The address and length of a key's name, and the key's location.
 #[derive(Clone, Copy)]
 struct Known {
     at: usize,
@@ -164,12 +167,12 @@ impl<'e> Txn<'e> {
         self.key_in(self.db, bytes)
     }
 
-    /// Notes where a key is. The key's name must stay at its address for as long as this execution lives.
+    /// Caches a key's location. The key's name must stay at its address for as long as this execution lives.
     pub(super) fn know(&mut self, key: &[u8], located: Located) {
         self.known = Some(Known { at: key.as_ptr().addr(), len: key.len(), located });
     }
 
-    /// A key of any database. It is in the same lane as all keys of its name.
+    /// Like `key`, in any database. Keys of the same name are in the same lane.
     pub(crate) fn key_in<'k>(&self, db: Database, bytes: &'k [u8]) -> Key<'k> {
         if let Some(Known { at, len, located }) = self.known
             && (at, len, located.db) == (bytes.as_ptr().addr(), bytes.len(), db)
@@ -184,12 +187,12 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// The live entry of a key. This counts as a use of the key, unless the client wants to leave no trace.
+    /// The live entry of a key. This counts as a use of the key, unless the client has set `CLIENT NO-TOUCH`.
     pub(crate) fn entry(&mut self, key: &Key<'_>) -> Option<&Entry> {
         if self.touches { self.touch(key) } else { self.peek(key) }
     }
 
-    /// The live entry of a key, which is used whatever the client wants: TOUCH asks for nothing else.
+    /// The live entry of a key. This counts as a use even with `CLIENT NO-TOUCH`, as TOUCH requires.
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
         if self.lookups.note(entry.is_some()) {
@@ -198,7 +201,7 @@ impl<'e> Txn<'e> {
         entry
     }
 
-    /// The live entry of a key, for commands that do not count as its use.
+    /// The live entry of a key, without counting a use.
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
         if self.lookups.note(entry.is_some()) {
@@ -207,7 +210,7 @@ impl<'e> Txn<'e> {
         entry
     }
 
-    /// A hash as it is now: fields that have expired are left out.
+    /// The key's hash value, without its expired fields.
     pub(crate) fn hash(&mut self, key: &Key<'_>) -> Result<Option<HashRef<'_>>, CommandError> {
         let now = self.now;
         match self.entry(key).map(Entry::value) {
@@ -249,7 +252,7 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Refuses a string that would become too long. `None` stands for a length that no number holds.
+    /// Refuses a string that would become too long. `None` means that the length overflowed.
     pub(crate) fn check_length(&self, bytes: Option<usize>) -> Result<usize, CommandError> {
         bytes.filter(|bytes| *bytes <= self.string_bytes_max()).ok_or(CommandError::StringTooLong)
     }
@@ -259,7 +262,7 @@ impl<'e> Txn<'e> {
         if is_bucket(self.db) { bytes_max.min(self.engine.bucket_bytes_max(self.db)) } else { bytes_max }
     }
 
-    /// Whether nothing else is executed with the command: it is neither in a transaction nor in a script.
+    /// Whether the command runs outside any transaction or script.
     pub(crate) fn is_alone(&self) -> bool {
         self.may_put_off
     }
@@ -273,7 +276,7 @@ impl<'e> Txn<'e> {
         self.lane_mut(key).set_usage(key, usage);
     }
 
-    /// A generator for commands that choose at random.
+    /// A random number generator for commands such as SPOP.
     pub(crate) fn rng(&mut self) -> Rng {
         Rng::new(match &mut self.first {
             Some(lane) => lane.rng.next(),
@@ -281,7 +284,7 @@ impl<'e> Txn<'e> {
         })
     }
 
-    /// Changes a key and records it. The command has checked that the change fits the key's type.
+    /// Changes a key and adds the change to the record. The command has checked that the change fits the key's type.
     #[inline]
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>) {
         if is_bucket(key.db) { self.apply_in_bucket(key, change) } else { self.apply_as_given(key, change) }
@@ -290,7 +293,8 @@ impl<'e> Txn<'e> {
     pub(super) fn apply_as_given(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let now = self.now;
         let lane = self.lane_mut(key);
-        // An expired entry is gone for every reader: the write must not build on its value, nor take over its expiry.
+        // An expired entry is invisible to readers, so the write must neither build on its value nor inherit its
+        // expiry.
         if lane.may_have_expired(now) && lane.entry(key).is_some_and(|entry| entry.is_expired(now)) {
             self.engine.expired.fetch_add(1, Ordering::Relaxed);
             if self.engine.observed.is_on() {
@@ -314,7 +318,7 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Deletes a key, and returns whether it was there. Its refill tokens are void either way.
+    /// Deletes a key, and returns whether it existed. Its refill tokens are voided either way.
     pub(crate) fn delete(&mut self, key: &Key<'_>) -> bool {
         let now = self.now;
         let lane = self.lane_mut(key);
@@ -327,13 +331,14 @@ impl<'e> Txn<'e> {
         true
     }
 
-    /// Removes what a key holds before a command stores its result there. Observers are told of the result alone, if there is one.
+    /// Deletes a destination key before a command stores its result there. If there is a result, observers see only
+    /// that, and not the deletion.
     pub(crate) fn make_way(&mut self, key: &Key<'_>, has_result: bool) {
         match self.peek(key) {
             None => self.void_tokens(key),
             Some(_) if has_result => {
                 self.write(key, &Change::Del);
-                // As in Valkey, only these two make a new key of an existing one.
+                // As in Valkey, only COPY and RESTORE emit a `new` event when they overwrite a key.
                 if self.engine.observed.is_on() && !matches!(self.command, "copy" | "restore") {
                     self.told = Some((key.bytes.into(), What::New));
                 }
@@ -342,8 +347,8 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Renames the key `from` to `to`, in place of whatever is there. The record holds the whole value. It cannot tell a replica to rename,
-    /// since the log's filter may let one of the two keys pass and not the other.
+    /// Renames the key `from` to `to`, replacing any previous value. The record contains the whole value. It cannot
+    /// just instruct a replica to rename, because a keyspace scan's filter may pass only one of the two keys.
     pub(crate) fn rename(&mut self, from: &Key<'_>, to: &Key<'_>) -> Result<(), CommandError> {
         let now = self.clock;
         if from == to {
@@ -353,7 +358,7 @@ impl<'e> Txn<'e> {
         self.void_tokens(from);
         self.void_tokens(to);
         if self.lane(to).entry(to).is_some() {
-            // Observers are told of the entry that takes its place.
+            // Observers are notified only of the entry that replaces this one.
             self.write(to, &Change::Del);
         }
         let Some(entry) = self.lane_mut(from).take(from, now) else { return Ok(()) };
@@ -377,7 +382,7 @@ impl<'e> Txn<'e> {
         Ok(())
     }
 
-    /// Adds an effect to the record. The data itself is changed elsewhere.
+    /// Adds an effect to the record. The caller changes the data itself.
     pub(super) fn note(&mut self, effect: &Effect<'_>) {
         // An execution without lanes changes nothing.
         debug_assert!(self.first.is_some(), "{effect:?} without a lane");
@@ -391,7 +396,7 @@ impl<'e> Txn<'e> {
         self.first.as_ref().is_some_and(|lane| !lane.record.is_empty())
     }
 
-    /// Notes which command runs now.
+    /// Sets the name of the running command, and resets the deduplication of events.
     pub(super) fn begin_command(&mut self, name: &'static str) {
         self.command = name;
         if self.told.is_some() {
@@ -399,12 +404,12 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Sets the name of the command under which observers hear of its changes.
+    /// Sets the command name that observers see for the following changes.
     pub(crate) fn name_command(&mut self, name: &'static str) {
         self.command = name;
     }
 
-    /// Makes changes of which observers hear under another name than the command's, whatever they have heard of it so far.
+    /// Runs `change`, and reports its changes to observers under `name`, even if they repeat an earlier event.
     pub(crate) fn change_as(&mut self, name: &'static str, change: impl FnOnce(&mut Self)) {
         let command = std::mem::replace(&mut self.command, name);
         self.told = None;
@@ -418,7 +423,7 @@ impl<'e> Txn<'e> {
         first: usize,
         mut visit: impl FnMut(usize, &mut Lane) -> ControlFlow<()>,
     ) -> Result<(), CommandError> {
-        // A bucket on one shard has keys in one lane, and may hold that lane already.
+        // A single-shard bucket has all its keys in one lane, which may already be held.
         let lanes = lanes_of(self.db);
         for number in first.max(lanes.start)..lanes.end {
             if self.visit_lane(number, |lane| visit(number, lane))?.is_break() {
@@ -444,8 +449,8 @@ impl<'e> Txn<'e> {
         Ok(visit(&mut lane))
     }
 
-    /// Lends a lane, with a way to ask for a write there. `None` if it is busy: only an execution that holds no lane
-    /// may wait for one.
+    /// Calls `write` with a lane, and with a function that requests a write permit for it. Returns `None` if the lane
+    /// is busy: only an execution that holds no lane may wait for one.
     #[inline]
     pub(super) fn write_in_lane<T>(
         &mut self,
@@ -490,7 +495,7 @@ impl<'e> Txn<'e> {
         self.first.iter_mut().chain(&mut self.others)
     }
 
-    /// Lends all held lanes as one slice.
+    /// Calls `work` with all held lanes as one slice.
     pub(super) fn with_lanes<R>(&mut self, work: impl FnOnce(&mut [HeldLane<'e>]) -> R) -> R {
         let mut lanes: Vec<_> = self.first.take().into_iter().chain(self.others.drain(..)).collect();
         let result = work(&mut lanes);
@@ -503,8 +508,8 @@ impl<'e> Txn<'e> {
         find_lane(&mut self.first, &mut self.others, number)
     }
 
-    /// Appends the record, if anything changed. Returns the highest sequence number of the lanes touched, and whether anything was
-    /// appended. The lanes stay locked. What is executed in them afterwards goes into another record.
+    /// Appends the record, if anything changed. Returns the highest sequence number of the lanes accessed, and whether
+    /// anything was appended. The lanes stay locked, and later changes go into a new record.
     pub(super) fn commit(&mut self) -> (Seq, bool) {
         let Some(first) = &mut self.first else { return (self.visited, self.appended) };
         if !first.record.is_empty() {
@@ -538,29 +543,29 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Whether the execution touched keys that requests wait for.
+    /// Whether the execution changed keys on which requests are blocked ("ready keys").
     pub(super) fn has_touched(&self) -> bool {
         self.first.as_ref().is_some_and(|lane| lane.waiting.has_touched())
             || self.others.iter().any(|lane| lane.waiting.has_touched())
     }
 
-    /// How many such keys were touched in each lane.
+    /// The number of ready keys in each held lane.
     pub(super) fn touched(&self) -> Vec<usize> {
         self.first.iter().chain(&self.others).map(|lane| lane.waiting.touched()).collect()
     }
 
-    /// Forgets such keys that were touched after [`touched`](Self::touched) returned these counts.
+    /// Discards the ready keys that were added after [`ready_counts`](Self::ready_counts) returned `counts`.
     pub(super) fn forget_touched_after(&mut self, touched: &[usize]) {
         let lanes = self.first.iter_mut().chain(&mut self.others);
         lanes.zip(touched).for_each(|(lane, touched)| lane.waiting.forget_after(*touched));
     }
 
-    /// Takes one of the keys that were touched and that requests wait for.
+    /// Removes and returns one ready key.
     pub(super) fn take_touched(&mut self) -> Option<(Database, Box<[u8]>)> {
         self.first.iter_mut().chain(&mut self.others).find_map(|lane| lane.waiting.take_touched())
     }
 
-    /// The context for another execution on the same terms.
+    /// The context for another execution with the same time, database and permit.
     pub(super) fn ctx(&self) -> Ctx<'e> {
         Ctx { now: self.now, db: self.db, touches: self.touches, permit: self.permit, fetches: self.fetches }
     }
@@ -571,7 +576,7 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Changes a key without a record. Returns whether the change fits the present value, as it has to.
+    /// Changes a key without adding to the record. Returns whether the change fits the current value, which it must.
     pub(super) fn change(&mut self, key: &Key<'_>, change: &Change<'_>) -> bool {
         if self.savepoint.is_some() {
             self.log_undo(key, change);
@@ -589,7 +594,7 @@ impl<'e> Txn<'e> {
         applied.is_ok()
     }
 
-    /// To be called before a key is written.
+    /// Emits a `New` event if the key does not exist. Call it before the key is written.
     #[cold]
     pub(super) fn tell_if_new(&mut self, key: &Key<'_>) {
         if self.lane(key).live(key, self.now).is_none() {
@@ -597,7 +602,7 @@ impl<'e> Txn<'e> {
         }
     }
 
-    /// Tells observers of a change, once for all elements that a command changes in the same way.
+    /// Notifies observers of a change, once for all elements that a command changes in the same way.
     #[cold]
     pub(super) fn tell(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let is_gone = self.lane(key).entry(key).is_none();
@@ -605,13 +610,14 @@ impl<'e> Txn<'e> {
     }
 
     fn tell_what(&mut self, key: &Key<'_>, what: What, is_gone: bool) {
-        // The first element of a new list is put at its start, whichever end the others are pushed to.
+        // Compare only the kind of event: the first element of a new list has `at_start` set, whichever end it is
+        // pushed to.
         let is_alike = |of: &What| std::mem::discriminant(of) == std::mem::discriminant(&what);
         let is_repeated = self.told.as_ref().is_some_and(|(told, of)| **told == *key.bytes && is_alike(of));
         let what = match what {
             _ if !is_repeated => what,
             What::Put { .. } => what,
-            // The last of several elements takes the key with it.
+            // Removing the last of several elements deletes the key.
             _ if is_gone => What::Del,
             _ => return,
         };

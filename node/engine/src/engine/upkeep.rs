@@ -1,4 +1,4 @@
-//! What an engine does of itself: expiring keys, as records, letting data go, and defragmenting.
+//! The engine's background maintenance (expiry, lazy free and defragmentation), and its runtime settings.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -12,9 +12,10 @@ use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
 impl Engine {
-    /// Deletes expired keys and fields, looking at no more than about `budget` of them, as records; primaries only. Returns how many went.
+    /// Deletes expired keys and fields, checking about `budget` of them at most, and logs the deletions. Primaries
+    /// only. Returns how many were deleted.
     ///
-    /// Call it often with a small budget. It returns fewer than there are if the budget ends, and goes on from there.
+    /// Call it often with a small budget. If the budget runs out, the next call continues from there.
     pub fn expire_cycle(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
         self.set_now(now);
         if !self.expires_actively.load(Ordering::Relaxed) {
@@ -43,7 +44,7 @@ impl Engine {
         gone
     }
 
-    /// Whether a primary's cycles may have work by `at`, even if no command comes.
+    /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.
     pub fn has_upkeep_by(&self, at: UnixMs) -> bool {
         let expires = |number| self.try_hold(number).is_none_or(|lane| lane.may_have_expired(at));
         let has_retries = !self.retries().is_empty();
@@ -53,16 +54,17 @@ impl Engine {
             || (0..LANE_COUNT).any(expires)
     }
 
-    /// Whether [`Self::expire_cycle`] does anything: `DEBUG SET-ACTIVE-EXPIRE`.
+    /// Enables or disables [`Self::expire_cycle`], for `DEBUG SET-ACTIVE-EXPIRE`.
     pub fn set_active_expiry(&self, on: bool) {
         self.expires_actively.store(on, Ordering::Relaxed);
     }
 
-    /// Takes one step of a pass: checks about `budget` allocations of one lane, and moves those in sparse pages to the calling thread's heap. It
-    /// changes no data and writes no record, so replicas do it too. Returns whether the pass is complete.
+    /// Takes one step of a pass: checks about `budget` allocations of one lane, and moves those in sparse pages to the
+    /// calling thread's heap. It changes no data and writes no record, so replicas do it too. Returns whether the pass
+    /// is complete.
     ///
     /// # Errors
-    /// Somebody holds the lane. It never waits.
+    /// Another thread holds the lane. This function never waits.
     pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
         if let Some(number) = pass.lane() {
             self.try_hold(number).ok_or(LaneBusy)?.defragment(pass, budget);
@@ -70,8 +72,8 @@ impl Engine {
         Ok(pass.lane().is_none())
     }
 
-    /// Discards all data without a record, and the log. Its end is then position 0:0: call [`ShardLog::reset`](crate::ShardLog::reset) if it
-    /// is another.
+    /// Discards all data and the log, without a record. The log then ends at position 0:0: call
+    /// [`ShardLog::reset`](crate::ShardLog::reset) to set another.
     pub fn clear(&self) -> Dropped {
         let mut lanes: Vec<HeldLane<'_>> = (0..LANE_COUNT).filter_map(|number| self.hold(number)).collect();
         self.script_caches.clear();
@@ -92,13 +94,14 @@ impl Engine {
         Dropped { garbage }
     }
 
-    /// Large values and flushed tables that commands took out since the last call.
+    /// Takes the large values and flushed tables that commands have removed since the last call, to be freed lazily.
     pub fn take_dropped(&self) -> Dropped {
         let garbage = std::mem::take(&mut *self.garbage.lock().unwrap_or_else(PoisonError::into_inner));
         Dropped { garbage }
     }
 
-    /// Changes the limit (0 for none) and the policy. Waits for every lane: not for threads that serve clients.
+    /// Changes the memory limit (0 for none) and the eviction policy. Waits for every lane, so do not call it on
+    /// threads that serve clients.
     pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
         self.limit_memory(maxmemory_bytes);
         self.eviction.store(eviction as usize, Ordering::Relaxed);
@@ -107,18 +110,19 @@ impl Engine {
         }
     }
 
-    /// Changes the limit alone, whatever is held.
+    /// Changes only the memory limit. Waits for no lane.
     pub fn limit_memory(&self, maxmemory_bytes: u64) {
         self.lower_memory(maxmemory_bytes, maxmemory_bytes);
     }
 
-    /// The same where the container has room for less than was configured.
+    /// Sets a memory limit below the configured one, for a container that is short of memory.
     pub fn lower_memory(&self, configured_bytes: u64, maxmemory_bytes: u64) {
         self.configured_bytes.store(configured_bytes, Ordering::Relaxed);
         self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
     }
 
-    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction does not help.
+    /// While this is set, writes that need memory get `OOM` whatever the policy: the container is full, and eviction
+    /// does not help.
     pub fn set_out_of_memory(&self, is_out: bool) {
         self.is_out_of_memory.store(is_out, Ordering::Relaxed);
     }
@@ -127,7 +131,8 @@ impl Engine {
         self.is_out_of_memory.load(Ordering::Relaxed)
     }
 
-    /// How long commands may make strings, within the 512 MiB that no string exceeds: one of them may ask for all that at once (SETRANGE).
+    /// Limits the length of strings, within the fixed maximum of 512 MiB. A single SETRANGE can allocate that much at
+    /// once.
     pub fn set_string_bytes_max(&self, bytes_max: usize) {
         self.string_bytes_max.store(bytes_max, Ordering::Relaxed);
     }
@@ -141,20 +146,21 @@ impl Engine {
         Eviction::ALL.get(self.eviction.load(Ordering::Relaxed)).copied().unwrap_or_default()
     }
 
-    /// The latest time that the engine was told.
+    /// The latest time that a caller passed to the engine.
     pub(crate) fn now(&self) -> UnixMs {
         UnixMs(self.now_ms.load(Ordering::Relaxed))
     }
 
-    /// Tells the time to an engine that executes nothing: a replica notes with it when keys came in, which eviction asks after a failover.
+    /// Advances the engine's time. A replica executes no writes, but needs the time to record when keys arrived, which
+    /// eviction uses after a failover.
     pub fn set_now(&self, now: UnixMs) {
-        // The line is shared by all threads: it is written once a millisecond at most.
+        // All threads share this cache line, so write it at most once per millisecond.
         if self.now_ms.load(Ordering::Relaxed) < now.0 {
             self.now_ms.fetch_max(now.0, Ordering::Relaxed);
         }
     }
 
-    /// Deletes keys of a lane, as one record of its own.
+    /// Deletes expired or evicted keys of a lane, in a separate record.
     pub(super) fn delete<'k>(
         &self,
         permit: WritePermit,
@@ -164,7 +170,7 @@ impl Engine {
         now: UnixMs,
     ) {
         let counter = if cause == Cause::Expired { &self.expired } else { &self.evicted };
-        // What somebody else has not committed yet stays where it is.
+        // Reuse the lane's record buffer, unless it holds an execution's uncommitted changes.
         let mut record =
             if lane.record.is_empty() { std::mem::take(&mut lane.record) } else { RecordWriter::default() };
         for key @ Key { db, bytes, .. } in keys {
@@ -186,7 +192,7 @@ impl Engine {
         lane.settle();
     }
 
-    /// Deletes fields of hashes that have expired, as records, up to the budget. Returns how many went.
+    /// Deletes up to `budget` expired hash fields, and logs the deletions. Returns how many were deleted.
     fn delete_expired_fields(
         &self,
         permit: WritePermit,

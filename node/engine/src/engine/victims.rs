@@ -16,11 +16,11 @@ use crate::time::UnixMs;
 
 /// One sampled key in this many is evicted.
 const KEYS_PER_VICTIM: usize = 8;
-/// Large values come and go much faster than the average key, so a policy that ranks by size has to look more often.
+/// Large values turn over much faster than the average key, so a policy that ranks by size must sample more often.
 const KEYS_PER_VICTIM_BY_SIZE: usize = 16;
 /// While more than one sampled key in this many has expired, no live key is evicted.
 const KEYS_PER_DEAD_KEY: usize = 64;
-/// A queue lasts until the next key expires, within these bounds.
+/// A queue is valid until the next key expires, within these bounds.
 const QUEUE_MIN_MS: u64 = 100;
 const QUEUE_MAX_MS: u64 = 10_000;
 /// How many samples one eviction takes before it gives up.
@@ -28,18 +28,18 @@ const SAMPLES_MAX: usize = 8;
 /// How many used keys S3-FIFO requeues during one eviction before it evicts one of them.
 const REQUEUES_MAX: usize = 64;
 
-/// What one eviction may take.
+/// The parameters of one eviction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EvictionRequest<'a> {
-    /// A database of the bucket, or any other for the keys outside buckets.
+    /// Selects the pool: a database of the bucket, or any database outside buckets.
     pub(super) db: Database,
-    /// The key that is being written.
+    /// The key that is being written, which must not be evicted.
     pub(super) spared: Option<&'a Key<'a>>,
-    /// Memory is so short that a poor victim, or a wait for another thread's sample, is better than none.
+    /// Memory is so short that evicting a poor victim, or waiting for another thread's sample, beats evicting nothing.
     pub(super) is_urgent: bool,
 }
 
-/// The next victims of one pool.
+/// The next keys to evict from one pool: a bucket, or all keys outside buckets.
 #[derive(Debug, Default)]
 pub(super) struct VictimQueue(Mutex<Queue>);
 
@@ -53,7 +53,7 @@ struct Queue {
     valid_until: UnixMs,
 }
 
-/// The conditions under which a queue was filled.
+/// The eviction rules with which a queue was filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Terms {
     policy: Eviction,
@@ -65,17 +65,17 @@ struct Sample {
     keys: Vec<Victim>,
     /// About how many keys of the pool were in busy lanes.
     missed: usize,
-    /// No key of the sampled lanes expires before.
+    /// No key in the sampled lanes expires before this time.
     next_expiry: UnixMs,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Victim {
     rank: u64,
-    /// Decides between equal ranks.
+    /// A random number that breaks ties between equal ranks.
     lot: u16,
     lane: u16,
-    /// See [`Terms::spares_cold`].
+    /// See [`EvictionRules::protects_cold`].
     is_spared: bool,
     at: Hand,
 }
@@ -90,7 +90,7 @@ enum Outcome {
 }
 
 impl VictimQueue {
-    /// Forgets a deleted bucket's keys.
+    /// Empties the queue of a deleted bucket.
     pub(super) fn reset(&self) {
         self.lock(true).into_iter().for_each(|mut queue| *queue = Queue::default());
     }
@@ -101,13 +101,14 @@ impl VictimQueue {
 }
 
 impl Engine {
-    /// Removes one key, as a record of its own. Returns whether there was one to remove.
+    /// Evicts one key, in a separate record. Returns whether it removed a key.
     pub(super) fn evict_one(&self, txn: &mut Txn<'_>, request: EvictionRequest<'_>) -> bool {
         let terms = self.eviction_terms(request.db);
         if terms.policy == Eviction::NoEviction {
             return false;
         }
-        // A write leaves the work to later ones if it meets another thread. The housekeeper has nobody to leave it to.
+        // If another thread holds the queue, an ordinary write leaves eviction to later writes. Urgent and background
+        // evictions wait.
         let insists = request.is_urgent || !txn.holds_lanes();
         let (mut samples, mut requeues) = (0, 0);
         loop {
@@ -131,7 +132,7 @@ impl Engine {
                 let Some(slot) = victim.at.slot(lane.number).filter(|slot| served.contains(*slot)) else {
                     return Outcome::Skipped;
                 };
-                // A use since the sample has lowered the rank.
+                // Skip a key that was used since the sample, which has lowered its rank.
                 let is_victim =
                     |entry: &Entry| lane.rank(terms.policy, entry, sampled_at) >= victim.rank && !request.spares(entry);
                 let Some(entry) = lane.find_victim(terms.policy, victim.at, is_victim) else { return Outcome::Skipped };
@@ -157,7 +158,7 @@ impl Engine {
         now: UnixMs,
     ) -> Outcome {
         match lane.entry(key).map(|entry| entry.is_expired(now)) {
-            // Its tag was flushed, so every copy frees it without a record.
+            // The key's tag was flushed, so every copy frees it without a record.
             None => {
                 lane.remove(key);
                 lane.settle();
@@ -185,7 +186,7 @@ impl Engine {
     fn refill(&self, queue: &mut Queue, txn: &Txn<'_>, request: EvictionRequest<'_>, terms: Terms) {
         let mut sample = self.sample_lanes(&mut queue.sampler, txn, (request, terms), 0);
         if sample.missed > queue.sampler.pool_len() / 2 {
-            // The few keys in the free lanes would be evicted however hot they are.
+            // Most keys were in busy lanes. The few keys in the free lanes would be evicted however hot they are.
             sample.keys.clear();
             if request.is_urgent {
                 sample = self.sample_lanes(&mut queue.sampler, txn, (request, terms), sample.missed);
@@ -197,7 +198,8 @@ impl Engine {
         queue.valid_until = UnixMs(sample.next_expiry.0.clamp(txn.now.0 + QUEUE_MIN_MS, txn.now.0 + QUEUE_MAX_MS));
     }
 
-    /// `skipped` is the number of keys in lanes that are expected to be busy.
+    /// Samples the pool in every lane that is held or free. `skipped` is the number of keys in lanes that are expected
+    /// to be busy.
     fn sample_lanes(
         &self,
         sampler: &mut Sampler,

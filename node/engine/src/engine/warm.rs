@@ -1,11 +1,13 @@
-//! How cold values come back for those who need them: commands, and records that build on a value.
+//! Loads cold values (values that are only on disk) for the commands and records that need them.
 //!
-//! Every command passes [`Txn::run_warm`], which puts the values of its keys in place first. So no command's own code meets a cold value. A
-//! request whose values are not there yet has done nothing, and is put off until they are. Transactions and scripts ask for all keys that they
-//! name before they begin. A command that cannot be put off any more waits with its lanes held, while a thread of the tier reads.
+//! Every command runs through [`Txn::run_loaded`], which first loads the values of its keys. So no command handler sees
+//! a cold value. A request whose values have not arrived has changed nothing, and is deferred until they have.
+//! Transactions and scripts request all keys that they name before they start. A command that can no longer be deferred
+//! blocks with its lanes held, while a thread of the disk tier reads.
 //!
-//! A value that was only read is *lent*: the entry becomes cold again at once, and nothing has to be written. So a scan of cold keys pushes
-//! nothing out of memory. The value stays if it was read shortly before, or if there is memory to spare.
+//! A value that was only read is loaded temporarily: its cold stub is restored at once, and nothing must be written to
+//! disk. So reading many cold keys pushes nothing out of memory. The value stays in memory if it was also read shortly
+//! before, or if there is memory to spare.
 
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
@@ -21,25 +23,26 @@ use crate::record::{self, Effect};
 use crate::table::{CommandSpec, Flags};
 use crate::time::UnixMs;
 
-/// A batch of short records may concern thousands of large values. Those beyond this are read one by one.
+/// How many bytes are read ahead for one batch, whose short records may refer to thousands of large values. Further
+/// values are read one by one.
 const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
 
-/// A value that is read twice within about so many seconds stays in memory.
+/// A value that is read twice within about this many seconds stays in memory.
 const READ_AGAIN_S: u16 = 2;
-/// How long a command waits for the disk with its lanes held. It gets an error then.
+/// How long a command waits for the disk with its lanes held, before it fails.
 const HELD_READ_MAX: Duration = Duration::from_secs(2);
-/// Of the requests behind one that waits, larger values are not read ahead: the request may turn out not to need them.
+/// Larger values are not read ahead for pipelined requests, which may turn out not to need them.
 const AHEAD_BYTES_MAX: u32 = 64 << 10;
 
-/// What entries were before their values were put in place.
+/// The cold entries that loaded values have replaced, kept so that they can be restored.
 #[derive(Debug, Default)]
 pub(crate) struct Lent {
     stubs: Vec<(Slot, u64, Entry)>,
-    /// The length of the execution's record by then.
+    /// The length of the execution's record when the values were loaded.
     record_bytes: usize,
 }
 
-/// The cold values that some records build on, while they are being read.
+/// The pending reads of the cold values that some records modify.
 #[derive(Debug)]
 pub struct ReadAhead<'e> {
     engine: &'e Engine,
@@ -69,7 +72,7 @@ impl Txn<'_> {
         outcome
     }
 
-    /// Puts the values in place that the commands of a transaction name.
+    /// Loads the cold values of the keys that a transaction's commands name.
     pub(super) fn warm_for_transaction(&mut self, queued: &[Queued<'_>], writes: bool) -> Result<Lent, CommandError> {
         let (mut db, mut keys) = (self.db, Vec::new());
         for Queued { spec, args } in queued {
@@ -81,7 +84,7 @@ impl Txn<'_> {
         self.warm_beforehand(&keys, writes)
     }
 
-    /// The same for the keys that a script declares.
+    /// Loads the cold values of the keys that a script declares.
     pub(super) fn warm_for_script(&mut self, names: &[&[u8]], writes: bool) -> Result<Lent, CommandError> {
         let keys = self.cold_among(names.iter().map(|name| self.key(name)));
         self.may_put_off = true;
@@ -90,7 +93,8 @@ impl Txn<'_> {
         lent
     }
 
-    /// An execution that may write also waits for room, which it cannot do once it has begun.
+    /// Loads values before an execution starts. An execution that may write also waits for free memory now, because it
+    /// cannot wait later.
     fn warm_beforehand(&mut self, keys: &[Key<'_>], writes: bool) -> Result<Lent, CommandError> {
         match (writes, keys) {
             (false, _) => {}
@@ -100,13 +104,13 @@ impl Txn<'_> {
         self.warm(keys)
     }
 
-    /// Those of the keys that are there and cold.
+    /// Returns the keys that exist and are cold.
     pub(crate) fn cold_among<'k>(&self, keys: impl Iterator<Item = Key<'k>>) -> Vec<Key<'k>> {
         let is_held = |key: &Key<'_>| self.held_lane(lane_of(key.slot)).is_some();
         keys.filter(|key| is_held(key) && self.peek(key).is_some_and(|entry| entry.cold().is_some())).collect()
     }
 
-    /// Puts the values of cold keys in place. To be called before the command changes anything: it may be put off.
+    /// Loads the values of cold keys. Call it before the command changes anything, because it may defer the command.
     pub(crate) fn warm(&mut self, keys: &[Key<'_>]) -> Result<Lent, CommandError> {
         let mut lent = Lent { stubs: Vec::new(), record_bytes: self.record_bytes() };
         let Some(tier) = self.engine.tier.get().filter(|_| !keys.is_empty()) else { return Ok(lent) };
@@ -135,7 +139,7 @@ impl Txn<'_> {
         Ok(lent)
     }
 
-    /// Makes entries cold again, if the execution has changed nothing since their values were put in place.
+    /// Makes the entries cold again, unless the execution has changed anything since their values were loaded.
     pub(super) fn give_back(&mut self, lent: Lent) {
         if lent.stubs.is_empty() || lent.record_bytes != self.record_bytes() {
             return;
@@ -150,7 +154,7 @@ impl Txn<'_> {
         }
     }
 
-    /// Puts the request off while memory is full and the tier is about to free some.
+    /// Defers the request while memory is full and the disk tier is about to free some.
     pub(super) fn await_room(&self) -> CommandResult {
         let (engine, fetches) = (self.engine, self.fetches_to_wait_with());
         let tier = engine.tier.get().filter(|tier| engine.is_beyond_memory() && tier.makes_room(engine.used_bytes()));
@@ -161,14 +165,14 @@ impl Txn<'_> {
         Err(CommandError::NotPermitted)
     }
 
-    /// Whether values may come back to memory for good. Even a command that removes something needs the room for that.
+    /// Checks that there is memory to load values permanently. Even a command that removes elements needs that memory.
     pub(crate) fn admit_warming(&self) -> CommandResult {
         self.await_room()?;
         let is_stuck = self.engine.tier.get().is_some_and(|tier| !tier.makes_room(self.engine.used_bytes()));
         if is_stuck && self.engine.is_far_beyond_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
-    /// Where the values are collected, if the request can still be put off until they are there.
+    /// The client's fetches, if the request can still be deferred until its values arrive.
     fn fetches_to_wait_with(&self) -> Option<&Fetches> {
         self.fetches.filter(|_| self.may_put_off && !self.asks_again)
     }
@@ -179,7 +183,7 @@ impl Txn<'_> {
 }
 
 impl Engine {
-    /// Begins to read the cold values of keys that the next requests of a client name, while its present request waits for the disk.
+    /// Starts reading the cold values for a client's pipelined requests, while its current request waits for the disk.
     pub fn fetch_ahead(&self, keys: impl Iterator<Item = Located>, fetches: &Fetches) {
         let Some(tier) = self.tier.get().filter(|_| fetches.is_reading()) else { return };
         for Located { db, slot, hash } in keys {
@@ -191,8 +195,8 @@ impl Engine {
         }
     }
 
-    /// Begins to read the cold values that the records of a batch build on, so that [`apply`](Self::apply) need not wait for the disk. `None` if
-    /// there are none.
+    /// Starts reading the cold values that the records of a batch modify, so that [`apply`](Self::apply) need not wait
+    /// for the disk. `None` if there are none.
     pub fn read_ahead(&self, batch: &Batch) -> Option<ReadAhead<'_>> {
         let mut rest = &batch.bytes[..];
         self.read_ahead_of(std::iter::from_fn(|| {
@@ -222,19 +226,20 @@ impl Engine {
         (!ahead.keys.is_empty()).then_some(ahead)
     }
 
-    /// Puts the value of a key in place for a record, if it is cold. Waits for the disk as long as it takes.
+    /// Loads a key's value for a record, if it is cold. Waits for the disk without a timeout.
     #[inline(never)]
     pub(super) fn warm_for_record(&self, lane: &mut Lane, key: &Key<'_>, now: UnixMs) -> Result<(), Unreadable> {
         if let Some(cold) = lane.cold(key) {
             let fetches = self.read_now(cold.locator(), Duration::MAX);
             warm_from(lane, key, &fetches)?;
-            // Records count as no use, and the value would leave again before the next one.
+            // Count a use. Applying a record does not, so the value could move to disk again before the next record.
             lane.read(key, now);
         }
         Ok(())
     }
 
-    /// Has `look` see an entry with its value, which is read if it is cold. The entry stays as it is.
+    /// Calls `visit` with an entry including its value, which is read from disk if it is cold. The stored entry is
+    /// unchanged.
     pub(super) fn with_value<R>(&self, entry: &Entry, look: impl FnOnce(&Entry) -> R) -> Result<R, Unreadable> {
         let Some(cold) = entry.cold() else { return Ok(look(entry)) };
         let payload = self.read_now(cold.locator(), HELD_READ_MAX).payload(cold.locator())?;
@@ -258,7 +263,8 @@ impl ReadAhead<'_> {
         self.fetches.poll(cx)
     }
 
-    /// Puts the values in place. One that has moved meanwhile, or is unreadable, is left to the record that needs it.
+    /// Installs the values. A value that has moved meanwhile, or is unreadable, is read again when its record is
+    /// applied.
     pub fn finish(self) {
         let Self { engine, fetches, keys } = self;
         fetches.wait(Duration::MAX);
@@ -274,14 +280,14 @@ impl ReadAhead<'_> {
     }
 }
 
-/// Gives a key the value that was read for it. Returns what its entry was, if that was cold.
+/// Installs the fetched value of a key. Returns the cold entry that it replaces, if the key was cold.
 fn warm_from(lane: &mut Lane, key: &Key<'_>, fetches: &Fetches) -> Result<Option<Entry>, Unreadable> {
     let Some(cold) = lane.cold(key) else { return Ok(None) };
     let payload = fetches.payload(cold.locator())?;
     lane.warm(key, &payload).map(Some).ok_or(Unreadable)
 }
 
-/// The keys whose values a request may look at. A command that is not listed here is taken to look at all.
+/// The keys whose values a request may read. A command that is not listed here is assumed to read all of its keys.
 fn read_keys<'a, 'b>(spec: &CommandSpec, args: &'b [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> + use<'a, 'b> {
     let is_blind = match spec.name {
         "del" | "unlink" | "exists" | "touch" | "type" | "memory" => true,

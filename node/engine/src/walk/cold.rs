@@ -1,4 +1,5 @@
-//! The cold values of a chunk. Their places are noted while the lane is held, and they are read after that: what lies there never changes.
+//! Completes a chunk with its cold values. Their locators are collected while the lane is held, and the values are read
+//! afterwards. This is safe because the bytes at a locator never change.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, UsageHint, de
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
 
-/// A cold entry as it was when its chunk was begun.
+/// A cold entry as it was when its chunk was started.
 #[derive(Debug)]
 pub(super) struct ColdEntry {
     db: Database,
@@ -33,7 +34,7 @@ impl ColdEntry {
     }
 }
 
-/// A chunk that lacks nothing but the values that are being read from the disk tier.
+/// A chunk that is complete except for the values that are being read from the disk tier.
 #[derive(Debug)]
 pub struct BegunChunk {
     walked: Walked,
@@ -44,7 +45,7 @@ pub struct BegunChunk {
 
 impl BegunChunk {
     pub(super) fn new(engine: &Engine, walked: Walked, writer: RecordWriter, mut cold: Vec<ColdEntry>) -> Self {
-        // Values that left memory together are neighbours on the disk, and can be read at once.
+        // Values that moved to disk together are adjacent there, and can be fetched in one read.
         cold.sort_unstable_by_key(|entry| entry.locator.id());
         let fetches = Fetches::default();
         cold.iter().for_each(|entry| engine.fetch_for_walk(&entry.locator, &fetches));
@@ -56,14 +57,14 @@ impl BegunChunk {
         self.fetches.poll(cx)
     }
 
-    /// Writes the chunk behind what `out` holds. On an error nothing was written.
+    /// Appends the chunk to `out`. On an error nothing is written.
     pub fn finish(self, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
         let (walked, chunk) = self.into_bytes()?;
         out.extend_from_slice(&chunk);
         Ok(walked)
     }
 
-    /// As [`finish`](Self::finish), without a copy.
+    /// Like [`finish`](Self::finish), without a copy.
     pub fn into_bytes(self) -> Result<(Walked, Bytes), WalkError> {
         let Self { walked, mut writer, cold, fetches } = self;
         fetches.wait(Duration::MAX);

@@ -1,5 +1,5 @@
-//! The loop of a full sync, a slot migration and a snapshot: chunks of the keyspace, and between them the changes to
-//! what was already read. Framing and pacing are the caller's.
+//! Drives the keyspace scan of a full sync, a slot migration or a snapshot. It yields chunks of the keyspace, and
+//! between them the changes to data that was already read. The caller handles framing and pacing.
 
 use std::task::{Context, Poll, ready};
 
@@ -24,14 +24,14 @@ pub struct Scan {
     waiting: Option<(Walked, Bytes)>,
 }
 
-/// What a scan reads.
+/// The data that a scan covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanScope {
     /// All data of a primary.
     FullSync,
     /// All data of any copy. At a replica, a step waits for the batch that is being applied.
     Snapshot,
-    /// These slots of a primary, of which the receiver already has the first `whole`.
+    /// These slots of a primary. The receiver already has the first `slots_done` of them.
     Slots { slots: SlotRange, whole: u16 },
 }
 
@@ -39,9 +39,9 @@ pub enum ScanScope {
 pub enum ScanStep {
     /// Changes behind the cursor that precede the next chunk.
     Records(Batch),
-    /// The cursor has passed these entries. The chunk is empty for a stretch of empty slots.
+    /// The next entries, which are now behind the cursor. The chunk is empty for a run of empty slots.
     Chunk(Bytes),
-    /// A command holds the next lane. Pass on the [records](Scan::records) for a moment, and try again.
+    /// A command holds the next lane. Forward the [records](Scan::records) for a moment, and then retry.
     Busy,
     Done,
 }
@@ -57,7 +57,7 @@ impl Scan {
         Self { scope, cursor, position, records_bytes_max, reading: None, waiting: None }
     }
 
-    /// A snapshot's scan that skips what is before `cursor`.
+    /// Starts a snapshot's scan at `cursor`, skipping all data before it.
     pub(crate) fn snapshot_from(cursor: Cursor, position: Position, records_bytes_max: usize) -> Self {
         Self { cursor, ..Self::new(ScanScope::Snapshot, position, records_bytes_max) }
     }
@@ -85,7 +85,7 @@ impl Scan {
         self.advance(engine)
     }
 
-    /// As [`step`](Self::step), but pending while the disk tier reads.
+    /// Like [`step`](Self::step), but returns `Pending` while the disk tier reads.
     pub fn poll_step(
         &mut self,
         engine: &Engine,
@@ -99,8 +99,8 @@ impl Scan {
         Poll::Ready(self.advance(engine))
     }
 
-    /// The next records up to `through`, with only their changes behind the cursor. Call it only
-    /// [between chunks](Self::is_between_chunks) or after the last: a begun chunk would miss these changes.
+    /// The next records up to `through`, filtered to the changes behind the cursor. Call it only [between
+    /// chunks](Self::is_between_chunks) or after the last chunk: a chunk in progress would miss these changes.
     pub fn records(&mut self, engine: &Engine, through: Seq) -> Result<Option<Batch>, WalkError> {
         debug_assert!(self.reading.is_none() && self.waiting.is_none());
         let Some(batch) = engine.log().read_through(self.position.seq, through, self.records_bytes_max)? else {

@@ -1,7 +1,7 @@
 //! The items of a probe, and their encoding. Members of different versions exchange them.
 //!
 //! ```text
-//! probe = (tag:u8 fields digest:u64)*       numbers are varints, and names follow their lengths
+//! probe = (tag:u8 fields digest:u64)*       numbers are varints, and names are length-prefixed
 //! ```
 
 use ringmaster_ring::{Database, Slot};
@@ -25,7 +25,7 @@ pub(super) enum Item<'a> {
     WholeKey(Database, &'a [u8]),
     /// The type, length, expiry and other attributes of a large key.
     KeyHeader(Database, &'a [u8]),
-    /// A part of the key of the last header.
+    /// A part of the key in the preceding `KeyHeader`.
     Part(Part<'a>),
 }
 

@@ -20,7 +20,7 @@ type Parts<'a> = Box<dyn Iterator<Item = Part<'a>> + 'a>;
 #[derive(Clone, Copy, Default)]
 pub(super) struct Digest {
     pub(super) hash: u64,
-    /// How much was hashed.
+    /// How many bytes were hashed.
     pub(super) bytes: usize,
 }
 
@@ -35,7 +35,7 @@ impl Digest {
     }
 }
 
-/// Digests everything of an entry that is in none of its parts.
+/// Digests the attributes of an entry that none of its parts covers.
 pub(super) fn header_digest(entry: &Entry) -> u64 {
     let (value, extension) = (entry.value(), entry.extension());
     let mut digest = Digest::default()
@@ -54,14 +54,14 @@ pub(super) fn header_digest(entry: &Entry) -> u64 {
             digest = digest.with_numbers([last.ms, last.seq, deleted.ms, deleted.seq, stream.added, groups]);
             stream.len()
         }
-        // The primary's value is too large for the tier, so this one differs.
+        // The primary's value is too large for the disk tier, so a cold value here must differ.
         ValueRef::Cold(_) => 0,
     };
     digest.with_numbers([len as u64]).hash
 }
 
-/// The parts of a value, starting at `from`. If `from` belongs to another type, the key was replaced during the pass,
-/// and is left to the next one.
+/// Lists the parts of a value, starting at `from`. If `from` is a part of another type, the key was replaced during the
+/// pass, and is left to the next pass.
 pub(super) fn list<'a>(seed: Seed, value: ValueRef<'a>, from: Option<Part<'a>>) -> Parts<'a> {
     let (range_end, hash) = match from {
         None => (usize::MAX, Some(0)),
@@ -117,7 +117,7 @@ pub(super) fn digest(seed: Seed, value: ValueRef<'_>, part: Part<'_>) -> Option<
     })
 }
 
-/// Ranges from `end` down to 0. `len_before` gives the length of the range that ends at an index.
+/// Yields ranges from `end` down to 0. `len_before` returns the length of the range that ends at an index.
 fn ranges<'a>(end: usize, len_before: impl Fn(usize) -> usize + 'a) -> Parts<'a> {
     let before = move |end: usize| (end > 0).then(|| (end.saturating_sub(len_before(end)), end));
     Box::new(successors(before(end), move |(start, _)| before(*start)).map(|(start, end)| Part::Range { start, end }))
@@ -132,7 +132,7 @@ fn range_len(list: &List, end: usize) -> usize {
     fitting.count().max(1)
 }
 
-/// The entries come first, and then the groups by name.
+/// Lists a stream's entries, and then its groups by name.
 fn stream_parts<'a>(stream: &'a Stream, from: Part<'a>) -> Parts<'a> {
     let (last_entry, first_group) = match from {
         Part::StreamEntry(id) => (Some(id), None),
@@ -147,7 +147,7 @@ fn stream_parts<'a>(stream: &'a Stream, from: Part<'a>) -> Parts<'a> {
     Box::new(entries.map(|(id, _)| Part::StreamEntry(id)).chain(groups))
 }
 
-/// The group itself, its consumers, and its pending entries.
+/// Lists the group itself, its consumers, and its pending entries.
 fn group_parts<'a>(group: &'a [u8], state: &'a Group, from: Part<'a>) -> impl Iterator<Item = Part<'a>> {
     let (itself, first_consumer, last_pending) = match from {
         Part::Consumer { name, .. } => (None, Some(Bound::Included(name)), EntryId::MAX),

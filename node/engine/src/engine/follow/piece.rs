@@ -1,4 +1,5 @@
-//! What the bridge sends to a primary: the steps that lead from one source position to the next.
+//! The encoding of a piece, which the bridge sends to a primary: the steps that lead from one source position to the
+//! next.
 //!
 //! ```text
 //! piece = bytes(from) bytes(to) step*                  `from` is empty if the piece begins a full copy
@@ -25,13 +26,13 @@ impl FollowSteps {
         self.0.is_empty()
     }
 
-    /// Adds what [`Engine::restore`](crate::Engine::restore) would take.
+    /// Adds record effects, in the format that [`Engine::restore`](crate::Engine::restore) takes.
     pub fn push_effects(&mut self, content: &[u8]) {
         self.0.push(EFFECTS);
         write_bytes(content, &mut self.0);
     }
 
-    /// Adds a write command with absolute times, as servers replicate it.
+    /// Adds a write command as Redis replicates it, with absolute times.
     pub fn push_command(&mut self, db: Database, args: &[&[u8]]) {
         self.0.extend([COMMAND, db.number()]);
         write_varint(args.len() as u64, &mut self.0);
@@ -43,17 +44,19 @@ impl FollowSteps {
         self.push_all(slots.iter().map(|&slots| Effect::FlushSlots { db, slots }));
     }
 
-    /// The change is never refused: each shard of a source cluster may send the same one.
+    /// Adds a change of function libraries. It is never refused, because each shard of a source cluster may send the
+    /// same change.
     pub fn push_libraries(&mut self, change: &LibraryChange) {
         self.push_all(change.encode().iter().map(|change| Effect::Libraries { change }));
     }
 
-    /// Moves all steps of `later` behind these.
+    /// Moves all steps of `later` to the end of these steps.
     pub fn append(&mut self, later: &mut Self) {
         self.0.extend(std::mem::take(&mut later.0));
     }
 
-    /// Encodes a piece. Without `from`, it applies wherever the shard is, so its first step must flush the slots.
+    /// Encodes a piece. Without `from`, it applies at any position of the shard, so its first step must flush the
+    /// slots.
     #[must_use]
     pub fn into_piece(self, from: Option<&SourcePosition>, to: &SourcePosition) -> Bytes {
         let mut piece = Vec::new();
@@ -89,13 +92,13 @@ impl<'a> FollowPiece<'a> {
         Self::take(&mut bytes).ok_or(BadRecord::Short)
     }
 
-    /// Whether it begins a full copy.
+    /// Whether the piece begins a full copy.
     #[must_use]
     pub fn erases(&self) -> bool {
         self.from.is_none()
     }
 
-    /// Whether it may need memory.
+    /// Whether applying the piece may need memory.
     #[must_use]
     pub fn may_grow(&self) -> bool {
         !self.erases() && !self.steps.is_empty()

@@ -1,4 +1,4 @@
-//! How much of a source a shard holds.
+//! A shard's position in the replication stream of its Redis or Valkey source, and its encoding.
 //!
 //! ```text
 //! position = varint(ranges) (varint(first) varint(last))* state:u8
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{take_bytes, take_range, take_u8, take_varint, write_bytes, write_range, write_varint};
 
-/// The point in a source's replication stream that the data of some slots shows. The bridge chooses the values, and
+/// The point in a source's replication stream that the data of some slots reflects. The bridge chooses the values, and
 /// the engine compares them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcePosition {
@@ -28,7 +28,7 @@ pub struct SourcePosition {
     pub history: String,
     /// The `run_id` of the source's process.
     pub server: String,
-    /// The `run_id` of a process that came back without this data, if any.
+    /// The `run_id` of a source process that restarted without this data, if any.
     pub empty_server: String,
 }
 
@@ -42,13 +42,13 @@ pub enum SourceState {
 }
 
 impl SourcePosition {
-    /// The same position for fewer slots. `None` unless it has all of them.
+    /// The same position, restricted to `slots`. `None` unless it covers all of them.
     #[must_use]
     pub fn narrowed(&self, slots: &[SlotRange]) -> Option<Self> {
         SlotRange::difference(slots, &self.slots).is_empty().then(|| Self { slots: slots.to_vec(), ..self.clone() })
     }
 
-    /// Whether a shard with the positions `held` is at this one.
+    /// Whether one of the positions in `held` equals this position for its slots.
     #[must_use]
     pub fn is_among(&self, held: &[Self]) -> bool {
         held.iter().any(|held| held.narrowed(&self.slots).as_ref() == Some(self))

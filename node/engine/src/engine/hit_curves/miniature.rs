@@ -1,4 +1,4 @@
-//! A cache of sampled keys, without their names and values, which shows what another amount of memory would keep.
+//! A simulated cache of sampled keys, without names or values. It shows which keys another memory size would keep.
 
 use ringmaster_ring::Database;
 
@@ -8,16 +8,17 @@ use crate::time::UnixMs;
 
 /// How many keys one eviction compares.
 const KEYS_PER_VICTIM: usize = 8;
-/// A key counts for at most this part of the present memory. Otherwise a huge one would stand for many of its kind.
+/// A key counts for at most 1/this of the current memory. Otherwise one huge sampled key would represent many huge
+/// keys.
 const KEY_DIVISOR: f64 = 16.0;
-/// The keys come with their hashes.
+/// The keys are already hashed, so the table needs no seed.
 const NO_SEED: Seed = Seed([0; 2]);
 
 #[derive(Debug, Default)]
 pub(super) struct Miniature {
     keys: HashTable<SampledKey>,
     bytes: u64,
-    /// The hash at which the next eviction looks.
+    /// The hash at which the next eviction starts sampling.
     hand: u64,
 }
 
@@ -28,12 +29,12 @@ pub(super) struct SampledKey {
     tag: u16,
     usage: Usage,
     bytes: u32,
-    /// The real cache has missed the key, so the next write is a refill that this one would not have needed.
+    /// The real cache missed the key, so the next write is a refill that this miniature would not have needed.
     awaits_refill: bool,
     expires_at: Option<UnixMs>,
 }
 
-/// The conditions of one lookup or write.
+/// The parameters for replaying one lookup or write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
     capacity_bytes: u64,
@@ -44,7 +45,8 @@ pub(super) struct Setup {
 
 impl Setup {
     pub(super) fn new(present_bytes: f64, factor: f64, policy: Eviction, now: UnixMs) -> Self {
-        // A miniature has no ghosts and no second chances. LRU responds to memory much as S3-FIFO does.
+        // A miniature implements neither S3-FIFO's ghost queue nor its second chances. LRU responds to memory size much
+        // as S3-FIFO does.
         let policy = if policy == Eviction::AllKeysS3Fifo { Eviction::AllKeysLru } else { policy };
         let key_bytes_max = (present_bytes / KEY_DIVISOR) as u32;
         Self { capacity_bytes: (present_bytes * factor) as u64, key_bytes_max, policy, now }
@@ -72,7 +74,7 @@ impl Miniature {
             held.awaits_refill = found.is_none();
             return true;
         }
-        // The application would refill the key. If the real cache has missed it, too, that write follows.
+        // The application would now refill the key. If the real cache missed it too, that write follows anyway.
         if found.is_some() {
             self.write(key, found, setup);
         }
@@ -119,7 +121,7 @@ impl Miniature {
         self.bytes -= self.keys.remove(NO_SEED, hash, |key| key.hash == hash).map_or(0, |key| key.bytes.into());
     }
 
-    /// Returns whether the data fits.
+    /// Evicts keys until the data fits. Returns whether it does.
     fn make_room(&mut self, Setup { capacity_bytes, policy, now, .. }: Setup) -> bool {
         while self.bytes > capacity_bytes {
             let (mut count, mut victim) = (KEYS_PER_VICTIM, None);

@@ -30,7 +30,7 @@ impl Fingerprint {
     /// Digests a reply to DUMP. Returns `None` if the key, or each of its fields, has expired by `now`.
     ///
     /// # Errors
-    /// Why the payload cannot be read.
+    /// A message that says why the payload cannot be read.
     pub fn of_dump(payload: &[u8], expires_at: Option<UnixMs>, now: UnixMs) -> Result<Option<Self>, String> {
         let mut read = Ok(());
         let found = Self::of(expires_at, now, |visit| read = rdb::restore(payload, usize::MAX, usize::MAX, visit));
@@ -78,7 +78,7 @@ impl Fingerprint {
             Change::SetAdd { member } => add(sum, &[b"set", member]),
             Change::ListInsert { index, value } => add(sum, &[b"list", &index.to_le_bytes(), value]),
             Change::Stream(change) => self.add_of_stream(change),
-            // The key's expiry is known already, and no other change describes a value.
+            // The key's expiry is already stored, and no other kind of change describes a value.
             _ => {}
         }
     }
