@@ -1,5 +1,5 @@
-//! What a restore reads: any bytes are refused as `backup.json` or mean what is written again, and whatever a cut makes of a chunk leaves a
-//! primary with the same data as its replica.
+//! Fuzzes the input of a restore. Arbitrary bytes are either rejected as `backup.json` or survive a round trip. A piece
+//! that is cut from an arbitrary chunk leaves the primary with the same data as its replica.
 
 #![no_main]
 
@@ -10,7 +10,7 @@ use ringmaster_engine::{Cut, Engine, EngineConfig};
 use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_store::BackupIndex;
 
-/// The checksum would keep nearly every change from what lies behind it, so it is made to fit.
+/// Fixes up the checksum, which would otherwise reject nearly every mutation before it reaches the parser.
 fn with_checksum(data: &[u8]) -> Option<Vec<u8>> {
     let mut envelope: serde_json::Value = serde_json::from_slice(data).ok()?;
     let sum = crc32fast::hash(envelope.get("backup")?.to_string().as_bytes());

@@ -1,4 +1,5 @@
-//! Commands against plain models of the types: every reply is what the model says, and a copy that was sent the records has the same data.
+//! Fuzzes commands against simple models of the data types. Every reply must match the model, and a replica that
+//! applies the records must have the same data.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Payloads of RESTORE: they are refused, or make a value that every command of its type can read, and that survives being dumped and restored.
+//! Fuzzes RESTORE payloads. Each is either rejected, or creates a value that every command of its type can read and
+//! that survives a DUMP and RESTORE.
 
 #![no_main]
 
@@ -8,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_ring::Database;
 
-/// CRC-64/Jones, as payloads have it at their end: without a right one nothing else is looked at.
+/// CRC-64/Jones, the checksum at the end of a payload. A payload with a wrong checksum is not parsed at all.
 static CRC_TABLE: LazyLock<[u64; 256]> = LazyLock::new(|| {
     let mut table = [0; 256];
     for (byte, entry) in (0..).zip(&mut table) {
@@ -71,7 +72,7 @@ const WRITES: &[&[&[u8]]] = &[
     &[b"PFADD", b"k", b"more"],
 ];
 
-/// One for all inputs, each of which leaves it empty: making one takes longer than most inputs do.
+/// Shared by all inputs, because creating an engine takes longer than running most inputs. Each input leaves it empty.
 static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
     Engine::new(EngineConfig { hash_seed: [1, 2], maxmemory_bytes: 64 << 20, ..EngineConfig::default() })
 });

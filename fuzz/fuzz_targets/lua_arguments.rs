@@ -1,5 +1,6 @@
-//! What scripts hand to the libraries that are written in Rust: cjson, cmsgpack, struct, bit. Whatever it is, it is decoded or refused with an
-//! error that the script catches. What cjson and cmsgpack decoded they can encode, and it is the same when it is decoded again.
+//! Fuzzes the arguments of the Lua libraries that are written in Rust: cjson, cmsgpack, struct and bit. Any input is
+//! either decoded or rejected with an error that the script can catch. Values that cjson and cmsgpack decode must
+//! survive being encoded and decoded again.
 
 #![no_main]
 
@@ -7,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{Protocol, ReplyBuf, script_id};
 use ringmaster_script::{Host, HostReply, Interpreter, Limits, Tick};
 
-/// Answers nothing, and ends what takes long.
+/// A host that replies OK to every call, and aborts scripts that run too long.
 #[derive(Default)]
 struct Nobody {
     ticks: u32,
@@ -31,8 +32,9 @@ impl Host for Nobody {
     }
 }
 
-/// Tables of which a part refers to itself cannot come from a decoder, so this ends. NaN is no key, and equals nothing: texts are compared.
-/// Numbers have 14 digits in them, as many as cjson writes.
+/// Lua code that renders a value as text, for comparison. It terminates because a decoder cannot produce a cyclic
+/// table. Texts are compared because NaN is not a valid key and equals nothing. Numbers are rendered with 14 digits, as
+/// cjson writes them.
 const SAME: &str = "
 local deepest, one_zero = 0, false
 local function show(v, depth)
@@ -49,8 +51,8 @@ local function show(v, depth)
 end
 ";
 
-/// What cjson reads and does not write is infinity and NaN. cmsgpack writes -0 as 0, and nil for tables that are within 16 others, as the
-/// libraries of the field do.
+/// The round trips have exceptions. cjson decodes infinity and NaN but does not encode them. cmsgpack encodes -0 as 0,
+/// and tables nested inside 16 others as nil, as Redis's libraries do.
 const SCRIPTS: [&str; 5] = [
     "local ok, v = pcall(cjson.decode, ARGV[1])
      if not ok then return 0 end
@@ -93,7 +95,7 @@ fuzz_target!(|input: &[u8]| {
         let script = interpreter.compile(&id, body.as_bytes()).expect("it compiles");
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         interpreter.run(&script, (&[], &[first, second]), &mut Nobody::default(), &mut reply);
-        // As after every script: what one input leaves is not to be what another lacks.
+        // As after every script, so that garbage from one input cannot make a later one run out of memory.
         interpreter.shrink();
         let text = String::from_utf8_lossy(reply.as_bytes());
         assert!(text.starts_with(':'), "{text} for {first:?} and {second:?}");

@@ -1,4 +1,5 @@
-//! The bytes of a client of memcached: however they are cut they give the same requests, and the engine executes each that the parser takes.
+//! Fuzzes the memcached protocol. The input must parse to the same requests however it is split, and the engine must
+//! execute every request that the parser accepts.
 
 #![no_main]
 
@@ -9,7 +10,7 @@ use ringmaster_ring::{Database, FeatureLevel};
 
 const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
 
-/// The frames in a stream of which ever longer beginnings are shown, up to one that ends it.
+/// Feeds `bytes` to the framer in steps of the sizes in `pieces`. Returns the frames, up to the first fatal one.
 fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Arrival<'a>> {
     let (mut framer, mut found, mut begin, mut end) = (Framer::default(), Vec::new(), 0, 0);
     let mut pieces = pieces.iter().copied().cycle();

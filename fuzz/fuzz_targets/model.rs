@@ -1,8 +1,8 @@
-//! A cache as plain collections, and the steps that are made of a fuzzer's bytes.
+//! A model of the cache, built from standard collections, and the commands that are generated from fuzzer input.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Bytes of which decisions are made, until they end.
+/// The remaining fuzzer input, from which all random choices are drawn.
 pub struct Source<'a>(pub &'a [u8]);
 
 impl Source<'_> {
@@ -12,7 +12,8 @@ impl Source<'_> {
         Some(byte)
     }
 
-    /// Short names of which few differ, so that they meet; sometimes long ones, which collections keep in another way.
+    /// Mostly short names from a small set, so that they collide. Sometimes long ones, which collections store
+    /// differently.
     fn word(&mut self) -> Option<Vec<u8>> {
         let byte = self.byte()?;
         Some(match byte {
@@ -54,7 +55,7 @@ pub enum Expected {
     AnyOrder(Vec<Vec<u8>>),
     /// An array of pairs in any order.
     PairsInAnyOrder(Vec<(Vec<u8>, Vec<u8>)>),
-    /// An error that begins so.
+    /// An error with this prefix.
     Error(&'static str),
 }
 
@@ -130,7 +131,7 @@ fn ok() -> Expected {
 
 const WRONG_TYPE: Expected = Expected::Error("-WRONGTYPE");
 
-/// Where a range of ranks begins and ends, as commands count them.
+/// Converts inclusive Redis ranks, where negative ones count from the end, to a range of indexes.
 fn range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let len = len as i64;
     let from_start = |rank: i64| if rank < 0 { rank + len } else { rank };
@@ -161,7 +162,7 @@ impl Model {
         self.keys.len()
     }
 
-    /// The next command and what it replies.
+    /// Generates the next command and its expected reply.
     pub fn step(&mut self, source: &mut Source<'_>) -> Option<(Vec<Vec<u8>>, Expected)> {
         let family = source.byte()?;
         let key = format!("key{}", source.byte()? % 5).into_bytes();
@@ -178,7 +179,7 @@ impl Model {
             12..=14 => self.sorted(source, &key, &mut args)?,
             _ => self.stream(source, &key, &mut args)?,
         };
-        // What is empty is gone; so is what a refused command would have made.
+        // Empty collections are deleted, including any that a failed command created in the model.
         self.keys.retain(|_, value| match value {
             Value::String(_) | Value::Stream { .. } => true,
             Value::List(list) => !list.is_empty(),
@@ -242,7 +243,7 @@ impl Model {
                 let (start, end) = (source.index()?, source.index()?);
                 say(&[b"GETRANGE", key, start.to_string().as_bytes(), end.to_string().as_bytes()]);
                 match string(self) {
-                    // From one end of nothing to the other is what is nearest to nothing: the rule is for ranks from the end.
+                    // A reversed range of negative indexes is empty, even if both would be clamped to the first byte.
                     Ok(string) if start < 0 && end < 0 && start > end => bulk(Some(&string[..0])),
                     Ok(string) => {
                         let end = if end < -(string.len() as i64) { -(string.len() as i64) } else { end };

@@ -1,4 +1,4 @@
-//! Probes of the copy check: whatever a primary sends, the replica neither panics nor changes its data.
+//! Fuzzes the probes of the copy check. No probe from a primary may make the replica panic or change its data.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! RDB files: they are refused, or become pieces that a member accepts. How the bytes arrive makes no difference.
+//! Fuzzes RDB files. Each is either rejected or converted to pieces that a member accepts, however its bytes are split
+//! into reads.
 
 #![no_main]
 
@@ -12,7 +13,7 @@ use ringmaster_ring::{FeatureLevel, ShardId, SlotRange};
 /// Compression and shared field names let a short file describe gigabytes.
 const PIECES_MAX: usize = 4;
 
-/// One for all inputs, since making one takes longer than most inputs do.
+/// Shared by all inputs, because creating an engine takes longer than running most inputs.
 static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
     let engine = Engine::new(EngineConfig { hash_seed: [1, 2], ..EngineConfig::default() });
     engine.set_feature_level(FeatureLevel::SUPPORTED);
@@ -30,7 +31,7 @@ fn read(mut input: impl BufRead, pieces: &mut Pieces, sent: &mut Vec<Vec<u8>>) -
     Ok(())
 }
 
-/// Members get pieces before the checksum is known, so those before an error count too.
+/// Members receive pieces before the checksum is verified, so pieces that precede an error are returned too.
 fn pieces_of(input: impl BufRead) -> (Vec<Vec<u8>>, Option<String>) {
     let (mut pieces, mut sent) = (Pieces::new([(ShardId(0), &SlotRange::split(1)[..])]), Vec::new());
     let error = read(input, &mut pieces, &mut sent).err().map(|error| error.to_string());

@@ -1,11 +1,11 @@
-//! The bytes of a client: whatever comes, in whatever pieces, gives the same requests or the same error, and nothing else.
+//! Fuzzes the RESP request parser. Any input must yield the same requests or the same error, however it is split.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::{ParseLimits, Parsed, RequestParser, short_request};
 
-/// All requests in a stream of which ever longer beginnings are shown, and how it ended.
+/// Feeds `bytes` to the parser in steps of the sizes in `pieces`. Returns all requests, and why parsing stopped.
 fn requests(bytes: &[u8], pieces: &[usize], limits: &ParseLimits) -> (Vec<Vec<Vec<u8>>>, String) {
     let mut parser = RequestParser::new();
     let (mut found, mut begin, mut end) = (Vec::new(), 0, 0);
@@ -44,7 +44,7 @@ fuzz_target!(|input: &[u8]| {
     let whole = requests(bytes, &[bytes.len().max(1)], &limits);
     assert_eq!(requests(bytes, &pieces.map(usize::from), &limits), whole, "it does not matter how bytes arrive");
     assert_eq!(requests(bytes, &[1], &limits), whole, "one by one");
-    // What was understood is understood again when it is sent as clients do.
+    // Each parsed request must parse to the same arguments when it is re-encoded as a RESP array.
     for args in whole.0.iter().filter(|args| !args.is_empty()) {
         let mut wire = format!("*{}\r\n", args.len()).into_bytes();
         for arg in args {

@@ -1,4 +1,5 @@
-//! A member's files: whatever is changed in them, they are refused or hold a beginning of the data, and opening them changes nothing.
+//! Fuzzes a member's files. Corrupted files are either rejected or yield a prefix of the data, and opening them never
+//! modifies them.
 
 #![no_main]
 
@@ -25,7 +26,7 @@ const ORIGIN: Origin = Origin {
     boot: BootId(9),
 };
 
-/// Where the log ends that was loaded.
+/// Loads the files, and returns the last sequence of the loaded log.
 fn load(disk: &MemoryDisk) -> Result<Seq, StoreError> {
     let (volumes, engine, before) = (disk.volumes(), Engine::new(EngineConfig::default()), disk.files());
     let found = Store::open(StoreConfig { volumes, origin: ORIGIN, log_file_bytes: 1 << 10, boots_max: 8 });
@@ -38,7 +39,7 @@ fn load(disk: &MemoryDisk) -> Result<Seq, StoreError> {
     Ok(found.held().end)
 }
 
-/// Overwrites a part of one golden file, and perhaps its end.
+/// Overwrites a part of one golden file, and possibly truncates the file there.
 fn change_a_file(which: u8, at: usize, bytes: &[u8]) {
     let disk = MemoryDisk::new(0);
     GOLDEN.iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
@@ -52,7 +53,7 @@ fn change_a_file(which: u8, at: usize, bytes: &[u8]) {
     }
 }
 
-/// Any payload comes back as it was written, also one that looks like blocks.
+/// Any payload survives a round trip through a snapshot, even one that looks like the file's own blocks.
 fn wrap_in_a_snapshot(records: u8, bytes: &[u8]) {
     let (first, last) = (Seq(1), Seq(records.into()));
     let batch = Batch { entry_epoch: ShardEpoch(1), first, last, filtered: true, bytes: bytes.to_vec().into() };

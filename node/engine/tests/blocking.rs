@@ -1,4 +1,4 @@
-//! Requests that wait for data, without connections: who is served, with what, and in which record.
+//! Blocking commands, without connections: which waiter is served, with which data, and in which record.
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ struct BlockedCall {
 }
 
 impl BlockedCall {
-    /// What it got.
+    /// The reply, if the call has been served.
     fn reply(&self) -> Option<String> {
         self.waiter.take().map(|served| show(&served.reply))
     }
@@ -75,7 +75,7 @@ fn what_is_there_is_taken_without_a_wait() {
 fn who_could_not_be_served_when_the_data_came_is_served_once_that_is_permitted() {
     let engine = engine();
     let waiting = wait(&engine, "BLPOP {k} 0");
-    // The lease ends while the push is executed.
+    // The lease expires while the push is executed.
     let asked = AtomicUsize::new(0);
     let ctx = Ctx {
         now: NOW,
@@ -87,7 +87,7 @@ fn who_could_not_be_served_when_the_data_came_is_served_once_that_is_permitted()
     engine.execute(lookup(b"RPUSH").unwrap(), &[b"RPUSH", b"{k}", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     engine.serve_left_waiters(NOW, &|_| false);
     assert_eq!(waiting.reply(), None);
-    // Then its slot is stopped for another shard.
+    // Then the key's slot is parked for a migration to another shard.
     let all = SlotRange::split(1);
     engine.slots().set(RingEpoch(1), &[], &all);
     engine.serve_left_waiters(NOW, &|_| true);

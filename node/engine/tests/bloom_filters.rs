@@ -1,4 +1,4 @@
-//! Bloom filters: their layout, their rate of false positives, their records, and strings that only look like one.
+//! Bloom filters: their layout, their false positive rate, their records, and strings that only look like a filter.
 use std::ops::Range;
 
 use crate::common::{NOW, digests, engine, engine_seeded, execute, replicate, run};
@@ -15,7 +15,7 @@ fn store(engine: &Engine, string: &[u8]) {
     assert_eq!(execute(engine, &[b"SET".into(), b"f".into(), string.into()], NOW, Protocol::Resp2).1, "OK");
 }
 
-/// For how many of these ids a command replies 1.
+/// Counts the ids for which `command` replies 1.
 fn count(engine: &Engine, command: &str, ids: Range<usize>) -> usize {
     let args: Vec<Vec<u8>> =
         [command.into(), "f".into()].into_iter().chain(ids.map(|id| id.to_string().into())).collect();
@@ -37,7 +37,7 @@ fn the_first_layout_is_read_and_written() {
 #[test]
 fn no_item_is_missed_and_false_positives_keep_to_their_rate() {
     const ASKED: usize = 200_000;
-    // So many fill 8 layers that begin with 100.
+    // This many items fill 8 layers if the first has a capacity of 100.
     const ADDED: usize = 25_500;
     for (error, shape) in [
         (0.1, "25500 NONSCALING"),
@@ -53,7 +53,7 @@ fn no_item_is_missed_and_false_positives_keep_to_their_rate() {
         let (wrong, expected) = (count(&engine, "BF.MEXISTS", ADDED..ADDED + ASKED) as f64, error * ASKED as f64);
         let bits = run(&engine, "STRLEN f").parse::<f64>().unwrap() * 8.0 / ADDED as f64;
         println!("{error} {shape}: {:.3}% false positives, {bits:.1} bits an item", 100.0 * wrong / ASKED as f64);
-        // Three standard deviations of the sample above; far below, memory would be wasted.
+        // The upper bound is three standard deviations of the sample. A rate far below the target would waste memory.
         assert!((expected / 3.0..expected + 3.0 * expected.sqrt()).contains(&wrong), "{error} {shape}: {wrong}");
     }
 }

@@ -1,4 +1,4 @@
-//! Buckets without connections: each is a keyspace of its own, within its memory and its times to live.
+//! Buckets, without connections: each is a separate keyspace with its own memory quota and TTL limits.
 use crate::common::writes::command;
 use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
 use proptest::prelude::*;
@@ -27,7 +27,7 @@ fn fill(engine: &Engine, db: u8, keys: std::ops::Range<usize>) {
     keys.for_each(|n| assert_eq!(run_in(engine, db, &format!("SET k{n} {}", "x".repeat(100)), NOW), "OK"));
 }
 
-/// Of the slots of the keys that `command` uses.
+/// Digests of the slots whose keys the `command` strategy uses.
 fn digests(engine: &Engine) -> [u64; 4] {
     ["t", "k0", "k1", "k2"].map(|key| engine.slot_digest(Slot::of_key(key.as_bytes())))
 }
@@ -35,7 +35,7 @@ fn digests(engine: &Engine) -> [u64; 4] {
 #[test]
 fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
     let others = prop::sample::select(vec!["FLUSHDB", "DBSIZE", "expire"]).prop_map(str::to_owned);
-    // Which members SPOP takes depends on the engine.
+    // The members that SPOP picks differ between engines.
     let line = prop_oneof![10 => command().prop_filter("", |line| !line.starts_with("SPOP")), 1 => others];
     let config = Config { cases: 25, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
@@ -160,7 +160,7 @@ fn a_short_request_stores_no_result_that_is_larger_than_the_bucket() {
     let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
     run_in(&engine, SHOP, &format!("SET {{a}}v {}", "x".repeat(3_000)), NOW);
     run_in(&engine, SHOP, &format!("RPUSH {{a}}l {}", "v ".repeat(400)), NOW);
-    // Names of fields stand once in the dump of a stream.
+    // A stream's dump stores repeated field names only once.
     (0..100).for_each(|_| _ = run_in(&engine, BLOG, &format!("XADD s * {} v", "f".repeat(500)), NOW));
     let dump = run_in(&engine, BLOG, "DUMP s", NOW).replace("\\'", "'");
     assert_eq!(run_in(&engine, BLOG, &format!("RESTORE t 0 {dump}"), NOW), "OK");
@@ -312,7 +312,7 @@ fn copy_takes_database_0_for_the_bucket() {
     assert_eq!(run_in(&engine, 0, "DBSIZE", NOW), "0");
 }
 
-/// The docs recommend it in place of `NX`, for which the default counts as an expiry.
+/// The docs recommend `LT` instead of `NX`, because `NX` treats the default TTL as an existing expiry.
 #[test]
 fn expire_lt_replaces_the_default_time_to_live_once() {
     let engine = with_buckets(BucketLimits { ttl_default_ms: Some(3_600_000), ..ROOMY });

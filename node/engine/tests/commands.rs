@@ -1,13 +1,14 @@
-//! Replies to the letter: `tests/cases/*.txt` are conversations, one engine each.
+//! Checks exact replies. Each file in `tests/cases/*.txt` is a transcript that runs on its own engine.
 //!
-//! `> COMMAND` is executed as RESP2, `3> COMMAND` as RESP3; the line below is the reply as `crate::common::show` writes it. `@ MS` moves the clock on.
-//! Expected replies are those of Redis's and Valkey's documentation; where they are silent, of their source.
+//! `> COMMAND` is executed with RESP2, and `3> COMMAND` with RESP3. The next line is the expected reply, as formatted
+//! by `crate::common::show`. `@ MS` advances the clock. Expected replies follow the Redis and Valkey documentation, or
+//! their source code where the documentation is silent.
 
 use crate::common::{NOW, engine, execute, words};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_ring::Database;
 
-/// Where `is_cold`, each command finds all values in a disk tier that can be there.
+/// If `is_cold`, all eligible values are moved to a disk tier before each command.
 fn converse(name: &str, script: &str, is_cold: bool) {
     let (engine, mut now, mut failures) = (engine(), NOW, Vec::new());
     let mut lines = script.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
@@ -27,7 +28,7 @@ fn converse(name: &str, script: &str, is_cold: bool) {
             crate::common::tier::cool_all(&engine);
         }
         let (_, reply) = execute(&engine, &words(command), now, protocol);
-        // It tells what a key takes in memory.
+        // MEMORY USAGE reports the size in RAM, which differs for a cold value.
         if reply != expected && !(is_cold && command.starts_with("MEMORY USAGE")) {
             failures.push(format!("{name}:{}: {command}\n  expected {expected}\n  got      {reply}", number + 1));
         }

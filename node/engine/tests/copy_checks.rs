@@ -1,4 +1,4 @@
-//! The comparison of copies: equal copies never differ, every alteration is found, and steps are bounded.
+//! The copy check: equal copies are never reported as different, every alteration is found, and steps are bounded.
 
 use proptest::prelude::*;
 use ringmaster_engine::{CheckCursor, Comparison, Engine, UnixMs};
@@ -27,13 +27,14 @@ impl Pair {
         pair
     }
 
-    /// Runs a command at the replica alone.
+    /// Runs a command on the replica only.
     fn alter(&self, db: u8, line: &str) {
         run_in(&self.replica, db, line, NOW);
         self.replica.log().reset(self.primary.log().end());
     }
 
-    /// Runs one pass. `meanwhile` is called after each step that covered data.
+    /// Runs one pass and returns whether it found a difference. `meanwhile` is called after each step that covered
+    /// data.
     fn differs(&self, bytes_max: usize, mut meanwhile: impl FnMut(usize)) -> bool {
         let mut cursor = CheckCursor::start(bytes_max as u64);
         while !cursor.is_end() {
@@ -209,7 +210,7 @@ fn a_check_is_no_use_of_a_key() {
     assert_eq!(idle_s(), "100");
 }
 
-/// A version that digested differently would report its older primary's data as different.
+/// If a new version computed different digests, it would falsely report a mismatch with a primary of an older version.
 #[test]
 fn the_probes_of_level_14_are_still_found_equal() {
     let pair = golden_pair();

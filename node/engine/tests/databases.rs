@@ -74,7 +74,7 @@ fn migrate(source: &Engine, target: &Engine, mut meanwhile: impl FnMut()) -> usi
 
 fn line() -> impl Strategy<Value = String> {
     prop_oneof![
-        // Which members SPOP takes depends on the engine.
+        // The members that SPOP picks differ between engines.
         30 => writes::command().prop_filter("", |line| !line.starts_with("SPOP")),
         4 => (writes::key(), 0..2).prop_map(|(key, db)| format!("MOVE {key} {db}")),
         4 => (writes::key(), 0..2).prop_map(|(key, db)| format!("COPY {key} {key} DB {db} REPLACE")),
@@ -182,7 +182,7 @@ fn a_bucket_that_rejects_writes_loses_no_key() {
 fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
     let (engine, value) = (shard(), "v".repeat(60_000));
     set_limits(&engine, BucketLimits { rejects_when_full: true, ..quota(100_000) });
-    // The housekeeper puts a lowered quota in force.
+    // A lowered quota takes effect only in the housekeeper's eviction cycle.
     engine.evict_in_buckets(NOW, 0, &always);
     (0..2).for_each(|_| assert_eq!(ask(&engine, JOBS, &format!("SET k {value}")), "OK"));
     for line in [format!("SET other {value}"), format!("RPUSH other {value}"), "COPY k other".into()] {

@@ -1,4 +1,4 @@
-//! A defragmentation pass changes addresses and nothing else, whatever happens between its steps.
+//! A defragmentation pass changes only addresses, whatever commands run between its steps.
 
 use proptest::prelude::*;
 use ringmaster_engine::{BucketLimits, DefragPass, Engine, Page, SparsePages};
@@ -15,7 +15,7 @@ fn pass_over_everything() -> DefragPass {
     DefragPass::new(&pages)
 }
 
-/// Returns how many allocations moved in each step.
+/// Runs `pass` to its end, and returns how many allocations moved in each step.
 fn complete(engine: &Engine, mut pass: DefragPass) -> Vec<u64> {
     let mut steps = Vec::new();
     while !engine.defragment(&mut pass, 256).unwrap() {

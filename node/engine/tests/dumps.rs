@@ -1,4 +1,4 @@
-//! What DUMP writes, RESTORE reads.
+//! RESTORE accepts every payload that DUMP produces.
 
 mod files;
 
@@ -22,7 +22,7 @@ proptest! {
     fn a_value_survives_its_dump(writes in prop::collection::vec(command(), 0..120)) {
         let (from, to) = (engine(), engine_seeded(99));
         for line in &writes {
-            // A dump has Valkey's format, which has no place for tags.
+            // Dumps use Valkey's format, which cannot store tags.
             let line = line.split(" TAGS ").next().unwrap();
             execute(&from, &words(line), NOW, Protocol::Resp2);
         }

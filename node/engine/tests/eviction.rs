@@ -19,7 +19,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// `bytes` is the limit of the bucket if there is one, or else of the member.
+    /// `bytes` is the bucket's quota if `bucket` is given, and the member's memory limit otherwise.
     pub fn new(eviction: Eviction, bytes: u64, bucket: Option<BucketPlacement>) -> Self {
         let engine = engine();
         engine.set_maxmemory(if bucket.is_some() { 0 } else { bytes }, eviction);
@@ -46,7 +46,7 @@ impl Cache {
     }
 }
 
-/// Keys whose popularity falls steeply with their number.
+/// Generates `count` key numbers with a skewed distribution: lower numbers are much more frequent.
 pub fn skewed_keys(keys: u64, count: u64) -> impl Iterator<Item = u64> {
     (1..=count).map(move |n| {
         let mixed = (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 17 ^ n).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 11;
@@ -60,7 +60,7 @@ fn new_keys_with_one_hash_tag_displace_the_old_keys_of_all_slots() {
         let mut cache = Cache::new(eviction, 2 << 20, bucket);
         cache.set_all("unread:", 10_000, "");
         cache.set_all("{app}:", 1_000, "");
-        // To LFU, unread keys are alike once their first second has passed, so the new ones lose their share.
+        // After their first second, LFU ranks all unread keys equally, so it evicts some of the new ones too.
         let (kept, kept_min) =
             (cache.kept("{app}:", 1_000), if eviction == Eviction::AllKeysLfu { 870 } else { 1_000 });
         assert!(kept >= kept_min, "{kept} with {eviction} in {bucket:?}");
@@ -226,7 +226,7 @@ fn while_the_lane_of_most_keys_is_busy_writes_evict_elsewhere_once_they_must() {
     cache.set("first", 30_000, "");
     cache.engine.limit_memory(cache.engine.used_bytes() - 1);
     cache.set("second", 1, "");
-    // The gate is asked while the lane is held, so it can stand for a command that takes long.
+    // The gate is called with the lane locked, so it can simulate a slow command.
     let write_meanwhile = |_| {
         let write = |n| run_at(&cache.engine, &format!("SETRANGE large:{n} 30000 x"), cache.now);
         let replies = std::thread::scope(|scope| scope.spawn(|| (0..20).map(write).collect::<Vec<_>>()).join());

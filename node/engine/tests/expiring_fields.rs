@@ -1,4 +1,4 @@
-//! Fields of hashes that expire: at replicas, in cycles, and what they cost.
+//! Expiring hash fields: their replication, their removal by the expiry cycle, and their memory cost.
 
 use crate::common::{NOW, always, digests, engine, replicate, run, run_at};
 use ringmaster_engine::{Cursor, Engine, EngineConfig, UnixMs};
@@ -57,7 +57,7 @@ fn only_hashes_with_such_fields_take_memory_for_them() {
         let with_expiry = engine.used_bytes();
         assert!(with_expiry > before && with_expiry < before + 600, "{before} became {with_expiry}");
         run(&engine, "HPERSIST h FIELDS 2 field-0 field-1");
-        // A small hash is put back into its entry with the next change.
+        // The next write packs a small hash back into its entry.
         run(&engine, "HSET h field-0 value");
         run(&engine, "HDEL h field-1");
         run(&engine, "HSET h field-1 value");
@@ -86,7 +86,7 @@ fn a_hash_keeps_its_expiries_wherever_it_goes() {
             assert_eq!(run(side, &format!("HPTTL {key} FIELDS 2 a b")), "[5000 -1]");
         }
     }
-    // Each is found by the cycle, too.
+    // The expiry cycle also finds the field in both hashes.
     assert_eq!(engine.expire_cycle(later(5_000), 100, &always), 2);
     assert_eq!(synced.expire_cycle(later(5_000), 100, &always), 2);
 }

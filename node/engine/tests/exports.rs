@@ -8,7 +8,7 @@ use ringmaster_ring::{RingEpoch, ShardId, Slot, SlotRange};
 use crate::common::tier::cool_all;
 use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, run, run_at};
 
-/// For each type, a command that adds the element `#` with the content `@`, and one that changes the key otherwise.
+/// For each type, a command that adds element number `#` with content `@`, and one that changes the key in another way.
 const TYPES: [(&str, &str); 6] = [
     ("APPEND k @#", "SETRANGE k # x"),
     ("RPUSH k @#", "LPOP k 2"),

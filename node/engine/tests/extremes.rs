@@ -1,4 +1,5 @@
-//! Extreme numbers in every place of every write. Tests are built with overflow checks, so an overflow is a panic here.
+//! Extreme numbers in every argument of every write command. Tests are built with overflow checks, so an overflow
+//! panics here.
 
 use ringmaster_engine::{Arity, Flags, Handler, Keys, commands};
 use ringmaster_ring::Slot;
@@ -8,7 +9,7 @@ use crate::common::{engine, engine_seeded, replicate, run, walk_into};
 const NUMBERS: [&str; 7] =
     ["0", "-1", "4294967296", "9223372036854775807", "-9223372036854775808", "18446744073709551615", "1e308"];
 
-/// Each makes the key `k` a value at the edge of what its type holds.
+/// Each list of commands sets the key `k` to a value at the limits of its type.
 const VALUES: [&[&str]; 6] = [
     &["SET k 9223372036854775807 PXAT 9223372036854775807"],
     &["RPUSH k 0 1 -1"],
@@ -23,7 +24,8 @@ const VALUES: [&[&str]; 6] = [
     ],
 ];
 
-/// Requests of each of a command's shortest lengths: one extreme number among ones, or that number everywhere.
+/// Requests with `words_min` to `words_max` words. The arguments are all 1 except for one extreme number, or all that
+/// number.
 fn requests(name: &str, least: usize, most: usize) -> Vec<String> {
     let mut all = Vec::new();
     for (count, number) in (least.max(3)..=most).flat_map(|count| NUMBERS.map(|number| (count - 2, number))) {

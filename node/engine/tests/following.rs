@@ -1,4 +1,4 @@
-//! Pieces of a source's stream: each is applied once, and every copy knows the position.
+//! Following a source's replication stream: each piece is applied exactly once, and every copy has the same position.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ fn at(offset: u64) -> SourcePosition {
     SourcePosition { slots: ALL_SLOTS.into(), state: SourceState::Following, offset, ..SourcePosition::default() }
 }
 
-/// Piece 0 begins a copy, and each other continues the one before it.
+/// Piece 0 starts a new copy of the source. Every other piece continues the previous one.
 fn piece(number: u64, lines: &[&str]) -> bytes::Bytes {
     let mut steps = FollowSteps::default();
     for line in lines {
@@ -37,7 +37,7 @@ fn draw<S: Strategy>(runner: &mut TestRunner, strategy: S) -> S::Value {
     strategy.new_tree(runner).unwrap().current()
 }
 
-/// Makes a replica while `meanwhile` writes between the chunks.
+/// Creates a replica by a full sync. `meanwhile` can write between the chunks.
 fn full_sync(primary: &Engine, mut meanwhile: impl FnMut()) -> Engine {
     let (copy, mut cursor, mut sent) = (engine(), Cursor::start(), primary.log().end());
     copy.log().reset(sent);
@@ -59,7 +59,7 @@ fn full_sync(primary: &Engine, mut meanwhile: impl FnMut()) -> Engine {
 #[test]
 fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
     let (runner, source, mut pieces) = (&mut TestRunner::deterministic(), engine(), vec![piece(0, &[])]);
-    // Servers rewrite these before they replicate them.
+    // Redis and Valkey rewrite these commands before they replicate them.
     let is_rewritten =
         |line: &str| ["PX ", "PEXPIRE", "SPOP", "XREADGROUP", "XAUTOCLAIM"].iter().any(|word| line.contains(word));
     for number in 1..200 {

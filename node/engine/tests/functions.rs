@@ -1,4 +1,4 @@
-//! Libraries of functions from the side of the data: who knows them.
+//! The engine's storage of function libraries: replication, dumps and the memory limit.
 use crate::common::{NOW, always, engine, replicate};
 use ringmaster_engine::{
     Ctx, Cursor, Engine, EngineConfig, Executed, Function, Library, LibraryChange, ReplyBuf, dump_libraries,

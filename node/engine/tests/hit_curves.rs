@@ -1,4 +1,4 @@
-//! The estimated hit ratios with other amounts of memory, against replays with those amounts.
+//! Compares the estimated hit ratios for other memory sizes with replays at those sizes.
 
 use ringmaster_engine::{Eviction, Lookups, UnixMs};
 use ringmaster_ring::{BucketPlacement, HitCurve};
@@ -8,7 +8,7 @@ use crate::eviction::{Cache, skewed_keys};
 
 const BYTES: u64 = 300_000;
 
-/// Reads keys, and sets those that are missing. `between` gets the number of each request and its key.
+/// Reads keys, and sets those that are missing. `between` is called before each request with its number and key.
 fn replay(cache: &mut Cache, requests: u64, options: &str, between: fn(&mut Cache, usize, u64)) -> HitCurve {
     let mut totals = Lookups::default();
     for (number, key) in skewed_keys(20_000, requests).enumerate() {
@@ -26,7 +26,7 @@ fn replay(cache: &mut Cache, requests: u64, options: &str, between: fn(&mut Cach
     cache.engine.hit_curve(cache.db.bucket()).unwrap()
 }
 
-/// Returns by how much four times the memory raises the hit ratio.
+/// Checks the estimates against real replays. Returns how much the hit ratio rises with four times the memory.
 fn assert_estimates(bucket: Option<BucketPlacement>, options: &str, between: fn(&mut Cache, usize, u64)) -> f64 {
     let curve = |factor: f64| {
         let mut cache = Cache::new(Eviction::AllKeysLru, (BYTES as f64 * factor) as u64, bucket);

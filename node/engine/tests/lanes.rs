@@ -1,4 +1,4 @@
-//! A shard's adjacent slots are spread over the lanes, and nothing outside the process can tell.
+//! A shard's adjacent slots are spread over the lanes, and this is not observable outside the process.
 
 use ringmaster_engine::{
     BucketLimits, Ctx, Cursor, Engine, Eviction, Executed, Import, Protocol, ReplyBuf, UnixMs, WalkError, lookup,

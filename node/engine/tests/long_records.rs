@@ -1,5 +1,5 @@
-//! Commands whose records are as long as a collection, at a primary and a replica with little memory. The only test of its process: it looks at
-//! the memory of all of it.
+//! Commands whose records are as large as a whole collection, on a primary and a replica with little memory. This test
+//! has its own process, because it measures the peak memory of the whole process.
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
 
@@ -10,7 +10,8 @@ use ringmaster_engine::{Engine, EngineConfig, Executed, HeldThrough, Protocol};
 
 const MEMORY_MAX: usize = 64 << 20;
 const LOG_BYTES_MAX: usize = 8 << 20;
-/// What a container has for each of both: the data and a quarter of it, the log, and as much as one client may send.
+/// The container memory of both members. Each gets the data limit plus a quarter, the log, and the most that one client
+/// may send.
 const PEAK_MAX: usize = 2 * (MEMORY_MAX + MEMORY_MAX / 4 + LOG_BYTES_MAX + (32 << 20));
 const ELEMENTS: usize = 60_000;
 
@@ -28,7 +29,7 @@ fn long_records_reach_a_replica_and_take_no_more_memory_than_a_member_has() {
         replicate(&primary, &replica);
         let held = replica.log().end().seq;
         primary.log().note_held(HeldThrough { in_sync: held, all: held });
-        // As the housekeeper does.
+        // Frees the dropped values, as the housekeeper does.
         drop((primary.take_dropped(), replica.take_dropped()));
     };
     for number in 0..ELEMENTS {
@@ -53,7 +54,7 @@ fn long_records_reach_a_replica_and_take_no_more_memory_than_a_member_has() {
     assert!(peak < PEAK_MAX, "{peak} bytes, not {PEAK_MAX}");
 }
 
-/// By the kernel's word.
+/// The process's peak resident memory, as reported by the kernel.
 fn peak_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();

@@ -1,4 +1,4 @@
-//! Commands that remove more members than their record has room for, at a member whose memory is full.
+//! Commands that remove more elements than fit in their record, on a member whose memory is full.
 
 use crate::common::{NOW, digests, execute, replicate, run};
 use ringmaster_engine::{Engine, EngineConfig, HeldThrough, Protocol};

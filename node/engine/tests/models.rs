@@ -1,4 +1,4 @@
-//! Each type against a plain model of it, over sizes at which collections change their form.
+//! Compares each data type with a simple model, across the sizes at which collections change their encoding.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +15,13 @@ fn array<'a>(items: impl IntoIterator<Item = &'a str>) -> String {
     format!("[{}]", items.into_iter().map(|item| format!("\"{item}\"")).collect::<Vec<_>>().join(" "))
 }
 
-/// The strings of a reply that is an array of them, in order.
+/// Parses a reply that is an array of strings.
 fn strings(reply: &str) -> Vec<String> {
     let inner = reply.strip_prefix('[').and_then(|r| r.strip_suffix(']')).unwrap_or_else(|| panic!("{reply}"));
     inner.split(' ').filter(|s| !s.is_empty()).map(|s| s.trim_matches('"').to_owned()).collect()
 }
 
-/// Follows a scan to its end.
+/// Runs a scan to its end, and returns all elements.
 fn scan(engine: &Engine, command: &[&str], count: u16) -> Vec<String> {
     let (mut found, mut cursor, count) = (Vec::new(), "0".to_owned(), count.to_string());
     loop {
@@ -35,7 +35,7 @@ fn scan(engine: &Engine, command: &[&str], count: u16) -> Vec<String> {
     }
 }
 
-/// Elements of which there are more than a packed collection holds, some of them longer.
+/// More distinct elements than a packed collection holds, including a few long ones.
 fn element() -> impl Strategy<Value = String> {
     prop_oneof![8 => (0u16..300).prop_map(|n| format!("e{n}")), 1 => (0u8..4).prop_map(|n| format!("{n}{}", "long".repeat(20)))]
 }
@@ -500,7 +500,7 @@ proptest! {
     ) {
         let engine = engine();
         for n in 0..keys {
-            // Half of them in one slot, so that its table grows and shrinks meanwhile.
+            // Half of the keys share one slot, so that the churn below resizes their table during the scan.
             let key = if n % 2 == 0 { format!("{{one}}stays{n}") } else { format!("stays{n}") };
             call(&engine, &["SET", &key, "v"]);
         }

@@ -1,4 +1,5 @@
-//! Slots on their way to another shard: what the target, its replicas and its successor hold, and what clients of both shards see meanwhile.
+//! Slot migration: which data the target, its replicas and its successor hold, and what the clients of both shards see
+//! meanwhile.
 
 mod emptying;
 
@@ -11,7 +12,7 @@ use ringmaster_engine::{
 };
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
-/// The ring that began the move, and the one that ended it.
+/// The ring epochs in which the migration starts and finishes.
 const BEGUN: RingEpoch = RingEpoch(3);
 const TAKEN: RingEpoch = RingEpoch(4);
 
@@ -24,7 +25,7 @@ fn slot_of(key: &str) -> SlotRange {
     SlotRange { first: slot, last: slot }
 }
 
-/// All slots but these.
+/// All slots outside `slots`.
 fn others(slots: &SlotRange) -> Vec<SlotRange> {
     let (first, last) = (slots.first.number(), slots.last.number());
     let before = first.checked_sub(1).map(|last| range(0, last));
@@ -49,14 +50,14 @@ enum Step {
     FlushTarget,
     FlushTagAtSource(u8),
     FlushTagAtTarget(u8),
-    /// The source and the target's replica free flushed entries before the others do.
+    /// The source and the target's replica free tag-flushed entries before the other copies do.
     SweepTags,
     Time(u32),
     Expire,
     Evict,
-    /// All values move to a disk tier that can, at one of the four copies.
+    /// Moves all eligible values to the disk tier, on one of the four copies.
     Cool(usize),
-    /// The import goes on by one chunk of about so many bytes.
+    /// Advances the import by one chunk of about this many bytes.
     Chunk(usize),
     ConnectionBreaks,
     SourceFails,
@@ -95,7 +96,7 @@ struct Joining {
     sent: Seq,
 }
 
-/// A move between two shards of two copies each. Every engine has a hash seed of its own.
+/// A slot migration between two shards with two copies each. Every engine has its own hash seed.
 struct Move {
     slots: SlotRange,
     source: Engine,
@@ -103,7 +104,7 @@ struct Move {
     target: Engine,
     target_replica: Engine,
     joining: Option<Joining>,
-    /// It executes what the target executes, and imports nothing.
+    /// Executes the same commands as the target, but imports nothing.
     control: Engine,
     cursor: Cursor,
     sent: Seq,
@@ -143,7 +144,7 @@ impl Move {
         self.target.begin_import(&self.import(position, &self.cursor), &always).unwrap();
     }
 
-    /// Goes on from what the target's log says.
+    /// Resumes the import from the progress that is recorded in the target's log.
     fn resume(&mut self) {
         let imports = self.target.imports();
         let [import] = imports[..] else { panic!("{imports:?}") };
@@ -161,7 +162,7 @@ impl Move {
         assert_eq!(self.sent, through);
     }
 
-    /// One chunk that holds something, or the rest of the range.
+    /// Imports chunks until one is not empty or the range ends.
     fn chunk(&mut self, bytes_max: usize) {
         let mut entries = 0;
         while entries == 0 && !self.cursor.is_end() {
@@ -186,7 +187,7 @@ impl Move {
                 let args = words(line);
                 let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
                 let mut keys = lookup(args[0]).unwrap().keys_of(&args).unwrap();
-                // Which members SPOP takes depends on the engine.
+                // The members that SPOP picks differ between engines.
                 if !line.starts_with("SPOP") && keys.all(|key| !self.slots.contains(Slot::of_key(key))) {
                     assert_eq!(run_at(&self.target, line, now), run_at(&self.control, line, now), "{line}");
                 }
@@ -248,7 +249,8 @@ impl Move {
         }
     }
 
-    /// Sends a chunk that holds something to the new replica. It takes the place of the other one once it has everything.
+    /// Sends the next non-empty chunk to the joining replica, which replaces the target's replica once its full sync is
+    /// complete.
     fn sync(&mut self, bytes_max: usize) {
         let Some(Joining { engine, cursor, sent }) = &mut self.joining else { return };
         let mut entries = 0;
@@ -269,7 +271,7 @@ impl Move {
         }
     }
 
-    /// The slots are stopped at the source, what is left is sent, and the target serves them.
+    /// Imports the remaining chunks, parks the slots at the source, and imports the rest of its log.
     fn finish(&mut self) {
         while !self.cursor.is_end() {
             self.chunk(300);
@@ -315,7 +317,7 @@ proptest! {
         let Move { source, source_replica, target, target_replica, control, now, .. } = &world;
         [source, target, control].into_iter().for_each(crate::common::sweep_tags);
 
-        // Nobody has seen any of it yet.
+        // Clients cannot see the imported keys yet.
         prop_assert_eq!(keys(target, *now), keys(control, *now));
         prop_assert_eq!(target.dbsize(Database::ZERO), control.dbsize(Database::ZERO));
         prop_assert_eq!(target.volatile_key_count(), control.volatile_key_count());
@@ -328,7 +330,7 @@ proptest! {
         prop_assert_eq!(target.imports()[0].position, source.log().end());
         prop_assert!(target.imports()[0].missing().is_none());
 
-        // The target takes the slots, and the source empties them.
+        // The target takes over the slots, and the source empties them.
         target.slots().set(TAKEN, &[range(0, 16_383)], &[]);
         source.slots().set(TAKEN, &others(&slots), &[]);
         let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.key_count());
@@ -340,7 +342,7 @@ proptest! {
         prop_assert_eq!(digests(source_replica), digests(source));
         prop_assert_eq!(source.empty_slots(&[slots], TAKEN, &always), None);
 
-        // Nothing is left over in the accounts.
+        // Once all slots are emptied, every counter is back at zero.
         for engine in [source, target] {
             engine.empty_slots(&[range(0, 99), range(100, 16_383)], TAKEN, &always);
             prop_assert_eq!((engine.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count()), (0, 0, 0));
@@ -352,7 +354,7 @@ proptest! {
     }
 }
 
-/// A target that serves the slot of `own`, and holds `{moved}a` and `{moved}b` of an import. The second has expired.
+/// A target that owns the key `own`, and has imported `{moved}a` and `{moved}b`. The second has a TTL of 5 ms.
 fn target_with_import() -> (Engine, Import) {
     let (source, target, slots) = (engine(), engine_seeded(9), slot_of("moved"));
     run(&source, "SET {moved}a 1");
@@ -479,7 +481,7 @@ fn a_transaction_is_void_if_a_key_that_it_watches_went_to_another_shard() {
         assert_eq!(outcome().0, Executed::NotPermitted, "it is not known yet");
         engine.slots().set(TAKEN, &others(&slots), &[]);
         assert_eq!(outcome().1, "(nil)");
-        // Both come back later, as they were.
+        // The slot is emptied, and later migrates back to this shard.
         engine.empty_slots(&[slots], TAKEN, &always);
         engine.slots().set(RingEpoch(5), &[range(0, 16_383)], &[]);
         assert_eq!(outcome().1, "(nil)", "somebody may have changed it there");
@@ -497,7 +499,7 @@ fn an_import_that_is_not_permitted_does_nothing() {
     assert_eq!((digests(&target), target.log().end(), target.imports()), (before, end, vec![import]));
 }
 
-/// The only record of an engine, as a batch.
+/// Runs `line` on a new engine, and returns its only record as a batch.
 fn record(line: &str) -> Batch {
     let source = engine();
     run(&source, line);
@@ -512,7 +514,7 @@ fn what_does_not_fit_an_import_is_refused_and_leaves_replicas_equal() {
         target.import_log(&import, &record(line), &always).unwrap_err();
         assert_eq!((digests(&target), target.log().end(), target.imports()), (before, end, vec![import]), "{line}");
     }
-    // This one is found out half-way: a string has no elements.
+    // This record fails only while it is being applied, because it pushes to a string.
     let (target, import) = target_with_import();
     let replica = engine();
     replicate(&target, &replica);
@@ -528,13 +530,14 @@ fn scripts_and_functions_come_along_and_those_of_the_target_stay() {
     assert_eq!(libraries_after_a_move(&others(&slot_of("moved"))), ["a", "b", "c"]);
 }
 
-/// No client knows it, so nobody else would delete them there.
+/// Clients do not know a shard without slots, so they cannot delete its functions. The import must delete them.
 #[test]
 fn a_shard_without_slots_has_no_functions_but_those_of_the_source() {
     assert_eq!(libraries_after_a_move(&[]), ["c"]);
 }
 
-/// The source has the library `a`, and the target `b`. In mid move the source's are flushed, and it gets `c`.
+/// The source has the library `a`, and the target has `b`. During the migration, the source flushes its libraries and
+/// loads `c`.
 fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
     let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();

@@ -27,7 +27,7 @@ fn only_reads(access: Access) -> bool {
     access == Access::Read
 }
 
-/// Runs `work` in an ordinary database and in a bucket. Both are above their limits, and have expired data.
+/// Runs `work` in an ordinary database and in a bucket. Both are above their memory limits and contain expired data.
 fn assert_changes_nothing(mut work: impl FnMut(&Engine, &Ctx<'_>)) {
     let engine = engine();
     let set_quota = |bytes_max| engine.set_buckets(&[(BUCKET, BucketLimits { bytes_max, ..<_>::default() })].into());

@@ -1,4 +1,5 @@
-//! Refill tokens without connections: the engine beside a model of the rules, and what tokens take of its memory.
+//! Refill tokens, without connections: compares the engine with a model of the rules, and checks the tokens' memory
+//! use.
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use ringmaster_engine::{
 };
 use ringmaster_ring::{BootId, Database, Position, RingEpoch, ShardEpoch, ShardId, Slot, SlotRange};
 
-/// Key `n` of the model has the name `n % 2` in database `n / 2`. Both names are in one lane, and in different slots.
+/// Key `n` of the model is `NAMES[n % 2]` in database `n / 2`. The two names share a lane, but not a slot.
 const NAMES: [&str; 2] = ["b", "k716"];
 const KEYS: usize = 4;
 const LIFE_S: u64 = 6;
@@ -25,7 +26,8 @@ const DELETIONS: [&str; 8] = [
     "SUNIONSTORE $ none",
     "BITOP OR $ none",
 ];
-/// Writers whose conditions fail have changed the database all the same.
+/// Writes whose conditions fail. They still invalidate tokens, because the writer has changed the backing database
+/// anyway.
 const FAILURES: [&str; 5] = [
     "DELIFEQ $ other",
     "DELEX $ IFEQ other",
@@ -42,7 +44,8 @@ enum Step {
         below_s: u64,
         waits: bool,
     },
-    /// With the token that was given so many before the last one, for its own key unless it strays.
+    /// Uses the token that was issued `back` tokens before the latest: on the token's own key, or on the step's key if
+    /// `other_key`.
     Refill {
         back: usize,
         strays: bool,
@@ -86,7 +89,7 @@ struct ModelKey {
     value: Option<(usize, u64)>,
     valid: BTreeSet<String>,
     held_until_s: u64,
-    /// Each with its FILL and BELOW.
+    /// The blocked requests, each with its FILL and BELOW arguments.
     waiting: Vec<(Arc<Waiter>, u64, u64)>,
 }
 
@@ -131,7 +134,7 @@ impl World {
         self.change(key, value);
     }
 
-    /// Checks what became of a GETEX FILL.
+    /// Checks the outcome of a `GETEX FILL` against the model.
     fn check(&mut self, key: usize, reply: Result<String, Arc<Waiter>>, hold_s: u64, below_s: u64, waits: bool) {
         let (model, now_s) = (&mut self.keys[key], self.now_s);
         let is_due = model.value.is_none_or(|(_, end_s)| end_s - now_s < below_s) && now_s >= model.held_until_s;
@@ -210,7 +213,7 @@ impl World {
                 if matches!(step, Step::SlotLeaves) {
                     self.engine.empty_slots(&[SlotRange { first: slot, last: slot }], ring, &always);
                 } else {
-                    // An import passes over lanes without keys, unless it begins there.
+                    // An import skips lanes without keys, except the lane in which it starts.
                     let slots = SlotRange { first: if key.is_multiple_of(2) { Slot::FIRST } else { slot }, last: slot };
                     let import =
                         Import { slots, begun: ring, from: ShardId(1), position: Position::default(), whole: 0, ring };
@@ -220,7 +223,7 @@ impl World {
                 self.change(key ^ 2, None);
             }
         }
-        // After any other step, waiting requests are served at once.
+        // Waiters need a refill cycle only after these steps. Every other step serves them immediately.
         if matches!(step, Step::Pass { .. } | Step::Swap | Step::NewTenure | Step::SlotLeaves | Step::SlotComesBack) {
             self.engine.refill_cycle(self.now(), &always);
         }

@@ -1,4 +1,4 @@
-//! Walks and records of one engine that are cut, and restored into others.
+//! Restores: one engine's scan chunks and records are cut into pieces by slot, and applied to other engines.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Cut, Engine, EngineConfig};
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
-/// All that an engine has done so far, for these slots.
+/// Returns the whole log of `source`, restricted to `slots`, as one piece.
 fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Bytes {
     let (mut cut, mut seq) = (Cut::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {

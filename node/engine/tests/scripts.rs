@@ -1,4 +1,4 @@
-//! Scripts from the side of the data: where their bodies are known.
+//! The engine's support for scripts: the replicated script cache, lanes and memory limits.
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
     Access, CacheChange, Called, Ctx, Cursor, Engine, Eviction, Executed, Handler, Keys, ReplyBuf, ScriptCall,
@@ -8,7 +8,7 @@ use ringmaster_ring::{Database, Seq};
 
 const BODY: &[u8] = b"return 1";
 
-/// One that may write, and is known to use its declared keys alone.
+/// A call of a script that may write, and is known to use only its declared keys.
 const CALL: ScriptCall<'_> = ScriptCall {
     keys: &[],
     new_body: None,
@@ -136,7 +136,7 @@ fn a_script_that_asks_for_another_lane_begins_again_with_all_before_it_writes() 
     assert_eq!((runs, reply.as_bytes()), (2, &b":1\r\n"[..]));
 }
 
-/// What it has written could not be taken back.
+/// Such a script locks all lanes before it writes, because its writes could not be rolled back for a restart.
 #[test]
 fn a_script_that_may_use_any_key_finds_all_of_them_after_it_has_written() {
     let engine = engine();
@@ -154,7 +154,7 @@ fn a_script_that_may_use_any_key_finds_all_of_them_after_it_has_written() {
     assert!(reply.as_bytes().starts_with(b":2\r\n-ERR Script attempted to access keys that do not hash"));
 }
 
-/// In the middle of a script there are no more lanes to be had: such a command must fail before it touches a key.
+/// A script cannot lock more lanes after it has written, so such a command must fail before it touches a key.
 #[test]
 fn a_command_whose_keys_cannot_be_found_says_what_is_wrong_with_it() {
     const WORDS: [&[u8]; 13] =

@@ -1,4 +1,5 @@
-//! What reaches a copy: through the log, and through a walk with the log beside it.
+//! Replication to a copy: through the log alone, and through a full sync, which interleaves a keyspace scan with the
+//! log.
 
 use std::cell::Cell;
 use std::sync::mpsc::sync_channel;
@@ -15,9 +16,9 @@ enum Step {
     Flush,
     Time(u32),
     Expire,
-    /// All values move to a disk tier that can.
+    /// Moves all eligible values to the disk tier.
     Cool,
-    /// The walk goes on by one chunk of about so many bytes.
+    /// Advances the scan by one chunk of about this many bytes.
     Chunk(usize),
 }
 
@@ -32,7 +33,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Commands at the list `l`, some of which make something else of it.
+/// Commands on the list `l`. Some of them replace it with another type.
 fn change_of_list() -> impl Strategy<Value = String> {
     let element = || (0u8..12).prop_map(|n| format!("e{n}"));
     prop_oneof![
@@ -59,7 +60,7 @@ fn change_of_list() -> impl Strategy<Value = String> {
     ]
 }
 
-/// Commands at the stream `s`, some of which replace it.
+/// Commands on the stream `s`. Some of them replace it.
 fn change_of_stream() -> impl Strategy<Value = String> {
     (0u8..4, 0u8..4, 1u8..12).prop_flat_map(|(g, c, id)| {
         let changes = vec![
@@ -80,7 +81,7 @@ fn change_of_stream() -> impl Strategy<Value = String> {
     })
 }
 
-/// The sender of a walk and its receiver, as the `walk` module describes them.
+/// Both sides of a full sync, following the protocol of the engine's keyspace scan.
 struct Stream {
     cursor: Cursor,
     sent: Seq,
@@ -117,7 +118,7 @@ impl Stream {
         self.cursor = walked.next;
     }
 
-    /// Skips lanes in which there is nothing.
+    /// Advances the scan past slots without keys.
     fn skip_empty(&mut self, primary: &Engine, copy: &Engine) {
         while !self.cursor.is_end()
             && self.cursor.position == 0
@@ -147,7 +148,7 @@ proptest! {
         before in prop::collection::vec(step(), 0..40),
         meanwhile in prop::collection::vec(step(), 0..120),
     ) {
-        // The receiver's tables have another seed: only the sender's hash order counts.
+        // The receiver's tables use a different seed, because only the sender's hash order matters.
         let (primary, copy) = (engine(), engine_seeded(99));
         let mut now = NOW;
         before.iter().for_each(|step| perform(&primary, step, &mut now));
@@ -181,7 +182,7 @@ proptest! {
         run(&primary, "PEXPIRE l 100000");
         let mut stream = Stream::start(&primary, &copy);
         stream.skip_empty(&primary, &copy);
-        // The cursor stands in this list, or behind it if it has one element; later perhaps in the other one.
+        // The cursor is now inside `l`, or past it if it has only one element. Later it may be inside `{l}other`.
         let here = stream.cursor.position;
         for (changes, bytes_max) in &steps {
             changes.iter().for_each(|line| drop(run(&primary, line)));
@@ -355,12 +356,12 @@ fn a_queue_in_use_arrives_as_it_is() {
         run(&primary, &format!("RPUSH queue job-{n}"));
     }
     std::thread::scope(|scope| {
-        // The two run side by side, but the scheduler may let either rest for the whole of the other's work. So each
-        // piece waits for a round, and the user is at most a few rounds ahead.
+        // The scan and the writer run concurrently, but the scheduler could pause one until the other has finished. To
+        // prevent that, each chunk waits for a round of writes, and the writer stays at most a few rounds ahead.
         let (round_ended, ended_rounds) = sync_channel(16);
         let primary = &primary;
         let user = scope.spawn(move || {
-            // Its end by number is for a walk that fails.
+            // The bound is reached only if the scan never finishes.
             for n in 0..50_000 {
                 run(primary, &format!("LPUSH queue urgent-{n} urgent"));
                 run(primary, "LPOP queue 3");
@@ -395,7 +396,7 @@ fn a_walk_does_not_wait_for_a_command_that_runs() {
     let at_key = Cursor { slot: Slot::of_key(b"a"), ..Cursor::start() };
     let walk = || primary.walk(&at_key, primary.log().end().seq, 1000, &mut Vec::new());
     let during = Cell::new(None);
-    // The permit is asked for while the lane is held.
+    // The engine calls `permit` with the lane locked.
     let permit = |_| {
         during.set(Some(walk()));
         true
@@ -428,7 +429,7 @@ fn a_chunk_that_comes_again_changes_nothing() {
         chunks.push(chunk);
     }
     chunks.iter().for_each(|chunk| copy.apply_walk(chunk).unwrap());
-    // What an attempt that broke off may have left.
+    // Simulates stale data from an interrupted attempt.
     run(&copy, "HSET h left over");
     chunks.iter().for_each(|chunk| copy.apply_walk(chunk).unwrap());
     assert_eq!(digests(&copy), digests(&primary));

@@ -1,4 +1,5 @@
-//! Tags without connections: a primary and its replica beside a model, and what flushes take of their memory.
+//! Tags, without connections: compares a primary and its replica with a model, and checks the memory use of tag
+//! flushes.
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::{
@@ -9,7 +10,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, Queued, ReplyBuf, lookup};
 use ringmaster_ring::{BootId, Database, FeatureLevel, RingEpoch, ShardEpoch, Slot, SlotRange};
 
-/// Key `n` of the model has the name `n % 3` in database `n / 3`.
+/// Key `n` of the model is `NAMES[n % 3]` in database `n / 3`.
 const NAMES: [&str; 3] = ["a", "b", "{a}c"];
 const KEYS: usize = 6;
 
@@ -26,10 +27,10 @@ enum Step {
     Copy(usize),
     Move,
     Ask,
-    /// With the token that was given so many before the last one.
+    /// Uses the token that was issued this many tokens before the latest.
     Refill(usize, Tags),
     Flush(u8),
-    /// One of the two members looks at so many entries.
+    /// The primary (if true) or the replica sweeps this many entries.
     Sweep(bool, usize),
     Failover,
     NewReplica,
@@ -54,7 +55,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct Given {
     key: usize,
     token: String,
-    /// The key has not changed since, and no other token was given for it.
+    /// The key has not changed since the token was issued.
     is_valid: bool,
     is_last: bool,
     flushed_since: Tags,
@@ -117,7 +118,7 @@ impl World {
                 assert_eq!(ask(&self.primary, key, "DEL $"), u8::from(before.is_some()).to_string());
                 self.put(key, None);
             }
-            // Another type takes the place of a string that is flushed, and is not flushed with it.
+            // A list that replaces a flushed string must not be flushed with it.
             Step::Push if before.is_none() => {
                 assert_eq!([0, 1].map(|_| ask(&self.primary, key, "RPUSH $ x")), ["1", "2"]);
                 ask(&self.primary, key, "DEL $");
@@ -178,7 +179,7 @@ impl World {
         let (key, is_valid) = (*key, *is_valid);
         let is_stored = ask(&self.primary, key, &format!("SET $ 2 IFTOKEN {token} {}", option(tags))) == "OK";
         let may = is_valid && flushed_since.is_disjoint(tags);
-        // A flush is forgotten once the last token of each key is younger.
+        // A flush is forgotten once every key's latest token is newer than the flush. Older tokens may then be refused.
         assert!(is_stored == may || may && !is_last && !flushed_since.is_empty(), "stored: {is_stored}");
         if is_stored {
             self.put(key, Some(("2".to_owned(), tags.clone())));
@@ -339,7 +340,7 @@ fn tags_wait_for_the_level_and_are_counted() {
     assert_eq!(run(&engine, "TTL k"), "5");
 }
 
-/// Disks hold records, and the hashes of tags in them.
+/// Records are stored on disk, including the hashes of their tags, so the encoding must not change.
 #[test]
 fn records_with_tags_have_the_bytes_that_they_always_had() {
     let engine = engine();

@@ -1,5 +1,5 @@
-//! An engine with a disk tier: nobody can tell a cold value from another, and memory stays within its limit. `commands`, `stream` and `moves`
-//! make values cold, too.
+//! The disk tier: cold values behave like values in memory, and memory stays within its limit. The tests of commands,
+//! replication and slot migration also use cold values.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +14,7 @@ use ringmaster_ring::{Database, FeatureLevel, Seq};
 
 const MIB: u64 = 1 << 20;
 
-/// A client whose requests are put off for the disk.
+/// A client whose requests are deferred while they wait for the disk.
 struct Client {
     fetches: Fetches,
     wakes: Arc<Wakes>,
@@ -40,7 +40,7 @@ impl Client {
         Ctx { now: self.now, db: Database::ZERO, touches: true, permit: &always, fetches: Some(&self.fetches) }
     }
 
-    /// One command, or several as a transaction. None if it was put off.
+    /// Runs one command, or several as a transaction. Returns `None` if the request was deferred.
     fn attempt(&self, engine: &Engine, lines: &[&str]) -> Option<String> {
         let owned: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
         let args: Vec<Vec<&[u8]>> = owned.iter().map(|words| words.iter().map(Vec::as_slice).collect()).collect();
@@ -58,7 +58,8 @@ impl Client {
         Some(show(reply.as_bytes()))
     }
 
-    /// The same until it is executed. It has to be woken each time, and whatever can be cold is so again by then.
+    /// Retries `attempt` until the request executes. Checks that the client is woken before each retry, and makes all
+    /// eligible values cold again.
     fn ask(&self, engine: &Engine, disk: &Disk, lines: &[&str]) -> String {
         for _ in 0..4 {
             if let Some(reply) = self.attempt(engine, lines) {
@@ -132,9 +133,9 @@ proptest! {
         let (tiered, disk, mut client) = with_held_disk(without_slots());
         let mut other = Client::new();
         for (lines, ms) in &steps {
-            // Which members SPOP takes depends on the order in which a set holds them.
+            // The members that SPOP picks depend on the set's internal order.
             let lines: Vec<&str> = lines.iter().map(String::as_str).filter(|line| !line.starts_with("SPOP")).collect();
-            // In a transaction these two would wait for the disk with their lanes held.
+            // In a transaction, these two commands would wait for the disk with their lanes locked.
             let names_all_keys = |line: &&str| !["SORT", "SWAPDB"].iter().any(|name| line.starts_with(name));
             let lines = if lines.iter().all(names_all_keys) { &lines[..] } else { &lines[..1] };
             (client.now.0, other.now.0) = (client.now.0 + ms, other.now.0 + ms);
@@ -313,14 +314,15 @@ fn buckets_lists_streams_and_fields_that_expire_stay_in_memory() {
     assert_eq!((engine.key_count(), counts(&engine).values), (4, 0));
 }
 
-/// One MiB of memory and three of a tier.
+/// An engine with 1 MiB of memory and a disk tier of 3 MiB.
 fn small(eviction: Eviction) -> (Engine, Client) {
     let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
     Disk::attach(&engine, 3 * MIB);
     (engine, Client::new())
 }
 
-/// Writes keys as long as that is not refused, with a round whenever a write waits for one. Returns how many were written.
+/// Writes keys until a write is refused, and runs a round of the tier whenever a write waits for one. Returns the
+/// number of keys written.
 fn fill(engine: &Engine, client: &Client, keys: std::ops::Range<usize>, line: impl Fn(usize) -> String) -> usize {
     let write = |number: &usize| loop {
         match client.attempt(engine, &[&line(*number)]) {
@@ -401,7 +403,8 @@ fn where_lists_fill_the_memory_they_are_evicted_and_not_the_cold_keys() {
     }
 }
 
-/// The other policies do not go by age. Lists without an expiry take most of the memory where the policy may not evict them.
+/// The other policies do not evict by age. For the volatile policies, lists without a TTL, which cannot be evicted,
+/// take most of the memory.
 #[test]
 fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
     use Eviction::{AllKeysLru, AllKeysS3Fifo, VolatileLru, VolatileTtl};

@@ -1,4 +1,4 @@
-//! Expiry, eviction, accounts, permits, transactions.
+//! Expiry, eviction, memory accounting, permits and transactions.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -145,7 +145,7 @@ fn appends_wake_the_listener_once_the_lanes_are_free() {
     let woken = Arc::new(AtomicUsize::new(0));
     let (held, counter) = (Arc::downgrade(&engine), Arc::clone(&woken));
     engine.log().on_append(Box::new(move |_| {
-        // Would wait for ever if a lane were still held.
+        // This would deadlock if a lane were still locked.
         held.upgrade().unwrap().barrier().unwrap();
         counter.fetch_add(1, Ordering::Relaxed);
     }));
@@ -223,12 +223,12 @@ fn what_is_large_is_dropped_elsewhere() {
     assert_eq!(engine.used_bytes(), 0);
 }
 
-/// Who drops little at a time has other threads wait for little at a time.
+/// Freeing in small batches keeps the waits of other threads short.
 #[test]
 fn what_was_dropped_goes_bit_by_bit() {
     const ELEMENTS: usize = 5_000;
     const AT_ONCE: usize = 100;
-    /// A segment of a table goes as a whole.
+    /// A table's segment is always freed as a whole.
     const SEGMENT: usize = 64;
     let engine = engine();
     for n in 0..ELEMENTS {
@@ -299,7 +299,7 @@ fn a_short_request_cannot_ask_for_copies_that_there_is_no_memory_for() {
     assert_eq!(ask(&format!("SUNION {names}")), refused);
     assert_eq!(ask(&format!("SINTERCARD {TIMES} {names}")), "1", "of what is in the smallest set");
     assert!(ask(&format!("SUNION{}", " {l}set0".repeat(TIMES))).starts_with("[\"xxx"), "a set counts once");
-    // A client that may get so long a reply may have it worked out.
+    // The command succeeds for a client whose reply limit is large enough for the result.
     let args = words(&format!("SUNION {names}"));
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::default();
@@ -363,7 +363,7 @@ fn lru_keeps_what_is_used() {
     assert!(kept >= 90, "{kept} of 100 hot keys are left");
 }
 
-/// How many of 300 keys are left that were used now and then, after a scan over ten times as many keys as there is room for.
+/// Returns how many of 300 hot keys survive a one-time scan of ten times as many keys as fit in memory.
 fn hot_keys_after_a_scan(eviction: Eviction) -> usize {
     let engine = Engine::new(EngineConfig { maxmemory_bytes: 150_000, eviction, ..EngineConfig::default() });
     for _ in 0..3 {
@@ -497,7 +497,7 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
     }
 }
 
-/// An engine that holds a string which is much longer than its log.
+/// An engine that holds a string much larger than its log's size limit.
 fn with_long_value(mebibytes: usize, maxmemory_bytes: u64) -> Engine {
     let engine = Engine::new(EngineConfig { maxmemory_bytes, log_bytes_max: 8 << 20, ..EngineConfig::default() });
     let args = [b"SET".to_vec(), b"long".to_vec(), vec![b'x'; mebibytes << 20]];
@@ -534,7 +534,7 @@ fn a_command_for_whose_record_there_is_no_memory_is_refused_and_changes_nothing(
     assert_eq!(run(&engine, "APPEND long x"), ((40 << 20) + 1).to_string(), "that record is short");
 }
 
-/// A shard whose log holds all of its data. A spare that is being made has none of it yet.
+/// A primary whose log is nearly full, because a syncing spare has not acknowledged any record yet.
 fn with_spare_that_lacks_all() -> Engine {
     let engine = Engine::new(EngineConfig { log_bytes_max: 8 << 20, ..EngineConfig::default() });
     for number in 0..7 {

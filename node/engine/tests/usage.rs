@@ -1,4 +1,4 @@
-//! Other members learn which keys are in use: from scans, and from hints.
+//! How members learn which keys are in use elsewhere: from keyspace scans, and from usage hints.
 
 use ringmaster_engine::{Cursor, Engine, Eviction, HintCursor, Import, UnixMs};
 use ringmaster_ring::{FeatureLevel, RingEpoch, ShardId};
@@ -26,7 +26,7 @@ fn read_hot_keys(engine: &Engine) {
     (0..300).for_each(|n| _ = run_at(engine, &format!("GET k{}", n % 100), LATER));
 }
 
-/// Evicts half of the keys, and returns how many of the 100 hot ones stay.
+/// Evicts half of the keys, and returns how many of the 100 hot keys survive.
 fn hot_keys_kept(engine: &Engine, now: UnixMs) -> usize {
     engine.limit_memory(1);
     assert_eq!(engine.evict_cycle(now, 2_000, &always), 2_000);
@@ -60,7 +60,7 @@ fn hot_keys_stay_after_their_slots_have_moved() {
 fn hot_keys_stay_at_a_spare_with_another_policy_and_another_clock() {
     let behind = UnixMs(NOW.0 - 3_600_000);
     for (from, to) in POLICIES.into_iter().flat_map(|from| POLICIES.map(|to| (from, to))) {
-        // S3-FIFO has no time of use for LRU.
+        // S3-FIFO does not record the access times that LRU needs.
         if (from, to) == (Eviction::AllKeysS3Fifo, Eviction::AllKeysLru) {
             continue;
         }
@@ -140,7 +140,7 @@ fn s3fifo_repeats_the_hints_of_keys_that_stay_hot() {
     let (primary, replica) = (filled(member(1, Eviction::AllKeysS3Fifo)), member(2, Eviction::AllKeysS3Fifo));
     let (mut cursor, now) = (HintCursor::default(), UnixMs(LATER.0 + 100));
     replicate(&primary, &replica);
-    // No stream has asked yet, so these hints are lost.
+    // No replication stream has requested hints yet, so the hints for these reads are lost.
     read_hot_keys(&primary);
     drain(&primary, &mut cursor, LATER);
     (0..200).for_each(|_| read_hot_keys(&primary));

@@ -1,13 +1,14 @@
-//! Functions of libraries that take their arguments and fail as those do that are written in C: scripts show such errors to people, and
-//! compare them.
+//! Argument checking for Lua library functions that are written in Rust. They convert arguments and report errors like
+//! their C originals, because scripts display and compare the error messages.
 //!
-//! In: a function of Rust over [`Arguments`]. Out: a function of Lua, whose errors say where in the script it was called.
+//! In: a Rust function that takes [`Arguments`]. Out: a Lua function whose errors include the script line that called
+//! it.
 
 use mlua::{Error, Function, Lua, LuaString, MultiValue, Result, Value};
 
-/// Why a function failed.
+/// An error of a library function.
 pub(crate) enum Failure {
-    /// What is wrong with the argument of that number.
+    /// An invalid argument: its position, and the reason.
     Argument(usize, String),
     Message(String),
     Lua(Error),
@@ -24,7 +25,8 @@ impl Failure {
         Self::Message(text.into())
     }
 
-    /// As an error of Lua (`luaL_error`, `luaL_argerror`): behind the place where a script called the function, if a script did.
+    /// Converts to a Lua error as `luaL_error` and `luaL_argerror` do. If a script called the function, the message
+    /// starts with the line of the call.
     fn at_caller(self, lua: &Lua) -> Error {
         let text = match self {
             Self::Lua(error) => return error,
@@ -45,7 +47,7 @@ impl Failure {
     }
 }
 
-/// Makes a function of Lua.
+/// Wraps `run` as a Lua function.
 pub(crate) fn function<F>(lua: &Lua, run: F) -> Result<Function>
 where
     F: Fn(&Lua, &Arguments<'_>) -> std::result::Result<MultiValue, Failure> + 'static,
@@ -55,12 +57,12 @@ where
     })
 }
 
-/// One value as what a function returns.
+/// Wraps one value as a function's return values.
 pub(crate) fn one(value: Value) -> MultiValue {
     MultiValue::from_vec(vec![value])
 }
 
-/// What a function was given; numbers of arguments begin with 1.
+/// The arguments of a call. Positions start at 1.
 pub(crate) struct Arguments<'a> {
     lua: &'a Lua,
     values: &'a MultiValue,
@@ -79,7 +81,7 @@ impl Arguments<'_> {
         self.values.iter()
     }
 
-    /// A string, or a number as Lua writes it.
+    /// Returns a string argument. A number is converted as Lua converts it.
     pub(crate) fn string(&self, number: usize) -> std::result::Result<LuaString, Failure> {
         match self.value(number) {
             Some(Value::String(text)) => Ok(text.clone()),
@@ -90,7 +92,7 @@ impl Arguments<'_> {
         }
     }
 
-    /// A number, or a string that Lua reads as one.
+    /// Returns a number argument. A string is converted as Lua converts it.
     pub(crate) fn number(&self, number: usize) -> std::result::Result<f64, Failure> {
         match self.value(number) {
             Some(Value::Number(value)) => Ok(*value),
@@ -102,15 +104,15 @@ impl Arguments<'_> {
         }
     }
 
-    /// A number without its fraction.
+    /// Returns a number argument, truncated to an integer.
     pub(crate) fn integer(&self, number: usize) -> std::result::Result<i64, Failure> {
         const END: f64 = 9_223_372_036_854_775_808.0;
         let value = self.number(number)?;
-        // As the processors say that most servers run on.
+        // Out-of-range values become `i64::MIN`, as on x86-64.
         Ok(if (-END..END).contains(&value) { value as i64 } else { i64::MIN })
     }
 
-    /// The same; where there is none, or nil, `otherwise`.
+    /// Like `integer`, but returns `default` if the argument is absent or nil.
     pub(crate) fn integer_or(&self, number: usize, otherwise: i64) -> std::result::Result<i64, Failure> {
         match self.value(number) {
             None | Some(Value::Nil) => Ok(otherwise),
@@ -124,7 +126,7 @@ impl Arguments<'_> {
     }
 }
 
-/// The name that Lua has for a value's type.
+/// Returns the name of a value's type, as Lua's `type` does.
 pub(crate) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",

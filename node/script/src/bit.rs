@@ -1,4 +1,4 @@
-//! `bit`: operations on 32 bits, as LuaBitOp defines them.
+//! The `bit` library: 32-bit operations, as LuaBitOp defines them.
 
 use mlua::{Lua, Result, Table, Value};
 
@@ -13,7 +13,7 @@ pub(crate) fn library(lua: &Lua) -> Result<Table> {
     {
         let function = function(lua, move |_, args| {
             let first = bits(args, 1)?;
-            // The last one first: of several that are no numbers it is named.
+            // In reverse order, so that the error names the last of several invalid arguments.
             Ok(signed(
                 (2..=args.len())
                     .rev()
@@ -46,7 +46,8 @@ fn signed(bits: u32) -> mlua::MultiValue {
     one(Value::Number(f64::from(bits as i32)))
 }
 
-/// The lowest 32 bits of a number, rounded. Beyond 2⁵¹ they are those that the sum below leaves in a double, whatever they mean.
+/// Rounds a number argument and returns its lowest 32 bits. Beyond 2⁵¹, the result is whatever the addition below
+/// leaves in the double's low bits.
 fn bits(args: &Arguments<'_>, number: usize) -> std::result::Result<u32, Failure> {
     const TO_LOWEST_BITS: f64 = 6_755_399_441_055_744.0;
     Ok((args.number(number)? + TO_LOWEST_BITS).to_bits() as u32)

@@ -1,4 +1,4 @@
-//! `cjson`: JSON as lua-cjson reads (`json_parser`) and writes it.
+//! The `cjson` library, compatible with lua-cjson. Decoding is in `json_parser`.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,9 +12,9 @@ use crate::work::Output;
 
 type Encoded<T> = std::result::Result<T, Failure>;
 
-/// Values nest no deeper, whatever a script sets: each level takes room on the stack, and on Lua's own.
+/// The nesting limit, whatever a script configures. Each level uses space on the native stack and on Lua's stack.
 const DEPTH_MAX: usize = 1_000;
-/// How much of a text is encoded between two looks at how long the whole is.
+/// How many bytes of a string are encoded between two checks of the output's length.
 const TEXT_PART_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy)]
@@ -22,13 +22,13 @@ struct Settings {
     encode_depth_max: usize,
     decode_depth_max: usize,
     number_precision: usize,
-    /// Arrays with many holes are objects, rather than an error.
+    /// Encodes excessively sparse arrays as objects instead of failing.
     sparse_as_object: bool,
     sparse_ratio: usize,
     sparse_safe: usize,
     encode_invalid_numbers: Switch,
     decode_invalid_numbers: Switch,
-    /// It has no effect, because no buffer is kept.
+    /// Has no effect, because no buffer is kept.
     encode_keep_buffer: Switch,
 }
 
@@ -102,7 +102,7 @@ fn only<'a>(args: &'a Arguments<'_>) -> Encoded<&'a Value> {
     args.value(1).filter(|_| args.len() == 1).ok_or_else(|| Failure::Argument(1, "expected 1 argument".into()))
 }
 
-/// A function that changes a number of the settings, if one is given, and says what it is.
+/// Registers the function `name`, which sets a numeric setting if it gets an argument, and returns the setting's value.
 fn setting(
     lua: &Lua,
     cjson: &Table,
@@ -124,7 +124,7 @@ fn setting(
     cjson.set(name, function)
 }
 
-/// A function that sets a switch, if a value is given, and returns its position.
+/// Creates a function that sets a switch if it gets an argument, and returns the switch's value.
 fn switch(
     lua: &Lua,
     settings: &Rc<Cell<Settings>>,
@@ -224,9 +224,9 @@ fn encode_table(table: &Table, settings: &Settings, depth: usize, out: &mut Outp
     Ok(())
 }
 
-/// The length of a table that is an array; an empty one is an object.
+/// Returns the length of a table that is encoded as an array, or `None` for an object. An empty table is an object.
 fn array_len(table: &Table, settings: &Settings) -> Encoded<Option<usize>> {
-    // An index that is no int of C makes an object of the table.
+    // An index that does not fit in a C `int` makes the table an object.
     let (mut max, mut items) = (0i32, 0usize);
     for pair in table.pairs::<Value, Value>() {
         let at = match pair?.0 {
@@ -254,7 +254,7 @@ fn array_len(table: &Table, settings: &Settings) -> Encoded<Option<usize>> {
 fn encode_text(text: &[u8], out: &mut Output<'_>) -> Encoded<()> {
     out.push(b'"');
     for part in text.chunks(TEXT_PART_BYTES) {
-        // It may become six times as long.
+        // Escaping can make a string six times as long, so check the output's length for each part.
         out.begin_value()?;
         for &byte in part {
             match byte {
@@ -275,7 +275,7 @@ fn encode_text(text: &[u8], out: &mut Output<'_>) -> Encoded<()> {
     Ok(())
 }
 
-/// As C prints a number with `%.{precision}g`.
+/// Formats a number like C's `%.{precision}g`.
 fn general(number: f64, precision: usize) -> String {
     if number == 0.0 {
         return if number.is_sign_negative() { "-0".into() } else { "0".into() };

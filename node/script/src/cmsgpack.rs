@@ -1,4 +1,4 @@
-//! `cmsgpack`: MessagePack as lua-cmsgpack reads and writes it.
+//! The `cmsgpack` library: MessagePack, compatible with lua-cmsgpack.
 
 use std::rc::Rc;
 
@@ -10,7 +10,7 @@ use crate::work::Output;
 
 type Unpacked<T> = std::result::Result<T, Failure>;
 
-/// Tables nested deeper are written as nil, so that a table that contains itself comes to an end.
+/// Tables that are nested deeper are encoded as nil, so that encoding a cyclic table terminates.
 const DEPTH_MAX: usize = 16;
 
 pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
@@ -35,7 +35,8 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     Ok(cmsgpack)
 }
 
-/// Without limit and offset all values; else where the rest begins (-1: there is none), and up to so many values.
+/// Returns all values if `limit` and `offset` are both 0. Otherwise returns the offset of the remaining input (-1 if
+/// there is none), followed by up to `limit` values.
 fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> Unpacked<MultiValue> {
     let text = args.string(1)?;
     let bytes = text.as_bytes();
@@ -86,10 +87,12 @@ fn pack(value: &Value, depth: usize, out: &mut Output<'_>) -> Unpacked<()> {
 }
 
 fn pack_table(table: &Table, depth: usize, out: &mut Output<'_>) -> Unpacked<()> {
-    // Looked at again and again: Lua lends no more than some thousand values at a time.
+    // Iterates repeatedly instead of collecting the pairs, because `mlua` can hold only a few thousand Lua values at
+    // once.
     let pairs = || table.pairs::<Value, Value>();
     let len = pairs().count();
-    // Each from 1 on, up to as many as there are: then there is no hole. What Lua says of the length of a table with holes is not to be relied on.
+    // The table is an array without holes if every key is an integer from 1 to `len`. Lua's length operator is
+    // unreliable for tables with holes.
     let is_array = pairs().all(|pair| match pair {
         Ok((Value::Integer(at), _)) => at >= 1 && usize::try_from(at).is_ok_and(|at| at <= len),
         Ok((Value::Number(at), _)) => at >= 1.0 && at.fract() == 0.0 && at <= len as f64,
@@ -107,7 +110,8 @@ fn pack_table(table: &Table, depth: usize, out: &mut Output<'_>) -> Unpacked<()>
     })
 }
 
-/// A length: in the byte of the kind if it is small, else behind a byte that says how long it is itself.
+/// Encodes a length. A small one goes into the type byte. A larger one follows the type byte in `wide` for a length of
+/// 1, 2 or 4 bytes.
 fn pack_len(len: usize, (small, small_max): (u8, usize), wide: [Option<u8>; 3], out: &mut Vec<u8>) {
     let [one, two, four] = wide;
     match (u8::try_from(len), one) {

@@ -1,11 +1,11 @@
-//! Whom the functions of the interpreter ask: the host of the script that runs.
+//! Gives the interpreter's native functions access to the host of the running script.
 //!
-//! Functions that Lua keeps outlive every run, and a host does not outlive its own; making them anew for each run would cost more than
-//! most scripts do.
+//! Functions that are registered in Lua outlive every run, while a host lives for only one run. Creating the functions
+//! again for each run would cost more than most scripts do.
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. There is a pointer only while [`Current::during`] runs, which borrows the host alone for as long.
-//! 2. Whoever uses it takes it out first and puts it back afterwards, so that it is lent once at a time.
+//! 1. The pointer is set only while [`CurrentHost::scope`] runs, which borrows the host exclusively for that time.
+//! 2. Every user takes the pointer out first and puts it back afterwards, so at most one reference exists at a time.
 
 #![allow(
     unsafe_code,
@@ -21,9 +21,9 @@ use crate::interpreter::Host;
 pub(crate) struct Current(Cell<Option<NonNull<dyn Host>>>);
 
 impl Current {
-    /// Lends a host to whoever [asks](Self::ask) while `run` does.
+    /// Makes `host` available to [`with_host`](Self::with_host) while `run` executes.
     pub(crate) fn during<R>(&self, host: &mut dyn Host, run: impl FnOnce() -> R) -> R {
-        /// Takes the pointer away, however the run ends.
+        /// Restores the previous pointer, even if `run` panics.
         struct Lent<'a>(&'a Current, Option<NonNull<dyn Host>>);
         impl Drop for Lent<'_> {
             fn drop(&mut self) {
@@ -31,15 +31,15 @@ impl Current {
             }
         }
         let host = NonNull::from(host);
-        // SAFETY: only the lifetime is another; `Lent` takes the pointer away before the borrow ends (1).
+        // SAFETY: only the lifetime changes, and `ScopeGuard` removes the pointer before the borrow ends (1).
         let host = unsafe { std::mem::transmute::<NonNull<dyn Host + '_>, NonNull<dyn Host + 'static>>(host) };
         let _lent = Lent(self, self.0.replace(Some(host)));
         run()
     }
 
-    /// Asks the host. None if no script runs, or if the host is being asked already.
+    /// Calls the closure with the host. Returns `None` if no script is running or the host is already borrowed.
     pub(crate) fn ask<R>(&self, ask: impl FnOnce(&mut dyn Host) -> R) -> Option<R> {
-        /// Puts the pointer back, however the question ends.
+        /// Puts the pointer back, even if the closure panics.
         struct Asked<'a>(&'a Current, NonNull<dyn Host>);
         impl Drop for Asked<'_> {
             fn drop(&mut self) {
@@ -47,7 +47,7 @@ impl Current {
             }
         }
         let mut asked = Asked(self, self.0.take()?);
-        // SAFETY: `during` borrows the host while there is a pointer (1), and nobody else has this one meanwhile (2).
+        // SAFETY: `scope` borrows the host while the pointer is set (1), and no other reference exists meanwhile (2).
         Some(ask(unsafe { asked.1.as_mut() }))
     }
 }

@@ -1,25 +1,27 @@
-//! Whether a script uses its declared keys alone, as far as its text shows that.
+//! A static analysis of whether a script uses only its declared keys.
 //!
-//! A script holds the data that it uses from its start to its end. Most scripts name each key as `KEYS[1]`, or by a local variable that is
-//! nothing else, and then need to hold no other data. A script that makes names of keys may need any. The answer errs on one side: `true` is
-//! only said of scripts that cannot reach another key, whatever their arguments are.
+//! A script locks the data that it uses for its whole run. Most scripts refer to each key as `KEYS[1]`, or through a
+//! local variable that is only an alias for it, and need to lock nothing else. A script that computes key names may
+//! need any key. The analysis is conservative: it returns `true` only if the script cannot reach another key, whatever
+//! its arguments are.
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Keys, lookup};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Token<'a> {
     Name(&'a [u8]),
-    /// The contents of a string without escapes; none of one with escapes, or of a number.
+    /// A literal. Holds the contents of a string without escapes, and `None` for a number or a string with escapes.
     Value(Option<&'a [u8]>),
     /// One character, or an operator of several: `==`, `..` and the like.
     Symbol(&'a [u8]),
 }
 
-/// Names by which a script could reach its globals, and so change what `KEYS` or `redis` is, or run a text that is not seen here.
+/// Names through which a script could reach its globals and redefine `KEYS` or `redis`, or run code that is not
+/// analyzed here.
 const WAYS_AROUND: [&[u8]; 9] =
     [b"_G", b"getfenv", b"setfenv", b"load", b"loadstring", b"rawset", b"setmetatable", b"getmetatable", b"debug"];
 
-/// Whether the script uses no keys but those in its table KEYS.
+/// Returns whether the script uses only keys from its `KEYS` table.
 pub(crate) fn uses_declared_keys_alone(source: &[u8]) -> bool {
     let Some(tokens) = tokens_of(source) else { return false };
     let script = Script { aliases: aliases_of(&tokens), tokens: &tokens };
@@ -28,7 +30,7 @@ pub(crate) fn uses_declared_keys_alone(source: &[u8]) -> bool {
 
 struct Script<'a> {
     tokens: &'a [Token<'a>],
-    /// Local variables that are keys.
+    /// Local variables that are aliases of declared keys.
     aliases: Vec<&'a [u8]>,
 }
 
@@ -37,7 +39,7 @@ impl<'a> Script<'a> {
         matches!(self.tokens.get(at), Some(Token::Symbol(found)) if *found == symbol)
     }
 
-    /// Whether this token cannot be a step towards another key.
+    /// Returns whether the token at `at` cannot help the script reach an undeclared key.
     fn is_harmless(&self, at: usize) -> bool {
         let Some(Token::Name(name)) = self.tokens.get(at) else { return true };
         if WAYS_AROUND.contains(name) {
@@ -50,7 +52,7 @@ impl<'a> Script<'a> {
         match *name {
             b"redis" | b"server" => self.is_harmless_use_of_redis(at),
             b"KEYS" if at.checked_sub(1).is_some_and(|before| self.is_symbol(before, b"#")) => true,
-            // An element that is read. Whatever else is done with the table may change it.
+            // Only reading an element is allowed. Any other use of the table could change it.
             b"KEYS" => self.end_of_key(at).is_some_and(|end| !self.may_be_assigned(end)),
             b"function" => !self.parameters(at).any(|name| self.is_reserved(name)),
             name if self.aliases.contains(&name) => {
@@ -72,13 +74,15 @@ impl<'a> Script<'a> {
         })
     }
 
-    /// `local name = KEYS[…]`, of which [`aliases_of`] found that it is all of the statement.
+    /// Returns whether the name at `at` is being declared by `local name = KEYS[…]`. [`aliases_of`] checks that the
+    /// statement ends there.
     fn is_declaration(&self, at: usize) -> bool {
         let is_local = at.checked_sub(1).is_some_and(|before| self.tokens.get(before) == Some(&Token::Name(b"local")));
         is_local && self.is_symbol(at.saturating_add(1), b"=") && self.end_of_key(at.saturating_add(2)).is_some()
     }
 
-    /// Whether a variable that ends before this token may get another value: in `a = …`, `a, b.c = …`, `for a, b in …`.
+    /// Returns whether the variable that ends before token `end` may be the target of an assignment: `a = …`, `a, b.c =
+    /// …` or `for a, b in …`.
     fn may_be_assigned(&self, behind: usize) -> bool {
         let (mut depth, mut is_name_due) = (0_usize, false);
         for token in self.tokens.get(behind..).unwrap_or_default() {
@@ -90,21 +94,22 @@ impl<'a> Script<'a> {
                 Token::Symbol(b"=") | Token::Name(b"in") => return true,
                 Token::Symbol(b"," | b"." | b":") => is_name_due = true,
                 Token::Name(_) if is_name_due => is_name_due = false,
-                // Another statement, or an expression.
+                // Another statement starts here, or the variable is part of an expression.
                 _ => return false,
             }
         }
         false
     }
 
-    /// `redis.call(…)` and `redis.pcall(…)` of a command whose keys are declared, or another function of that table.
+    /// Accepts `redis.call(…)` and `redis.pcall(…)` of a command whose keys are all declared, and the other members of
+    /// `redis`.
     fn is_harmless_use_of_redis(&self, at: usize) -> bool {
         let [dot, function, open] = [1, 2, 3].map(|step| at.saturating_add(step));
         let Some(Token::Name(function)) = self.tokens.get(function).filter(|_| self.is_symbol(dot, b".")) else {
             return false;
         };
         if !matches!(*function, b"call" | b"pcall") {
-            // No other function reaches data; one that is assigned to might.
+            // The other functions cannot reach data, unless the script replaces them.
             return !self.is_symbol(open, b"=");
         }
         let Some(arguments) = self.arguments(open) else { return false };
@@ -131,13 +136,13 @@ impl<'a> Script<'a> {
                 let last = usize::try_from(last).unwrap_or(usize::MAX);
                 (first..=last).step_by(step).all(|place| arguments.get(place).is_some_and(is_key))
             }
-            // All arguments are keys: `DEL`.
+            // All remaining arguments are keys, as in `DEL`.
             Keys::Range { first, last: -1, step: 1 } => arguments.iter().skip(first).all(is_key),
             _ => false,
         }
     }
 
-    /// The arguments of a call whose bracket opens at `open`, as ranges of tokens.
+    /// Returns the arguments of the call whose opening parenthesis is at `open`, as ranges of tokens.
     fn arguments(&self, open: usize) -> Option<Vec<(usize, usize)>> {
         if !self.is_symbol(open, b"(") {
             return None;
@@ -161,7 +166,7 @@ impl<'a> Script<'a> {
         None
     }
 
-    /// Where `KEYS[…]` ends that begins at this token.
+    /// If `KEYS[…]` starts at token `at`, returns the index of the token after it.
     fn end_of_key(&self, at: usize) -> Option<usize> {
         end_of_key(self.tokens, at)
     }
@@ -183,13 +188,14 @@ fn end_of_key(tokens: &[Token<'_>], at: usize) -> Option<usize> {
     None
 }
 
-/// Local variables that are declared as `local name = KEYS[…]`, and as nothing that goes on behind it.
+/// Returns the local variables that are declared as exactly `local name = KEYS[…]`, with nothing more in the
+/// expression.
 fn aliases_of<'a>(tokens: &[Token<'a>]) -> Vec<&'a [u8]> {
     let mut aliases = Vec::new();
     for (at, window) in tokens.windows(3).enumerate() {
         let [Token::Name(b"local"), Token::Name(name), Token::Symbol(b"=")] = window else { continue };
         let Some(end) = end_of_key(tokens, at.saturating_add(3)) else { continue };
-        // A statement begins with a name, or with a bracket that would make a call of this one.
+        // The next statement must start with a name. An opening parenthesis would continue this one as a call.
         let ends = match tokens.get(end) {
             None | Some(Token::Symbol(b";")) => true,
             Some(Token::Name(word)) => !matches!(*word, b"and" | b"or"),
@@ -202,7 +208,7 @@ fn aliases_of<'a>(tokens: &[Token<'a>]) -> Vec<&'a [u8]> {
     aliases
 }
 
-/// Splits a script into its tokens. None if it is not understood.
+/// Splits a script into tokens. Returns `None` if it is malformed.
 fn tokens_of(source: &[u8]) -> Option<Vec<Token<'_>>> {
     let (mut tokens, mut rest) = (Vec::new(), source);
     while let Some((&first, behind)) = rest.split_first() {
@@ -222,7 +228,7 @@ fn tokens_of(source: &[u8]) -> Option<Vec<Token<'_>>> {
             }
             byte if byte.is_ascii_digit() => {
                 tokens.push(Token::Value(None));
-                // `1..2` is no number, but `1 ..2` is what people write.
+                // Dots belong to the number, as in Lua: `1..2` is malformed, so scripts write `1 ..2`.
                 rest.iter().take_while(|byte| is_part(byte) || **byte == b'.').count()
             }
             byte if is_part(&byte) => {
@@ -244,7 +250,7 @@ fn tokens_of(source: &[u8]) -> Option<Vec<Token<'_>>> {
     Some(tokens)
 }
 
-/// The length of a comment.
+/// Returns the length of the comment at the start of `rest`.
 fn comment(rest: &[u8]) -> Option<usize> {
     let behind = rest.get(2..)?;
     match long_bracket(behind) {
@@ -253,7 +259,8 @@ fn comment(rest: &[u8]) -> Option<usize> {
     }
 }
 
-/// The contents and the length of `[[…]]` or `[==[…]==]`. None if there is no such bracket, and none within if it does not end.
+/// Returns the contents and the total length of `[[…]]` or `[==[…]==]`. Returns `None` if no such bracket opens here,
+/// and `Some(None)` if it is not closed.
 #[allow(clippy::option_option, reason = "no bracket, or one without an end")]
 fn long_bracket(rest: &[u8]) -> Option<Option<(&[u8], usize)>> {
     let level = rest.strip_prefix(b"[")?.iter().take_while(|byte| **byte == b'=').count();
@@ -267,7 +274,8 @@ fn long_bracket(rest: &[u8]) -> Option<Option<(&[u8], usize)>> {
     Some(end.and_then(|end| Some((text.get(..end)?, start.saturating_add(end).saturating_add(close.len())))))
 }
 
-/// The contents of a string, if it has no escapes, and the length behind its first quote.
+/// Parses a string after its opening quote. Returns its contents, if it has no escapes, and the number of bytes
+/// consumed.
 fn quoted(quote: u8, behind: &[u8]) -> Option<(Option<&[u8]>, usize)> {
     let (mut at, mut is_plain) = (0_usize, true);
     loop {

@@ -1,15 +1,20 @@
-//! The way of nearly all that passes between scripts and commands, in Lua's own C interface: one run with its keys and arguments ([`run`]),
-//! `redis.call` ([`caller`]), `unpack`, `pcall` and `xpcall`. What is rarer (errors, replies of RESP3, tables that scripts return) is left to `interpreter` and `reply`.
+//! The fast path between scripts and commands, written against Lua's C API. It covers running a script with its keys
+//! and arguments ([`run`]), `redis.call` ([`create_call`]), `unpack`, `pcall` and `xpcall`. Rarer cases (errors, RESP3
+//! replies, tables that scripts return) are left to `interpreter` and `reply`.
 //!
-//! `mlua` keeps a reference for each value that it hands over, and protects each string and each table that it makes: for a script of two
-//! commands that was more than all the rest.
+//! `mlua` keeps a reference for each value that it passes, and uses a protected call for each string and table that it
+//! creates. For a script with two commands, that overhead costs more than everything else.
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. Functions of Lua that may fail leave by a jump over the frames of this file. Where one is called there is a protected call below
-//!    (that of `exec_raw`, or the script's own), and no local of these frames has anything to drop or is a borrow that is counted.
-//! 2. Nothing of Rust unwinds into Lua: what may panic runs in functions of the ABI `C`, in which a panic ends the process.
-//! 3. The first upvalue of [`call`] points to the [`State`] that its second one, a function of `mlua`, owns a count of.
-//! 4. The bytes of a string of Lua are lent while it is on the stack, and those of the last reply until the next command is executed.
+//! 1. A Lua function that fails jumps over the frames of this file (`longjmp`). Such functions are therefore called
+//!    only inside a protected call (that of `exec_raw`, or the script's own), and while no local in these frames needs
+//!    dropping or is a counted borrow.
+//! 2. No Rust panic unwinds into Lua. Code that may panic runs in `extern "C"` functions, where a panic aborts the
+//!    process.
+//! 3. The first upvalue of [`call`] points to the [`State`]. The second, an `mlua` function, holds an `Rc` that keeps
+//!    the state alive.
+//! 4. The bytes of a Lua string may be borrowed while it is on the stack, and those of the last reply until the next
+//!    command is executed.
 
 #![allow(
     unsafe_code,
@@ -25,22 +30,22 @@ use ringmaster_engine::{Protocol, ReplyBuf, parse_int};
 use crate::interpreter::{Argument, State};
 use crate::reply::truncated;
 
-/// How deep replies may nest here.
+/// The deepest nesting of replies that the fast path converts.
 const DEPTH_MAX: c_int = 8;
-/// Commands of up to so many arguments are called without an allocation.
+/// Commands with up to this many arguments are called without an allocation.
 const ARGS_INLINE: usize = 16;
 
-/// What came of a run.
+/// The outcome of running a script.
 pub(crate) enum Ran {
     /// The reply was written.
     Replied,
-    /// This is what the script returned.
+    /// The script returned this value, which still has to be converted to a reply.
     Returned(Value),
-    /// It failed with what `describe` made of its error.
+    /// The script failed. Holds the error, as converted by `describe`.
     Failed(Value),
 }
 
-/// Runs a script. Writes the reply if that is a number, a text, a truth or nothing.
+/// Runs a script, and writes the reply if the result is a number, a string, nil or (in RESP2) a boolean.
 pub(crate) fn run(
     lua: &Lua,
     script: &Function,
@@ -52,7 +57,8 @@ pub(crate) fn run(
     let mut status = ffi::LUA_OK;
     let mut replied = false;
     let within = |lua: *mut ffi::lua_State| {
-        // SAFETY: `exec_raw` protects this call, and no local here has anything to drop (1). The script is the one value on the stack.
+        // SAFETY: `exec_raw` protects this call, and no local here needs dropping (1). The script is the only value on
+        // the stack.
         unsafe {
             ffi::lua_rawgeti(lua, ffi::LUA_REGISTRYINDEX, globals.id().into());
             for (name, items) in [(c"KEYS", keys), (c"ARGV", args)] {
@@ -63,12 +69,13 @@ pub(crate) fn run(
             ffi::lua_pushvalue(lua, 1);
             status = ffi::lua_pcall(lua, 0, 1, 3);
             replied = status == ffi::LUA_OK && write_reply(lua, protocol() == Protocol::Resp3, reply);
-            // What is left is what `exec_raw` returns.
+            // `exec_raw` returns the values that remain on the stack.
             ffi::lua_replace(lua, 1);
             ffi::lua_settop(lua, if replied { 0 } else { 1 });
         }
     };
-    // SAFETY: the invariants of `exec_raw` are those of this module: the closure does not panic (2), and has nothing to drop (1).
+    // SAFETY: `exec_raw` requires this module's invariants: the closure does not panic (2), and has nothing to drop
+    // (1).
     let value: Value = unsafe { lua.exec_raw(script, within)? };
     Ok(match status {
         _ if replied => Ran::Replied,
@@ -77,11 +84,11 @@ pub(crate) fn run(
     })
 }
 
-/// Makes `redis.call` or `redis.pcall`: `finish` is asked for what becomes of a reply that is not simple.
+/// Creates `redis.call` or `redis.pcall`. It calls `finish` for replies that the fast path does not convert.
 pub(crate) fn caller(lua: &Lua, state: &Rc<State>, finish: &Function) -> Result<Function> {
     let state = Rc::as_ptr(state).cast_mut().cast::<c_void>();
     let within = |lua: *mut ffi::lua_State| {
-        // SAFETY: as in `run`; `finish` is the one value on the stack, and becomes the second upvalue (3).
+        // SAFETY: as in `run`. `finish` is the only value on the stack, and becomes the second upvalue (3).
         unsafe {
             ffi::lua_pushlightuserdata(lua, state);
             ffi::lua_insert(lua, 1);
@@ -92,14 +99,15 @@ pub(crate) fn caller(lua: &Lua, state: &Rc<State>, finish: &Function) -> Result<
     unsafe { lua.exec_raw(finish, within) }
 }
 
-/// Makes `unpack`: the one of Lua 5.1 counts the values with an int that may overflow, and writes beyond its stack then (CVE-2025-46817).
+/// Creates a replacement for `unpack`. Lua 5.1's version counts the values in an `int` that can overflow, and then
+/// writes beyond its stack (CVE-2025-46817).
 pub(crate) fn unpacker(lua: &Lua) -> Result<Function> {
     // SAFETY: as in `run`; nothing is on the stack.
     unsafe { lua.exec_raw((), |lua| ffi::lua_pushcclosure(lua, unpack, 0)) }
 }
 
-/// Replaces `pcall` and `xpcall`: those of Lua 5.1 and of `mlua` put their truth on the stack once the function has returned, which may have
-/// taken all the room that Lua vouches for. Here it is there before.
+/// Replaces `pcall` and `xpcall`. The versions of Lua 5.1 and `mlua` push their status after the function returns, when
+/// its results may have used all the stack space that Lua guarantees. These versions push the status first.
 pub(crate) fn protect_stack(lua: &Lua) -> Result<()> {
     // SAFETY: as in `run`; nothing is on the stack.
     unsafe {
@@ -113,7 +121,8 @@ pub(crate) fn protect_stack(lua: &Lua) -> Result<()> {
 }
 
 unsafe extern "C-unwind" fn pcall(lua: *mut ffi::lua_State) -> c_int {
-    // SAFETY: whoever calls it does so in a protected call, and nothing here has anything to drop (1). There is room for one value.
+    // SAFETY: Lua calls this inside a protected call, and nothing here needs dropping (1). The stack has room for one
+    // value.
     unsafe {
         ffi::luaL_checkany(lua, 1);
         ffi::lua_pushboolean(lua, 1);
@@ -131,14 +140,15 @@ unsafe extern "C-unwind" fn xpcall(lua: *mut ffi::lua_State) -> c_int {
         ffi::lua_insert(lua, 1);
         ffi::lua_pushboolean(lua, 1);
         ffi::lua_insert(lua, 1);
-        // Truth, handler, function.
+        // The stack is now: status, handler, function.
         let status = ffi::lua_pcall(lua, 0, ffi::LUA_MULTRET, 2);
         ffi::lua_remove(lua, 2);
         protected_results(lua, status)
     }
 }
 
-/// What `pcall` returns: the truth that lies below the results already, or its opposite below an error.
+/// Completes the results of `pcall`. The status `true` is already below them, and is replaced with `false` after an
+/// error.
 unsafe fn protected_results(lua: *mut ffi::lua_State, status: c_int) -> c_int {
     // SAFETY: as in `pcall`; an error is one value.
     unsafe {
@@ -151,7 +161,8 @@ unsafe fn protected_results(lua: *mut ffi::lua_State, status: c_int) -> c_int {
 }
 
 unsafe extern "C-unwind" fn unpack(lua: *mut ffi::lua_State) -> c_int {
-    // SAFETY: whoever calls it does so in a protected call, and nothing here has anything to drop (1). There is room for what is pushed.
+    // SAFETY: Lua calls this inside a protected call, and nothing here needs dropping (1). The stack space is checked
+    // before pushing.
     unsafe {
         ffi::luaL_checktype(lua, 1, ffi::LUA_TTABLE);
         let first = ffi::luaL_optinteger(lua, 2, 1) as c_int;
@@ -176,14 +187,14 @@ unsafe extern "C-unwind" fn unpack(lua: *mut ffi::lua_State) -> c_int {
 
 /// `redis.call`: executes a command and returns its reply.
 unsafe extern "C-unwind" fn call(lua: *mut ffi::lua_State) -> c_int {
-    // SAFETY: `caller` made the closure with these upvalues (3), and whoever calls it does so in a protected call. Nothing here has
-    // anything to drop (1).
+    // SAFETY: `create_call` created the closure with these upvalues (3), and Lua calls it inside a protected call.
+    // Nothing here needs dropping (1).
     unsafe {
         let state = ffi::lua_touserdata(lua, ffi::lua_upvalueindex(1)).cast::<State>();
         let given = ffi::lua_gettop(lua);
         execute(lua, &*state, given);
         ffi::lua_settop(lua, 0);
-        // Of what is in a `RefCell`: it is borrowed no longer, and nobody executes a command before this returns (4).
+        // This points into a `RefCell` whose borrow has ended. No command is executed before this function returns (4).
         let reply = &*(&*state).last_reply();
         let mut rest = reply;
         if (*state).is_abandoned() || !push(lua, &mut rest, 0) {
@@ -195,10 +206,10 @@ unsafe extern "C-unwind" fn call(lua: *mut ffi::lua_State) -> c_int {
     1
 }
 
-/// Executes the command on the stack; the reply, which may be an error, is in the state. Calls nothing of Lua that may fail.
+/// Executes the command on the stack, and leaves its reply or error in `state`. Calls no Lua function that can fail.
 extern "C" fn execute(lua: *mut ffi::lua_State, state: &State, given: c_int) {
     let count = usize::try_from(given).unwrap_or(0);
-    // SAFETY: there are so many values on the stack, which nothing is taken from meanwhile (4).
+    // SAFETY: the stack holds `arg_count` values, and none is removed meanwhile (4).
     let argument = |index: c_int| unsafe { argument(lua, index) };
     let mut few = [const { Argument::None }; ARGS_INLINE];
     let many: Vec<Argument<'_>>;
@@ -225,9 +236,9 @@ extern "C" fn execute(lua: *mut ffi::lua_State, state: &State, given: c_int) {
     }
 }
 
-/// A value on the stack as an argument of a command, for as long as it is there.
+/// Borrows a value on the stack as a command argument. The result is valid while the value stays on the stack.
 unsafe fn argument<'a>(lua: *mut ffi::lua_State, index: c_int) -> Argument<'a> {
-    // SAFETY: the caller vouches for the index. Asking for the bytes of what is a string already changes nothing.
+    // SAFETY: the caller guarantees a valid index. `lua_tolstring` does not modify a value that is already a string.
     unsafe {
         match ffi::lua_type(lua, index) {
             ffi::LUA_TSTRING => Argument::Text(text(lua, index)),
@@ -237,17 +248,17 @@ unsafe fn argument<'a>(lua: *mut ffi::lua_State, index: c_int) -> Argument<'a> {
     }
 }
 
-/// The bytes of the string at an index of the stack, for as long as it is there.
+/// Borrows the bytes of the string at a stack index. They are valid while the string stays on the stack.
 pub(crate) unsafe fn text<'a>(lua: *mut ffi::lua_State, index: c_int) -> &'a [u8] {
     let mut len = 0;
-    // SAFETY: the caller vouches that there is a string, whose bytes Lua neither moves nor changes (4).
+    // SAFETY: the caller guarantees that the value is a string, whose bytes Lua neither moves nor changes (4).
     unsafe {
         let at = ffi::lua_tolstring(lua, index, &raw mut len);
         std::slice::from_raw_parts(at.cast::<u8>(), len)
     }
 }
 
-/// Puts a table of texts on the stack.
+/// Pushes an array of strings.
 unsafe fn push_list(lua: *mut ffi::lua_State, items: &[&[u8]]) {
     // SAFETY: the caller is in a protected call, with room on the stack; nothing here has anything to drop (1).
     unsafe {
@@ -264,11 +275,12 @@ pub(crate) unsafe fn push_text(lua: *mut ffi::lua_State, text: &[u8]) {
     unsafe { ffi::lua_pushlstring_(lua, text.as_ptr().cast::<c_char>(), text.len()) };
 }
 
-/// Takes one encoded reply from the front of `rest`, and puts what it is on the stack. Says whether it could: otherwise anything may be there.
+/// Takes one encoded reply from the front of `rest`, and pushes it as a Lua value. Returns false if it cannot convert
+/// the reply, and may then leave partial values on the stack.
 unsafe fn push(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool {
     let Some((kind, line)) = take_line(rest) else { return false };
     let len = || parse_int(line).and_then(|len| usize::try_from(len).ok());
-    // SAFETY: as in `push_list`; there is room for what a call that is no array pushes, and arrays ask for it.
+    // SAFETY: as in `push_list`. The stack has room for any reply but an array, and the array case reserves more.
     unsafe {
         match kind {
             b':' => {
@@ -302,7 +314,7 @@ unsafe fn push(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool
     true
 }
 
-/// The first byte and the rest of the line at the front.
+/// Takes one RESP line from the front of `rest`, and returns its type byte and its contents.
 fn take_line<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (&kind, body) = rest.split_first()?;
     let end = body.iter().position(|&byte| byte == b'\r')?;
@@ -311,9 +323,10 @@ fn take_line<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     Some((kind, line))
 }
 
-/// Writes the value on top of the stack as a reply, if it is a simple one. Calls nothing of Lua that may fail.
+/// Writes the value on top of the stack as a reply if it is a simple one, and returns whether it did. Calls no Lua
+/// function that can fail.
 extern "C" fn write_reply(lua: *mut ffi::lua_State, is_resp3: bool, reply: &mut ReplyBuf) -> bool {
-    // SAFETY: the caller put a value there.
+    // SAFETY: the caller has pushed a value.
     unsafe {
         match ffi::lua_type(lua, -1) {
             ffi::LUA_TNUMBER => reply.integer(truncated(ffi::lua_tonumber(lua, -1))),

@@ -1,12 +1,15 @@
-//! Work that can be left half-way: it has a stack of its own, which stays as it is while its thread does other things.
+//! Fibers: work that runs on its own stack, so that it can be suspended while its thread does other things.
 //!
-//! Owns the switch between stacks. In: a closure that owns all that it needs, and calls [`rest`] now and then from however deep. Out: its
-//! result, after as many calls of [`Fiber::go_on`] as it takes. Nothing here knows of scripts; they are what cannot be left otherwise, since
-//! Lua's own stack and that of the functions it calls are one.
+//! Owns the switch between stacks. In: a closure that owns all its data and calls [`suspend`] periodically, from any
+//! call depth. Out: its result, after as many calls of [`Fiber::resume`] as it needs. This module does not depend on
+//! scripts. They need it because Lua shares the native stack with the functions that it calls, and cannot be suspended
+//! in any other way.
 //!
 //! This is one of the modules with `unsafe` code. Its invariants:
-//! 1. [`PLACE`] holds a pointer only while a fiber runs on this thread, and then to that fiber's way back, which lives on its stack for as long.
-//! 2. A fiber is never given up half-way: unwinding would pass through frames of C. Dropped, it is told to end, and runs until it has.
+//! 1. [`YIELDER`] holds a pointer only while a fiber runs on this thread. It points to that fiber's yielder, which
+//!    lives on the fiber's stack.
+//! 2. A suspended fiber is never unwound, because that would pass through C frames. When it is dropped, it is resumed
+//!    with [`ResumeAction::Abort`] until it finishes.
 
 #![allow(unsafe_code, reason = "a borrow that ends with a fiber, seen from what it calls; the invariants stand above")]
 
@@ -17,28 +20,28 @@ use std::ptr::NonNull;
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 
-/// As much as a main thread has: Lua's own functions nest up to 200 deep, each with 8 KiB for a string that it makes, and what they call last
-/// needs its share. Only what is touched takes memory.
+/// As large as a main thread's stack. Lua's C functions nest up to 200 deep, each with an 8 KiB string buffer, and the
+/// innermost call needs room too. Only pages that are touched use memory.
 const STACK_BYTES: usize = 8 << 20;
 
 thread_local! {
     static PLACE: Cell<Option<NonNull<Yielder<AfterRest, ()>>>> = const { Cell::new(None) };
 }
 
-/// How work goes on after a rest.
+/// What a fiber must do when it is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterRest {
     GoOn,
-    /// Nobody waits for its result: it is to end as soon as it can.
+    /// The result is no longer needed. The fiber must finish as soon as it can.
     End,
 }
 
-/// Where a fiber runs. It can be used again.
+/// The stack that a fiber runs on. It can be reused.
 pub struct Stack(DefaultStack);
 
 impl Stack {
     /// # Errors
-    /// There is no memory for it.
+    /// The stack cannot be allocated.
     pub fn new() -> io::Result<Self> {
         DefaultStack::new(STACK_BYTES).map(Self)
     }
@@ -50,18 +53,17 @@ impl std::fmt::Debug for Stack {
     }
 }
 
-/// Work that was begun and may be half-way.
+/// Work that can be suspended and resumed.
 pub struct Fiber<T: 'static> {
-    /// None once it has ended.
+    /// `None` once the work has finished.
     work: Option<Coroutine<AfterRest, (), T>>,
 }
 
-/// How far work has come.
+/// The state of a fiber when [`Fiber::resume`] returns.
 #[derive(Debug)]
 pub enum Progress<T> {
-    /// It rests.
     HalfWay,
-    /// It has ended. The stack can be used for other work.
+    /// The work has finished. Its stack can be reused.
     Done(T, Stack),
 }
 
@@ -76,13 +78,13 @@ impl<T: 'static> Fiber<T> {
         Self { work: Some(work) }
     }
 
-    /// Runs the work until it rests or ends. None if it has ended before.
+    /// Runs the work until it suspends or finishes. Returns `None` if it had already finished.
     pub fn go_on(&mut self) -> Option<Progress<T>> {
         self.resume(AfterRest::GoOn)
     }
 
     fn resume(&mut self, next: AfterRest) -> Option<Progress<T>> {
-        // One fiber may run another: its own place is kept for it.
+        // One fiber may run another, so save the outer fiber's yielder.
         let outer = PLACE.take();
         let progress = self.work.as_mut()?.resume(next);
         PLACE.set(outer);
@@ -95,7 +97,7 @@ impl<T: 'static> Fiber<T> {
 
 impl<T: 'static> Drop for Fiber<T> {
     fn drop(&mut self) {
-        // What has not begun is only dropped.
+        // A fiber that has not started can simply be dropped.
         if self.work.as_ref().is_some_and(Coroutine::started) {
             while let Some(Progress::HalfWay) = self.resume(AfterRest::End) {}
         }
@@ -108,16 +110,17 @@ impl<T: 'static> std::fmt::Debug for Fiber<T> {
     }
 }
 
-/// Whether the caller runs on a fiber, and so can be left half-way.
+/// Returns whether the caller runs on a fiber, and can therefore be suspended.
 #[must_use]
 pub fn is_on_fiber() -> bool {
     PLACE.get().is_some()
 }
 
-/// Leaves the present fiber until its thread goes on with it, and says how it is to go on then. Elsewhere it returns at once.
+/// Suspends the current fiber until it is resumed, and returns what it must do then. Returns immediately outside a
+/// fiber.
 pub fn rest() -> AfterRest {
     let Some(way_back) = PLACE.take() else { return AfterRest::GoOn };
-    // SAFETY: the pointer was there, so this runs on the fiber that it leads back from, whose stack holds what it points to (1).
+    // SAFETY: the pointer was set, so this code runs on the yielder's own fiber, whose stack holds the yielder (1).
     let next = unsafe { way_back.as_ref() }.suspend(());
     PLACE.set(Some(way_back));
     next
@@ -129,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts to `end`, resting after each number, from some depth.
+    /// Counts to `end`, and suspends after each number from a nested call.
     fn count(seen: &Cell<u32>, end: u32) -> AfterRest {
         let mut next = AfterRest::GoOn;
         while seen.get() < end && next == AfterRest::GoOn {

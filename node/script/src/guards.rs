@@ -1,9 +1,11 @@
-//! Guards around standard functions that bypass metatables, or that can run for long without reaching the hook.
+//! Guards around standard Lua functions that bypass metatables, or that can run for a long time without reaching the
+//! interrupt hook.
 //!
-//! A read-only table is an empty proxy (`prelude.lua`). Raw reads see through it here, and raw writes are refused.
+//! A read-only table is an empty proxy for its contents (`prelude.lua`). The guards redirect raw reads to the contents,
+//! and refuse raw writes.
 //!
-//! This is one of the modules with `unsafe` code. Its invariants are the first two of `direct`, and: a guard's
-//! upvalues are the original C function, which has no upvalues, and the table from proxies to their contents.
+//! This is one of the modules with `unsafe` code. It keeps invariants 1 and 2 of `direct`, and one more: a guard's
+//! upvalues are the original C function, which has no upvalues, and the table that maps proxies to their contents.
 
 #![allow(unsafe_code, reason = "the original must run in the guard's frame for errors to name it")]
 
@@ -11,8 +13,8 @@ use std::ffi::c_int;
 
 use mlua::{Function, Lua, Result, Table, ffi};
 
-/// How many elements one insertion or removal may shift. No array of more fits into a script's memory, but a sparse
-/// table or a negative position can ask for billions.
+/// How many elements one insertion or removal may shift. No larger array fits in a script's memory, but a sparse table
+/// or a negative position can cause billions of shifts.
 const SHIFTED_MAX: i64 = 1 << 24;
 
 /// Installs the guards. Returns the table in which the prelude registers its proxies.
@@ -42,7 +44,7 @@ pub(crate) fn install(lua: &Lua, is_timed: bool) -> Result<Table> {
 }
 
 unsafe fn original(lua: *mut ffi::lua_State) -> c_int {
-    // SAFETY: the caller is a guard. The original runs in its frame as in its own.
+    // SAFETY: the caller is a guard. The original can run in the guard's frame as if that were its own.
     unsafe { ffi::lua_tocfunction(lua, ffi::lua_upvalueindex(1)).map_or(0, |function| function(lua)) }
 }
 
@@ -105,7 +107,7 @@ unsafe fn shift(lua: *mut ffi::lua_State, has_position: bool) -> c_int {
     }
 }
 
-/// Repeating an empty string takes time but no memory.
+/// Returns early for an empty string. Repeating it takes time but no memory, so no limit would stop it.
 unsafe extern "C-unwind" fn rep(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: `install` made this a guard.
     unsafe {
@@ -118,7 +120,7 @@ unsafe extern "C-unwind" fn rep(lua: *mut ffi::lua_State) -> c_int {
     }
 }
 
-/// Sorts with an explicit comparison function, because calls reach the hook.
+/// Sorts with an explicit comparison function, because function calls reach the interrupt hook.
 unsafe extern "C-unwind" fn sort(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: `install` made this a guard.
     unsafe {

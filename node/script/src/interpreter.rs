@@ -1,4 +1,4 @@
-//! One interpreter: compiles scripts, runs them, and ends those that it is told to end.
+//! The Lua interpreter: compiles scripts, runs them, and aborts them at the host's request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,26 +15,26 @@ use crate::{declared_keys, guards, interrupt, patterns, reply};
 use library::Library;
 pub use library::{Function as LibraryFunction, library_name};
 
-/// What an interpreter may always keep.
+/// How much memory an interpreter may always retain between scripts.
 const KEPT_BYTES: usize = 2 << 20;
-/// How many compiled scripts are kept.
+/// How many compiled scripts are cached.
 const COMPILED_MAX: usize = 1_000;
 /// A strict interpreter assumes that a longer script uses undeclared keys. The analysis can take quadratic time.
 const ANALYZED_BYTES_MAX: usize = 16 << 10;
-/// How many arguments a command of a script may have.
+/// The most arguments that a script may pass to one command.
 const CALL_ARGS_MAX: usize = 1 << 20;
 
-/// Lua's message for a failed allocation, and why a strict interpreter ends a script after one.
+/// Lua's message for a failed allocation. A strict interpreter also uses it as the reason for aborting the script.
 pub const OUT_OF_MEMORY: &str = "not enough memory";
 const ABANDONED: &str = "abandoned";
-/// What errors call the source of scripts, and that of libraries.
+/// The source names that error messages show for scripts and for libraries.
 const USER_SCRIPT: &str = "user_script";
 const USER_FUNCTION: &str = "user_function";
 
 mod library;
 mod native;
 
-/// What an interpreter may use.
+/// The resource limits and settings of an interpreter.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub memory_bytes_max: usize,
@@ -43,47 +43,48 @@ pub struct Limits {
     pub is_strict: bool,
 }
 
-/// What a script says of itself in its first line, if that is a `#!`.
+/// The flags that a script declares in its `#!` line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Declared {
-    /// It has such a line: what that does not name does not hold.
+    /// The script has a `#!` line, so flags that it does not list are off.
     pub flags: bool,
     pub no_writes: bool,
     /// The script may add data although memory is full.
     pub allows_oom: bool,
-    /// It does not say that it may use keys of several slots.
+    /// The script has a `#!` line without `allow-cross-slot-keys`.
     pub one_slot: bool,
 }
 
-/// Whether a script goes on.
+/// The host's decision on whether a script continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tick {
     GoOn,
-    /// It ends with this error, whatever it catches.
+    /// The script fails with this error, which it cannot catch.
     End(&'static str),
     /// As [`HostReply::Abandon`].
     Abandon,
 }
 
-/// What came of a command.
+/// The outcome of a command that a script called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostReply {
     /// One reply, which may be an error, is in the buffer.
     Replied,
-    /// The script ends at once; its reply does not matter.
+    /// The script stops immediately, and its reply is discarded.
     Abandon,
 }
 
-/// What a script runs against.
+/// The server side of a script: executes its commands, and decides whether it may continue.
 pub trait Host {
-    /// Executes one command; its name comes first.
+    /// Executes one command. `args[0]` is its name.
     fn call(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply;
-    /// `redis.acl_check_cmd`: whether the script's user may call a command, if there is such a command.
+    /// `redis.acl_check_cmd`: returns whether the script's user may call the command, or `None` if the command is
+    /// unknown.
     fn permits(&mut self, args: &[&[u8]]) -> Option<bool>;
     /// `redis.log`: level 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, text: &str);
-    /// Asked now and then while a script runs, which uses so much memory. It may [rest](crate::rest), during which this interpreter runs
-    /// nothing else.
+    /// Called periodically while a script runs, with the script's memory use. It may [suspend](crate::suspend) the
+    /// fiber. This interpreter runs nothing else meanwhile.
     fn tick(&mut self, memory_bytes: usize) -> Tick;
 }
 
@@ -96,7 +97,7 @@ pub struct Script {
     uses_declared_keys_alone: bool,
 }
 
-/// What an error says where a script comes from.
+/// How error messages identify a script.
 #[derive(Debug)]
 enum ScriptName {
     Id(ScriptId),
@@ -122,7 +123,7 @@ impl Script {
         self.declared
     }
 
-    /// Whether its text shows that it uses no key that is not declared.
+    /// Returns whether static analysis proved that the script uses only its declared keys.
     #[must_use]
     pub fn uses_declared_keys_alone(&self) -> bool {
         self.uses_declared_keys_alone
@@ -131,22 +132,22 @@ impl Script {
 
 pub struct Interpreter {
     lua: Lua,
-    /// Where KEYS and ARGV belong.
+    /// The table in which `KEYS` and `ARGV` are set.
     globals: RegistryKey,
-    /// Makes a table of an error that ends a script.
+    /// The error handler, which converts a script's uncaught error to a table.
     describe: RegistryKey,
     env: Table,
     compiled: RefCell<BTreeMap<ScriptId, Rc<Script>>>,
-    /// The environment of libraries, what runs their code, and those that were loaded.
+    /// The environment of function libraries, the Lua function that loads one, and the cache of loaded libraries.
     library_env: Table,
     load_library: RegistryKey,
     libraries: RefCell<BTreeMap<ScriptId, Rc<Library>>>,
     state: Rc<State>,
-    /// What may stay between two scripts.
+    /// The memory use above which `shrink` collects garbage.
     kept_bytes_max: Cell<usize>,
 }
 
-/// What functions of the libraries know of the present run.
+/// The state of the current run, shared with the native functions.
 pub(crate) struct State {
     /// The RESP version that the script asked for.
     protocol: Cell<Protocol>,
@@ -154,10 +155,10 @@ pub(crate) struct State {
     pub(crate) memory_bytes_max: usize,
     is_strict: bool,
     abandoned: Cell<bool>,
-    /// Why the script that runs is to end, once it is.
+    /// Why the running script must abort. `None` while it may continue.
     pub(crate) ended: Cell<Option<&'static str>>,
     host: Current,
-    /// The reply to the command that was called last.
+    /// The reply to the most recent command.
     replied: RefCell<ReplyBuf>,
 }
 
@@ -169,7 +170,7 @@ impl std::fmt::Debug for Interpreter {
 
 impl Interpreter {
     /// # Errors
-    /// There is no memory for it.
+    /// There is not enough memory for the interpreter.
     pub fn new(limits: Limits) -> std::result::Result<Self, String> {
         Self::build(limits).map_err(|error| error.to_string())
     }
@@ -217,37 +218,38 @@ impl Interpreter {
         self.lua.used_memory()
     }
 
-    /// Why the last script was ended. `None` if it returned, or failed by itself.
+    /// Returns why the last script was aborted. `None` if it returned, or failed by itself.
     #[must_use]
     pub fn ended(&self) -> Option<&'static str> {
         self.state.ended.get()
     }
 
-    /// To be called after a script: gives back what it left, if that is much beside what has to stay.
+    /// Call this after each script. Collects garbage if memory use has doubled since the last such collection and
+    /// exceeds `RETAINED_BYTES`.
     pub fn shrink(&self) {
         if self.lua.used_memory() > self.kept_bytes_max.get() {
-            // It fails only if a finaliser does, and scripts have none.
+            // Collection fails only if a finaliser does, and scripts have none.
             drop(self.lua.gc_collect());
             self.state.replied.borrow_mut().shrink();
             self.kept_bytes_max.set(self.lua.used_memory().saturating_mul(2).max(KEPT_BYTES));
         }
     }
 
-    /// A script that was compiled before.
+    /// Returns a script from the cache of compiled scripts.
     #[must_use]
     pub fn compiled(&self, id: &ScriptId) -> Option<Rc<Script>> {
         self.compiled.borrow().get(id).cloned()
     }
 
-    /// Compiles a body, unless that was done before.
+    /// Compiles a body, unless it is already cached.
     ///
     /// # Errors
-    /// Why it does not compile, as the reply says it.
+    /// The error reply, if the body does not compile.
     pub fn compile(&self, id: &ScriptId, body: &[u8]) -> std::result::Result<Rc<Script>, String> {
         self.compile_until(id, body, &|| false)
     }
 
-    /// The same, but gives up once `must_stop` says so.
+    /// Like [`compile`](Self::compile), but gives up once `must_stop` returns true.
     ///
     /// # Errors
     /// As [`compile`](Self::compile).
@@ -277,11 +279,12 @@ impl Interpreter {
         Ok(script)
     }
 
-    /// Garbage of former scripts is not to be what the next one lacks. Left to itself, the collector waits until there is twice as much as
-    /// it found needed last, which may be more than there can be; and an allocation that fails does not wake it.
+    /// Frees memory so that garbage from earlier scripts cannot make the next one fail. On its own, Lua's collector
+    /// waits until memory use is twice the last live size, which may exceed the limit, and a failed allocation does not
+    /// trigger it.
     fn make_room(&self) {
         if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
-            // It fails only if a finaliser does, and scripts have none.
+            // Collection fails only if a finaliser does, and scripts have none.
             drop(self.lua.gc_collect());
             if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
                 self.forget_compiled();
@@ -290,12 +293,12 @@ impl Interpreter {
         }
     }
 
-    /// Forgets one script that it compiled.
+    /// Removes one script from the cache of compiled scripts.
     pub fn forget(&self, id: &ScriptId) {
         self.compiled.borrow_mut().remove(id);
     }
 
-    /// Forgets what it compiled: bodies may have gone.
+    /// Clears the cache of compiled scripts, whose bodies may have been deleted.
     pub fn forget_compiled(&self) {
         self.compiled.borrow_mut().clear();
     }
@@ -340,7 +343,7 @@ impl Interpreter {
         let error = match result? {
             Ran::Replied | Ran::Returned(_) => return Ok(()),
             Ran::Failed(Value::Table(error)) => error,
-            // Where memory was short nobody could describe it.
+            // The error handler could not build its table, because memory ran out.
             Ran::Failed(other) => return Err(Error::runtime(other.to_string()?)),
         };
         let text: mlua::LuaString = error.raw_get("err")?;
@@ -355,7 +358,8 @@ impl Interpreter {
     }
 }
 
-/// A script may begin with `#!lua` and flags. The line stays a line, so that errors name the right one.
+/// Parses the optional `#!lua` line and its flags, and returns the source after it. The newline is kept, so that errors
+/// have the right line numbers.
 fn without_shebang(body: &[u8]) -> std::result::Result<(Declared, &[u8]), String> {
     if !body.starts_with(b"#!") {
         return Ok((Declared::default(), body));
@@ -386,7 +390,7 @@ fn without_shebang(body: &[u8]) -> std::result::Result<(Declared, &[u8]), String
     Ok((declared, rest))
 }
 
-/// A command was answered with an error, which the script did not ask to see. It repeats what clients sent, so it need not be UTF-8.
+/// An error reply of a command, raised as a Lua error. It can quote client input, so it need not be UTF-8.
 #[derive(Debug)]
 struct CommandFailed(Vec<u8>);
 
@@ -398,7 +402,7 @@ impl std::fmt::Display for CommandFailed {
 
 impl std::error::Error for CommandFailed {}
 
-/// What becomes of a reply to `redis.call` that is not simple.
+/// Converts a reply to `redis.call` that the fast path does not handle. Raises an error reply as a Lua error.
 fn finish_call(lua: &Lua, state: &State) -> Result<Value> {
     if state.is_abandoned() {
         return Err(Error::runtime(ABANDONED));
@@ -410,7 +414,7 @@ fn finish_call(lua: &Lua, state: &State) -> Result<Value> {
     }
 }
 
-/// The same of `redis.pcall`.
+/// Like `finish_call`, but for `redis.pcall`, which returns an error reply as a table.
 fn finish_pcall(lua: &Lua, state: &State) -> Result<Value> {
     let text = match state.replied.borrow().as_bytes() {
         [b'-', text @ ..] if !state.is_abandoned() => error_text(text),
@@ -426,12 +430,13 @@ fn error_text(text: &[u8]) -> Vec<u8> {
 }
 
 impl State {
-    /// Whether the script that runs is to go on; it holds so much beside Lua's memory.
+    /// Polls the host, and fails if the running script must abort. `extra_bytes` is the memory that the script holds
+    /// outside Lua.
     pub(crate) fn look(&self, lua: &Lua, beside_bytes: usize) -> Result<()> {
         self.poll(lua.used_memory().saturating_add(beside_bytes)).map_or(Ok(()), |why| Err(Error::runtime(why)))
     }
 
-    /// Why the running script has to end, if it has to. The verdict is final.
+    /// Polls the host, and returns why the running script must abort, if it must. That decision is final.
     pub(crate) fn poll(&self, memory_bytes: usize) -> Option<&'static str> {
         match self.host.ask(|host| self.ended.get().map_or_else(|| host.tick(memory_bytes), Tick::End))? {
             Tick::GoOn => {}
@@ -446,14 +451,15 @@ impl State {
         self.ended.set(Some(ABANDONED));
     }
 
-    /// Ends a strict script after a memory error. Only its text identifies one that has left a coroutine.
+    /// Aborts a script of a strict interpreter after a memory error. Once such an error has left a coroutine, only its
+    /// text identifies it.
     fn note_error(&self, text: &[u8]) {
         if self.is_strict && self.ended.get().is_none() && text.ends_with(OUT_OF_MEMORY.as_bytes()) {
             self.ended.set(Some(OUT_OF_MEMORY));
         }
     }
 
-    /// Executes a command for the script; the reply, which may be an error, is the last one from then on.
+    /// Executes a command for the script, and stores its reply or error for `last_reply`.
     pub(crate) fn execute(&self, args: &[&[u8]]) {
         if args.is_empty() {
             return self.refuse("ERR Please specify at least one argument for this call");
@@ -479,14 +485,14 @@ impl State {
         }
     }
 
-    /// An error takes the place of a reply.
+    /// Stores an error as the last reply.
     pub(crate) fn refuse(&self, error: &str) {
         let replied = &mut *self.replied.borrow_mut();
         replied.clear();
         replied.error(error);
     }
 
-    /// The bytes of the last reply, which stay until the next command is executed.
+    /// The bytes of the last reply. They are valid until the next command is executed.
     pub(crate) fn last_reply(&self) -> *const [u8] {
         self.replied.borrow().as_bytes()
     }
@@ -498,7 +504,7 @@ impl State {
 
 /// An argument of a command.
 pub(crate) enum Argument<'a> {
-    /// What can be none.
+    /// A value whose type is not allowed as an argument.
     None,
     Text(&'a [u8]),
     Number(String),
@@ -518,7 +524,7 @@ impl Argument<'_> {
     }
 }
 
-/// A number as an argument of a command: shortest, as in replies.
+/// Formats a number as a command argument, in the shortest form, as replies do.
 fn number_text(number: f64) -> String {
     if number == 0.0 {
         return "0".into();
@@ -531,7 +537,7 @@ fn number_text(number: f64) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// An error without the trace that the interpreter adds.
+/// Returns an error's message without the interpreter's stack trace.
 fn describe(error: &Error) -> String {
     match error {
         Error::CallbackError { cause, .. } => describe(cause),

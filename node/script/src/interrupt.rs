@@ -1,10 +1,10 @@
-//! Polls the host while a script runs, and raises the error that ends the script.
+//! Polls the host while a script runs, and raises the error that aborts the script.
 //!
 //! A script cannot recover from that error: `prelude.lua` raises it again wherever errors are caught. Lua disables
 //! hooks while it handles an error from a hook, so the hook raises no other error, and the prelude does not run the
 //! script's error handlers for this one.
 //!
-//! This is one of the modules with `unsafe` code. Its invariants are the first two of `direct`, and: the registry
+//! This is one of the modules with `unsafe` code. It keeps invariants 1 and 2 of `direct`, and one more: the registry
 //! points to a [`State`] that functions of the same interpreter keep alive.
 
 #![allow(unsafe_code, reason = "the hooks of `mlua` may raise errors of their own; the invariants stand above")]
@@ -19,7 +19,8 @@ use crate::interpreter::State;
 
 /// How many instructions run between two polls.
 const INSTRUCTIONS: c_int = 20_000;
-/// The same under a time limit, where every function call polls too. One instruction may copy megabytes.
+/// The poll interval under a time limit, where every function call polls too. It is short because one instruction may
+/// copy megabytes.
 const TIMED_INSTRUCTIONS: c_int = 100;
 /// How much source text is compiled between two polls.
 const PIECE_BYTES: usize = 512;
@@ -47,7 +48,7 @@ unsafe extern "C-unwind" fn hook(lua: *mut ffi::lua_State, _: *mut ffi::lua_Debu
     unsafe { poll(lua) }
 }
 
-/// Returns if the script continues, and raises an error otherwise. Needs room for one value on the stack.
+/// Raises a Lua error if the script must abort, and returns otherwise. Needs room for one value on the stack.
 pub(crate) unsafe fn poll(lua: *mut ffi::lua_State) {
     // SAFETY: `install` stored the pointer. The caller is in a protected call, and has nothing to drop.
     unsafe {
@@ -74,8 +75,8 @@ struct Source<'a> {
     was_stopped: bool,
 }
 
-/// Compiles source text, unless `must_stop` says so on the way: some texts take quadratic time. The inner error is the
-/// compiler's message.
+/// Compiles source text, and stops early if `must_stop` returns true, because some texts take quadratic time. The inner
+/// error is the compiler's message.
 pub(crate) fn compile(
     lua: &Lua,
     text: &[u8],
@@ -83,7 +84,7 @@ pub(crate) fn compile(
     must_stop: &dyn Fn() -> bool,
 ) -> Result<std::result::Result<Function, LuaString>> {
     if text.starts_with(b"\x1b") {
-        // Byte code can do what no source can.
+        // Text only, because crafted bytecode can break out of the sandbox.
         return lua.create_string("attempt to load a binary chunk (mode is 't')").map(Err);
     }
     let name = [name, b"\0"].concat();
@@ -102,7 +103,7 @@ pub(crate) fn compile(
 }
 
 unsafe extern "C-unwind" fn read(_: *mut ffi::lua_State, source: *mut c_void, len: *mut usize) -> *const c_char {
-    // SAFETY: Lua passes on the pointer that `compile` gave it, and a place for the length.
+    // SAFETY: Lua passes back the pointer from `compile`, and a valid pointer for the length.
     unsafe { next_piece(&mut *source.cast(), &mut *len) }
 }
 

@@ -1,4 +1,4 @@
-//! JSON as lua-cjson reads it: what RFC 8259 allows, and of numbers all that C's `strtod` reads.
+//! A JSON parser that is compatible with lua-cjson. It accepts RFC 8259, and also any number that C's `strtod` accepts.
 
 use mlua::{Lua, Table, Value};
 
@@ -6,7 +6,7 @@ use crate::arguments::Failure;
 
 type Parsed<T> = std::result::Result<T, Failure>;
 
-/// The value of a text.
+/// Parses JSON text into a Lua value.
 pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: bool) -> Parsed<Value> {
     if bytes.len() >= 2 && bytes.iter().take(2).any(|byte| *byte == 0) {
         return Err(Failure::message("JSON parser does not support UTF-16 or UTF-32"));
@@ -22,7 +22,7 @@ pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: 
 
 struct Token {
     kind: Kind,
-    /// Where it begins, or where it goes wrong.
+    /// The offset of the token's start, or of the error in an invalid token.
     at: usize,
 }
 
@@ -154,7 +154,7 @@ impl Parser<'_> {
             b',' => Kind::Comma,
             b'"' => {
                 let kind = self.text();
-                // One that goes wrong is found where it does.
+                // An invalid string is reported at the offset of the error.
                 let at = if matches!(kind, Kind::Wrong(_)) { self.at } else { at };
                 return Token { kind, at };
             }
@@ -196,7 +196,7 @@ impl Parser<'_> {
         }
     }
 
-    /// A string, from its opening quote to behind its closing one.
+    /// Parses a string, including both quotes.
     fn text(&mut self) -> Kind {
         let mut text = Vec::new();
         self.at += 1;
@@ -234,7 +234,7 @@ impl Parser<'_> {
         Kind::Text(text)
     }
 
-    /// `\uXXXX`, or two of them that make one letter.
+    /// Parses `\uXXXX`, or a surrogate pair of two such escapes.
     fn unicode_escape(&mut self) -> Option<char> {
         let first = self.hex4(2)?;
         if first & 0xf800 != 0xd800 {
@@ -255,7 +255,7 @@ impl Parser<'_> {
         u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
     }
 
-    /// The next byte, 0 at the end: as in C, a zero is the end.
+    /// Returns the next byte, or 0 at the end. As in C, a zero byte also ends the input.
     fn peek(&self) -> u8 {
         self.peek_at(0)
     }
@@ -265,7 +265,8 @@ impl Parser<'_> {
     }
 }
 
-/// The number at the beginning of a text, as C's `strtod` reads it, and its length: decimal, hexadecimal, infinity or none.
+/// Parses the number at the start of `text` like C's `strtod`: decimal, hexadecimal, infinity or NaN. Returns its value
+/// and its length.
 fn strtod(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let negative = text.first() == Some(&b'-');
@@ -313,7 +314,7 @@ fn decimal(text: &[u8]) -> Option<(f64, usize)> {
     Some((number, len))
 }
 
-/// `0x` and digits, with a fraction and a power of two.
+/// Parses `0x` and hexadecimal digits, with an optional fraction and binary exponent.
 fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let rest = text.strip_prefix(b"0x").or_else(|| text.strip_prefix(b"0X"))?;
     let (mut value, mut len, mut digits, mut power) = (0.0f64, 0, 0, 0i32);
@@ -343,7 +344,7 @@ fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
             len += 1 + sign + count;
         }
     }
-    // No power makes anything of nothing: the product with an infinite one would be no number.
+    // Zero stays zero for any exponent. Multiplying it by an infinite power would give NaN.
     let scaled = if value == 0.0 { value } else { value * f64::from(power).exp2() };
     Some((scaled, len + 2))
 }

@@ -1,10 +1,12 @@
 //! Lua scripts as Redis runs them: Lua 5.1, sandboxed, with `redis`, `cjson`, `cmsgpack`, `bit` and `struct`.
 //!
-//! Owns interpreters ([`Interpreter`]) with the scripts that they have compiled. In: a script with its keys and arguments, and a [`Host`] that
-//! executes commands for it. Out: one reply. What a script may touch, how long it may run, and what becomes of its writes is the host's
-//! business; this crate sees neither data nor a clock. On a [`Fiber`] a script can be left half-way, whenever the host is asked for that.
+//! Owns interpreters ([`Interpreter`]) and their compiled scripts. In: a script with its keys and arguments, and a
+//! [`Host`] that executes its commands. Out: one reply. The host decides what a script may access, how long it may run,
+//! and what happens to its writes. This crate sees neither data nor a clock. A script that runs on a [`Fiber`] can be
+//! suspended whenever the host is polled.
 //!
-//! Scripts leave nothing behind: they can make no global, and the libraries that they see cannot be changed. `prelude.lua` builds that.
+//! Scripts leave no state behind: they can neither create globals nor modify the libraries. `prelude.lua` builds this
+//! sandbox.
 
 mod arguments;
 mod bit;

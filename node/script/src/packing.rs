@@ -1,7 +1,8 @@
-//! `struct`: values as bytes of C's types, as Roberto Ierusalimschy's library of that name defines them.
+//! The `struct` library: packs values as C types, compatible with Roberto Ierusalimschy's library of that name.
 //!
-//! `<` `>` little or big endian, `!n` alignment, `x` padding, `b B h H l L T i[n] I[n]` integers, `f d` floats, `s` a string with a zero
-//! behind it, `c[n]` n bytes (`c0`: as many as the integer before says, or all).
+//! Format options: `<` `>` little or big endian, `!n` alignment, `x` padding, `b B h H l L T i[n] I[n]` integers, `f d`
+//! floats, `s` a zero-terminated string, `c[n]` n bytes. `c0` packs the whole string, and unpacks as many bytes as the
+//! previous value specifies.
 
 use std::rc::Rc;
 
@@ -14,7 +15,7 @@ use crate::work::Output;
 
 /// The largest integer that a format may ask for, in bytes.
 const INTEGER_BYTES_MAX: usize = 32;
-/// What `!` alone aligns to.
+/// The alignment for `!` without a number.
 const ALIGN_MAX: usize = 8;
 
 type Packed<T> = std::result::Result<T, Failure>;
@@ -36,7 +37,7 @@ enum Item {
     Float,
     Double,
     Zeroed,
-    /// 0 for as many as it takes.
+    /// A byte count of 0 means a variable length (`c0`).
     Bytes(usize),
     Pad,
 }
@@ -54,7 +55,7 @@ impl Item {
     }
 }
 
-/// Goes over a format: each item with the byte order and the alignment that hold for it.
+/// Iterates over the items of a format string, and tracks the current byte order and alignment.
 struct Format<'a> {
     rest: &'a [u8],
     big_endian: bool,
@@ -63,7 +64,7 @@ struct Format<'a> {
 
 impl<'a> Format<'a> {
     fn new(format: &'a [u8]) -> Self {
-        // As a string of C, it ends at a zero.
+        // Like a C string, the format ends at a zero byte.
         let end = format.iter().position(|byte| *byte == 0).unwrap_or(format.len());
         Self { rest: format.get(..end).unwrap_or_default(), big_endian: false, align: 1 }
     }
@@ -117,7 +118,7 @@ impl<'a> Format<'a> {
         number.and_then(|number| usize::try_from(number).ok()).ok_or_else(|| Failure::message("integral size overflow"))
     }
 
-    /// How many bytes come before an item at this place.
+    /// Returns how many bytes of padding precede an item at offset `at`.
     fn padding(&self, item: Item, at: usize) -> usize {
         let size = item.size().min(self.align);
         if size == 0 || matches!(item, Item::Bytes(_)) {
@@ -140,7 +141,7 @@ fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> Packed<MultiValue> {
             continue;
         }
         at += 1;
-        // The library marks the end of its arguments with nil.
+        // The C library marks the end of its arguments with nil, so a missing argument is reported as nil.
         let missing = |what: &str| Failure::Argument(at, format!("{what} expected, got nil"));
         let given = at <= args.len();
         match item {
@@ -177,7 +178,7 @@ fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> Packed<MultiValue> {
     Ok(one(Value::String(lua.create_string(&*out)?)))
 }
 
-/// The values, and then where the next one would begin.
+/// Returns the unpacked values, followed by the position of the first unread byte.
 fn unpack(lua: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
     let (format, data) = (args.string(1)?, args.string(2)?);
     let (format, data) = (format.as_bytes(), data.as_bytes());
@@ -232,13 +233,13 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
     Ok(MultiValue::from_vec(values))
 }
 
-/// The lowest 64 bits of an integer.
+/// Reads an integer, and returns its lowest 64 bits.
 fn bits(bytes: &[u8], big_endian: bool) -> u64 {
     let fold = |bits: u64, byte: &u8| bits << 8 | u64::from(*byte);
     if big_endian { bytes.iter().fold(0, fold) } else { bytes.iter().rev().fold(0, fold) }
 }
 
-/// A number as the bits of an integer. What is too large has none left, as the processors say that most servers run on.
+/// Converts a number to the bits of an integer. Values of 2^64 or more become 0, as on x86-64.
 fn whole(number: f64) -> u64 {
     const END: f64 = 18_446_744_073_709_551_616.0;
     match number {
@@ -248,7 +249,7 @@ fn whole(number: f64) -> u64 {
     }
 }
 
-/// What counts as a number where one is looked for: text does, if it reads as one.
+/// Converts a value to a number. As in Lua, numeric strings count.
 fn as_number(value: &Value) -> Option<f64> {
     match value {
         Value::Number(number) => Some(*number),

@@ -1,9 +1,9 @@
-//! `string.find`, `match`, `gmatch` and `gsub` on a matcher that can be interrupted.
+//! `string.find`, `match`, `gmatch` and `gsub`, implemented with a matcher that can be interrupted.
 //!
-//! Lua's own matcher never reaches a hook, and a short pattern can backtrack for years.
+//! Lua's own matcher never reaches the interrupt hook, and a short pattern can backtrack for years.
 //!
-//! This is one of the modules with `unsafe` code. Its invariants are the first and the fourth of `direct`. Every
-//! function here runs in the frame of a C function that Lua called.
+//! This is one of the modules with `unsafe` code. It keeps invariants 1 and 4 of `direct`. Every function here runs in
+//! the frame of a C function that Lua called.
 
 #![allow(unsafe_code, reason = "errors must read as those of Lua's C functions; the invariants stand above")]
 
@@ -18,7 +18,7 @@ use crate::direct::{push_text, text};
 use crate::interrupt;
 use matcher::{Capture, Checked, Matcher};
 
-/// How many repetitions a pattern may have. Each takes some hundred bytes of a stack that has megabytes.
+/// How many repetitions a pattern may have. Each uses a few hundred bytes of a stack of several megabytes.
 const REPETITIONS_MAX: usize = 1_000;
 
 pub(crate) fn install(lua: &Lua) -> Result<()> {
@@ -155,7 +155,7 @@ unsafe fn expand(
     }
 }
 
-/// Pushes what the function or table in the third argument makes of a match.
+/// Pushes the replacement for a match, taken from the function or table in the third argument.
 unsafe fn push_replacement(lua: *mut ffi::lua_State, whole: Capture<'_>, captures: &[Capture<'_>]) {
     // SAFETY: as in `gsub`.
     unsafe {
@@ -182,7 +182,7 @@ unsafe fn append(out: *mut ffi::luaL_Buffer, bytes: &[u8]) {
 
 unsafe fn push_captures(lua: *mut ffi::lua_State, captures: &[Capture<'_>]) -> c_int {
     let count = captures.len() as c_int;
-    // SAFETY: as in `find`; it asks for room first.
+    // SAFETY: as in `find`. The stack space is reserved first.
     unsafe {
         ffi::luaL_checkstack_(lua, count, c"too many captures".as_ptr());
         for capture in captures {
@@ -209,7 +209,7 @@ unsafe fn string_at<'a>(lua: *mut ffi::lua_State, index: c_int) -> &'a [u8] {
     }
 }
 
-/// The third argument as an offset. It counts from 1, or backwards from -1.
+/// Converts the third argument to an offset. Lua counts from 1, or backwards from -1.
 unsafe fn start_argument(lua: *mut ffi::lua_State, subject: &[u8]) -> usize {
     // SAFETY: as in `find`.
     let position = unsafe { ffi::luaL_optinteger(lua, 3, 1) };
@@ -232,7 +232,8 @@ fn or_whole<'c, 'a>(captures: &'c [Capture<'a>], whole: &'c Capture<'a>) -> &'c 
     if captures.is_empty() { std::slice::from_ref(whole) } else { captures }
 }
 
-/// Refuses a pattern that could overflow the stack. Some of the characters that it counts may be literals.
+/// Refuses a pattern that could overflow the stack. The count is conservative, because it includes literal `?`, `*`,
+/// `+` and `-`.
 fn bounded(pattern: &[u8]) -> Checked<&[u8]> {
     let pattern = until_zero(pattern);
     let repetitions = pattern.iter().filter(|byte| matches!(byte, b'?' | b'*' | b'+' | b'-')).count();

@@ -22,7 +22,7 @@ impl Random {
         Self(u64::from(seed as u32) << 16 | 0x330e)
     }
 
-    /// A fraction of 31 bits. As the field has it, 1 is one of them.
+    /// Returns a fraction with 31 random bits, computed as in Valkey. It is at least 0 and less than 1.
     fn fraction(&mut self) -> f64 {
         const MAX: u64 = 0x7fff_ffff;
         self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & ((1 << 48) - 1);
@@ -33,7 +33,7 @@ impl Random {
 /// `random()`, `random(last)`, `random(first, last)`.
 pub(crate) fn random(lua: &Lua, state: Rc<RefCell<Random>>) -> Result<Function> {
     function(lua, move |_, args| {
-        // Drawn before the arguments are looked at.
+        // The generator advances before the arguments are checked.
         let fraction = state.borrow_mut().fraction();
         let int = |number| args.integer(number).map(|value| value as i32);
         let (first, last) = match args.len() {

@@ -1,4 +1,4 @@
-//! Replies to and from Lua, as Redis converts them.
+//! Converts between RESP replies and Lua values, as Redis does.
 
 use mlua::{Error, Lua, Result, Table, Value};
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
@@ -8,7 +8,7 @@ use crate::work::Work;
 /// How deep replies may nest.
 const DEPTH_MAX: usize = 200;
 
-/// One encoded reply as a value of Lua.
+/// Converts one encoded reply to a Lua value.
 pub(crate) fn read(lua: &Lua, bytes: &[u8]) -> Result<Value> {
     let mut rest = bytes;
     read_one(lua, &mut rest, 0)
@@ -63,7 +63,7 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
             let len = usize::try_from(number()?).map_err(|_| short())?;
             let list = lua.create_table_with_capacity(len.min(1 << 16), 0)?;
             for at in 1..=len {
-                // Not at the end: a null leaves a hole.
+                // Sets by index instead of appending, so that a null leaves a hole.
                 list.raw_set(at, read_one(lua, rest, depth + 1)?)?;
             }
             Ok(Value::Table(list))
@@ -84,10 +84,10 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
     }
 }
 
-/// A value of Lua as a reply; `protocol` is the one that the script asked for.
+/// Writes a Lua value as a reply. `protocol` is the RESP version that the script selected.
 ///
 /// # Errors
-/// As [`Work::begin_value`].
+/// As [`WorkMeter::begin_value`].
 pub(crate) fn write(value: &Value, protocol: Protocol, work: Work<'_>, reply: &mut ReplyBuf) -> Result<()> {
     let start = reply.len();
     Writer { protocol, work, start, reply }.write(value, 0)
@@ -96,7 +96,7 @@ pub(crate) fn write(value: &Value, protocol: Protocol, work: Work<'_>, reply: &m
 struct Writer<'a> {
     protocol: Protocol,
     work: Work<'a>,
-    /// Where the reply begins.
+    /// The offset in `reply` at which this reply starts.
     start: usize,
     reply: &'a mut ReplyBuf,
 }
@@ -104,7 +104,7 @@ struct Writer<'a> {
 impl Writer<'_> {
     fn write(&mut self, value: &Value, depth: usize) -> Result<()> {
         if self.reply.is_too_long() {
-            // Its client is let go.
+            // The client will be disconnected anyway.
             return Ok(());
         }
         self.work.begin_value(self.reply.len().saturating_sub(self.start))?;
@@ -178,7 +178,8 @@ impl Writer<'_> {
             self.reply.verbatim(up_to_zero(&format.as_bytes()), &string.as_bytes());
             return Ok(());
         }
-        // Up to the first hole. They are looked at one by one, twice: Lua lends no more than some thousand values at a time.
+        // The array ends at the first nil. The elements are read twice instead of collected, because `mlua` can hold
+        // only a few thousand Lua values at once.
         let mut len = 0;
         while !matches!(table.raw_get::<Value>(len + 1)?, Value::Nil) {
             len += 1;
@@ -188,13 +189,13 @@ impl Writer<'_> {
     }
 }
 
-/// A number without its fraction. What is too large is the least integer, as the processors say that most servers run on.
+/// Truncates a number to an integer. Out-of-range values become `i64::MIN`, as on x86-64.
 pub(crate) fn truncated(number: f64) -> i64 {
     const END: f64 = 9_223_372_036_854_775_808.0;
     if (-END..END).contains(&number) { number as i64 } else { i64::MIN }
 }
 
-/// Where a text of C ends.
+/// Cuts `text` at its first zero byte, like a C string.
 fn up_to_zero(text: &[u8]) -> &[u8] {
     text.split(|byte| *byte == 0).next().unwrap_or_default()
 }

@@ -1,6 +1,7 @@
-//! What Rust does for a script and may take long: it is looked at as the script's own instructions are, which Lua counts.
+//! Applies a script's time and memory limits to the encoding that Rust does for it. Lua's hook counts only Lua
+//! instructions, so this code polls the host itself.
 //!
-//! A table that holds itself twice, a few times over, stands for more values than anybody can write.
+//! A small table that contains the same table twice at every level expands to exponentially many values.
 
 use std::ops::{Deref, DerefMut};
 
@@ -8,10 +9,10 @@ use mlua::{Error, Lua, Result};
 
 use crate::interpreter::State;
 
-/// How many values are written between two looks.
+/// How many values are written between two polls.
 const VALUES_A_LOOK: u32 = 1_000;
 
-/// Values that are written for a script, one after the other.
+/// Counts the values that are written for a script, and polls the host periodically.
 pub(crate) struct Work<'a> {
     lua: &'a Lua,
     state: &'a State,
@@ -23,10 +24,10 @@ impl<'a> Work<'a> {
         Self { lua, state, values: 0 }
     }
 
-    /// To be called before each value; so many bytes have been written.
+    /// Call this before each value, with the number of bytes written so far.
     ///
     /// # Errors
-    /// The script is to end, or it has written more than it may hold.
+    /// The script must abort, or its output exceeds its memory limit.
     pub(crate) fn begin_value(&mut self, written_bytes: usize) -> Result<()> {
         if written_bytes > self.state.memory_bytes_max {
             return Err(Error::MemoryError("not enough memory".into()));
@@ -36,7 +37,7 @@ impl<'a> Work<'a> {
     }
 }
 
-/// A text that is made of values.
+/// An output buffer that enforces the script's limits.
 pub(crate) struct Output<'a> {
     bytes: Vec<u8>,
     work: Work<'a>,
@@ -47,7 +48,7 @@ impl<'a> Output<'a> {
         Self { bytes: Vec::new(), work: Work::new(lua, state) }
     }
 
-    /// As [`Work::begin_value`].
+    /// As [`WorkMeter::begin_value`].
     pub(crate) fn begin_value(&mut self) -> Result<()> {
         self.work.begin_value(self.bytes.len())
     }

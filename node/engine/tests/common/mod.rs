@@ -1,4 +1,4 @@
-//! A client without a connection: command lines in, replies as text out.
+//! Test helpers that act as a client without a connection: they take command lines and return replies as text.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test ends where its claim does")]
 #![allow(dead_code, reason = "each test file uses a part of this")]
 
@@ -23,7 +23,7 @@ pub fn engine_seeded(seed: u64) -> Engine {
     engine
 }
 
-/// The engine's layout, for tests that need keys in the same lane or in different ones.
+/// Mirrors the engine's mapping of slots to lanes, for tests that need keys in the same lane or in different ones.
 pub fn lane_of(slot: Slot) -> u16 {
     (slot.number() + slot.number() / 256) % 256
 }
@@ -42,7 +42,7 @@ pub fn execute(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Protoco
     (executed, show(&reply))
 }
 
-/// The same with the reply's bytes.
+/// Like `execute`, but returns the raw bytes of the reply.
 pub fn execute_raw(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Protocol) -> (Executed, Vec<u8>) {
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap_or_else(|| panic!("no command {}", args[0].escape_ascii()));
@@ -64,7 +64,7 @@ pub fn run(engine: &Engine, line: &str) -> String {
     run_at(engine, line, NOW)
 }
 
-/// The same in one of the cluster's databases, or in database 0 of a spread bucket.
+/// Like `run_at`, but in one of the cluster's databases, or in database 0 of a spread bucket.
 pub fn run_in(engine: &Engine, db: u8, line: &str, now: UnixMs) -> String {
     run_in_database(engine, Database::from_byte(db), line, now)
 }
@@ -84,7 +84,7 @@ pub fn run_in_database(engine: &Engine, db: Database, line: &str, now: UnixMs) -
 
 pub const ALL_SLOTS: [SlotRange; 1] = [SlotRange { first: Slot::FIRST, last: Slot::LAST }];
 
-/// Says whether it was permitted.
+/// Returns whether the flush was permitted.
 pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> bool {
     let ctx = Ctx { now: NOW, db: Database::from_byte(db), touches: false, permit: &always, fetches: None };
     engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != Executed::NotPermitted
@@ -92,11 +92,11 @@ pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> boo
 
 /// Frees all entries whose tags were flushed.
 pub fn sweep_tags(engine: &Engine) {
-    // The first call ends a pass that is under way.
+    // The first call finishes any pass that is in progress.
     (0..2).for_each(|_| _ = engine.tag_cycle(usize::MAX));
 }
 
-/// Makes a replica by a walk in small chunks, while nothing is written.
+/// Performs a full sync in small chunks, without concurrent writes.
 pub fn walk_into(primary: &Engine, copy: &Engine) {
     let (mut cursor, end) = (Cursor::start(), primary.log().end());
     while !cursor.is_end() {
@@ -111,7 +111,7 @@ pub fn run3(engine: &Engine, line: &str) -> String {
     execute(engine, &words(line), NOW, Protocol::Resp3).1
 }
 
-/// One reply as text: `OK`, `(error) …`, `(nil)`, `7`, `"bulk"`, `,1.5`, `[a b]`, `{k: v}`, `<a b>`.
+/// Formats one reply as text: `OK`, `(error) …`, `(nil)`, `7`, `"bulk"`, `,1.5`, `[a b]`, `{k: v}`, `<a b>`.
 pub fn show(mut bytes: &[u8]) -> String {
     let text = show_one(&mut bytes);
     assert!(bytes.is_empty(), "one reply, then {:?}", bytes.escape_ascii().to_string());
@@ -152,7 +152,7 @@ pub fn digests(engine: &Engine) -> Vec<u64> {
     Slot::all().map(|slot| engine.slot_digest(slot)).collect()
 }
 
-/// Sends a copy what it does not have yet.
+/// Sends `copy` the records that it lacks.
 pub fn replicate(primary: &Engine, copy: &Engine) {
     while let Some(batch) = primary.log().read_after(copy.log().end().seq, 1000).unwrap() {
         copy.apply(&batch).unwrap();

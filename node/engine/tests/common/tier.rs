@@ -1,4 +1,4 @@
-//! A disk tier in memory, to which every value moves that can, however small.
+//! An in-memory disk tier that accepts every eligible value, however small.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use super::NOW;
 static VALUES: Mutex<BTreeMap<(u64, u32), Bytes>> = Mutex::new(BTreeMap::new());
 static SERIALS: AtomicU64 = AtomicU64::new(0);
 
-/// Reads at once, unless it is held.
+/// Completes reads immediately, unless it is paused.
 #[derive(Clone, Default)]
 pub struct Disk(Arc<Mutex<Option<Vec<Fetch>>>>);
 
@@ -35,17 +35,17 @@ impl Disk {
         disk
     }
 
-    /// From now on reads wait.
+    /// Queues all further reads instead of completing them.
     pub fn hold(&self) {
         self.0.lock().unwrap().get_or_insert_default();
     }
 
-    /// Ends the reads that wait, and returns how many they were.
+    /// Completes the queued reads, and returns their number.
     pub fn answer(&self) -> usize {
         self.take().into_iter().map(read).count()
     }
 
-    /// The same, but they fail.
+    /// Fails the queued reads, and returns their number.
     pub fn fail(&self) -> usize {
         self.take().len()
     }
@@ -60,13 +60,13 @@ fn read(fetch: Fetch) {
     fetch.finish(&payload);
 }
 
-/// Makes cold whatever can be. An engine without a tier gets one.
+/// Moves every eligible value to the disk tier, attaching a tier first if the engine has none.
 pub fn cool_all(engine: &Engine) -> Arc<Segment> {
     Disk::attach(engine, u64::MAX);
     cool(engine, usize::MAX, || {})
 }
 
-/// One round that moves about so many bytes, to a segment of its own. `meanwhile` runs while they are written.
+/// Runs one round that moves about `bytes` bytes to a new segment. `meanwhile` runs while they are being written.
 pub fn cool(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc<Segment> {
     let segment = Segment::new(SERIALS.fetch_add(1, Ordering::Relaxed));
     let choice = engine.choose_leaving(bytes, NOW, || {});

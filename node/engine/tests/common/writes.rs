@@ -1,8 +1,8 @@
-//! Command lines that write, as a proptest strategy.
+//! A proptest strategy for write commands.
 
 use proptest::prelude::*;
 
-/// Keys in a few slots, several of them in one; `{t}a` to `{t}e` stand close together.
+/// Keys in a few slots. The five keys with the hash tag `{t}` share one slot.
 pub fn key() -> impl Strategy<Value = String> {
     prop_oneof![(0u8..5).prop_map(|n| format!("{{t}}{n}")), (0u8..3).prop_map(|n| format!("k{n}")),]
 }
@@ -11,7 +11,8 @@ fn element() -> impl Strategy<Value = String> {
     prop_oneof![4 => (0u16..12).prop_map(|n| format!("e{n}")), 1 => (0u16..400).prop_map(|n| format!("element-{n}"))]
 }
 
-/// Commands that write any type over any other, also many elements at once, so that collections leave their packed form.
+/// Commands that write any type over any other. Some add many elements at once, so that collections outgrow their
+/// packed encoding.
 pub fn command() -> impl Strategy<Value = String> {
     let many = |name: &'static str, scored: bool, valued: bool| {
         (key(), 100u16..400).prop_map(move |(key, count)| {

@@ -1,4 +1,4 @@
-//! RDB files, whole and damaged. The servers that they are named after wrote them, and they also seed the fuzzer.
+//! Reading intact and damaged RDB files. Each file was written by the server in its name, and also seeds the fuzzer.
 
 use std::io::{BufRead, BufReader, Read};
 

@@ -1,4 +1,4 @@
-//! Emptying slots before an import and after a move: which lanes that locks, and what it writes to the log.
+//! Emptying slots before an import and after a migration: which lanes are locked, and what is written to the log.
 
 use ringmaster_engine::{Access, Cursor, Engine, Import, WalkError};
 use ringmaster_ring::{Database, ShardId, Slot};
@@ -6,7 +6,7 @@ use ringmaster_ring::{Database, ShardId, Slot};
 use super::{BEGUN, TAKEN, range, target_with_import};
 use crate::common::{always, digests, engine, replicate, run};
 
-/// How many lanes somebody holds.
+/// Counts the lanes that are locked.
 fn lanes_held(engine: &Engine) -> usize {
     let is_held = |lane: &u16| {
         let first = range(*lane, *lane);
@@ -16,7 +16,8 @@ fn lanes_held(engine: &Engine) -> usize {
     (0..256).filter(is_held).count()
 }
 
-/// Clients of all other lanes go on meanwhile, and those of this one wait for no more than 64 tables that change their place.
+/// Clients of other lanes are not blocked. Clients of the locked lane wait only until at most 64 tables have been
+/// detached.
 #[test]
 fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     let (source, replica, slots) = (engine(), engine(), range(100, 16_383));
@@ -42,7 +43,7 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     }
     assert_eq!(digests(&replica), digests(&source));
 
-    // An import that has to empty slots first does the same, and so does one that goes on.
+    // An import that must first empty its slots also works lane by lane, whether it starts or resumes.
     let import = Import { slots, begun: BEGUN, from: ShardId(0), position: before, whole: 0, ring: TAKEN };
     for whole in [0, 100] {
         run(&source, "MSET a 1 b 1 c 1 d 1");
@@ -58,7 +59,7 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
     }
 }
 
-/// A target that failed in the middle of it leaves slots that its successor empties.
+/// If the target fails while it empties the slots, its successor empties the rest.
 #[test]
 fn an_import_whose_beginning_was_cut_short_begins_anew() {
     let (target, import) = target_with_import();

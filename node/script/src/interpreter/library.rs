@@ -1,6 +1,8 @@
-//! Libraries of functions: their code runs once in each interpreter, and registers functions that are then run as scripts are.
+//! Function libraries (`FUNCTION LOAD`). A library's code runs once in each interpreter, and registers functions that
+//! then run like scripts.
 //!
-//! While its code runs, a library sees only `redis.register_function` and the log. Variables that its functions share belong to one interpreter.
+//! While its code runs, a library can use only `redis.register_function` and the log. Variables that its functions
+//! share are local to one interpreter.
 
 use std::rc::Rc;
 
@@ -10,7 +12,7 @@ use ringmaster_engine::{ScriptId, text_of};
 
 use super::{Declared, Host, Interpreter, Script, ScriptName, USER_FUNCTION, describe};
 
-/// How many loaded libraries an interpreter keeps.
+/// How many loaded libraries an interpreter caches.
 const LIBRARIES_MAX: usize = 1_000;
 
 /// A function that a library registers.
@@ -18,17 +20,17 @@ const LIBRARIES_MAX: usize = 1_000;
 pub struct Function {
     pub name: String,
     pub description: Option<Vec<u8>>,
-    /// Those that it declares, as they are written: `no-writes`.
+    /// The declared flags, as written, such as `no-writes`.
     pub flags: Vec<String>,
     pub script: Rc<Script>,
 }
 
 pub(super) type Library = Vec<Function>;
 
-/// The name that the first line of a library's code gives it.
+/// Parses a library's name from the first line of its code.
 ///
 /// # Errors
-/// What is wrong with that line, as the reply says it.
+/// The error reply, if that line is invalid.
 pub fn library_name(code: &[u8]) -> std::result::Result<String, String> {
     let line = code.strip_prefix(b"#!").ok_or("ERR Missing library metadata")?;
     let end = line.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid library metadata")?;
@@ -63,10 +65,11 @@ fn check_name(name: &str, of: &str) -> std::result::Result<(), String> {
 }
 
 impl Interpreter {
-    /// The functions of a library, whose code is run unless that was done before. It may call nothing of the host but its log and its ticks.
+    /// Returns a library's functions, and runs its code first unless it is cached. The code can use the host only for
+    /// logging and ticks.
     ///
     /// # Errors
-    /// Why there are none, as the reply says it.
+    /// The error reply, if the library fails to load.
     pub fn library(
         &self,
         id: &ScriptId,
@@ -78,7 +81,7 @@ impl Interpreter {
         }
         self.make_room();
         let end = code.iter().position(|byte| *byte == b'\n').unwrap_or(0);
-        // Byte code can do what no source can.
+        // Text only, because crafted bytecode can break out of the sandbox.
         let chunk = self.lua.load(code.get(end..).unwrap_or_default());
         let chunk = chunk.set_name(format!("@{USER_FUNCTION}")).set_mode(ChunkMode::Text);
         let code = chunk
@@ -107,7 +110,7 @@ impl Interpreter {
         Ok(library)
     }
 
-    /// Runs a library's code, which may fail for its own reasons.
+    /// Runs a library's code. The inner error is the reply for a failure of that code.
     fn register(&self, code: &LuaFunction) -> Result<std::result::Result<Library, String>> {
         let load: LuaFunction = self.lua.registry_value(&self.load_library)?;
         let (registered, why): (Option<Vec<Table>>, Option<mlua::LuaString>) = load.call(code)?;
@@ -128,7 +131,7 @@ impl Interpreter {
                 one_slot: !has("allow-cross-slot-keys"),
             };
             let function: LuaFunction = made.get("run")?;
-            // A function gets its keys as an argument, whatever it calls that.
+            // A function gets its keys in a parameter with any name, which the analysis cannot follow.
             let uses_declared_keys_alone = false;
             let name_of_script = ScriptName::Function(name.clone());
             let script = Rc::new(Script { name: name_of_script, function, declared, uses_declared_keys_alone });

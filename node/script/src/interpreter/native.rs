@@ -1,4 +1,4 @@
-//! The functions that `prelude.lua` takes from Rust.
+//! The Rust functions that are passed to `prelude.lua`.
 
 use std::rc::Rc;
 
@@ -9,7 +9,7 @@ use sha1::{Digest, Sha1};
 use super::{CommandFailed, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, number_text};
 use crate::{bit, cjson, cmsgpack, direct, interrupt, packing, random};
 
-/// How much of a text `redis.log` logs, as in the field.
+/// The most bytes of a message that `redis.log` logs, as in Redis and Valkey.
 const LOG_BYTES_MAX: usize = 1_024;
 
 pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> {
@@ -35,7 +35,7 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
         "guarded",
         lua.create_function(|lua, function: Function| {
             lua.create_function(move |_, args: Variadic<Value>| {
-                // Without an error there may be no value, and that is another than nil.
+                // On success the function may return no value, which differs from returning nil.
                 let mut values: MultiValue = function.call(args)?;
                 match values.get(1) {
                     Some(Value::String(text)) => Err(Error::external(CommandFailed(text.as_bytes().to_vec()))),
@@ -89,7 +89,7 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
     native.set(
         "line",
         lua.create_function(|lua, ()| {
-            // 0 is this function, 1 its caller that describes the error.
+            // Level 0 is this function, and level 1 is the error handler that called it.
             for level in 2..16 {
                 let line = lua.inspect_stack(level, |frame| {
                     let source = frame.source().source;
@@ -138,7 +138,7 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
     Ok(native)
 }
 
-/// An argument of a command that is asked about only.
+/// Converts an argument of `redis.acl_check_cmd` to bytes.
 fn text_of_value(value: &Value) -> Option<Vec<u8>> {
     match value {
         Value::String(text) => Some(text.as_bytes().to_vec()),

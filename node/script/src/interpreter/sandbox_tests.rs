@@ -1,4 +1,4 @@
-//! The sandbox: how scripts are ended, and what they can do with its libraries.
+//! Tests of the sandbox: how scripts are aborted, and what they can do with the libraries.
 
 use super::tests::{Echo, Impatient, run, run_against};
 use super::*;

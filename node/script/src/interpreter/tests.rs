@@ -3,7 +3,7 @@ use ringmaster_engine::script_id;
 use super::*;
 use crate::{AfterRest, Fiber, Progress, Stack, rest};
 
-/// Answers every command with the reply that its first argument encodes, or with its arguments.
+/// A host that echoes each command's arguments. The command `reply` returns its argument as a raw reply instead.
 pub(super) struct Echo;
 
 impl Host for Echo {
@@ -33,7 +33,7 @@ impl Host for Echo {
     }
 }
 
-/// Answers nothing, and ends what takes longer than so many ticks.
+/// A host that replies OK to every command, and returns the given `Tick` after the given number of ticks.
 pub(super) struct Impatient(pub(super) u32, pub(super) Tick);
 
 impl Host for Impatient {
@@ -144,7 +144,7 @@ fn unpack_gives_no_more_than_there_is_room_for() {
     );
 }
 
-/// In a build with debug assertions Lua ends the process where it is given a value that it has not vouched room for.
+/// With debug assertions, Lua aborts the process if a value is pushed beyond the stack space that it guarantees.
 #[test]
 fn a_protected_function_may_return_as_much_as_there_is_room_for() {
     let most = "local most = 0 for n = 0, 8000, 100 do if CALL then most = n end end return most > 7800";
@@ -447,7 +447,7 @@ fn functions_that_call_each_other_through_c_end_before_the_stack_does() {
     };
     let nested = "local function again() return (('a'):gsub('a', again)) end return again()";
     assert!(run(nested).contains("C stack overflow"), "{}", run(nested));
-    // What they call last has room, too.
+    // The innermost call still has enough stack.
     let deep = "local function nest(n)
             if n == 0 then return cjson.decode(('['):rep(999) .. (']'):rep(999)) and 'deep' end
             return (('a'):gsub('a', function() return nest(n - 1) end))
@@ -463,14 +463,14 @@ fn what_rust_writes_for_a_script_ends_as_the_script_would() {
     let interpreter = interpreter();
     let run = |host: &mut dyn Host, body: &str| run_against(host, &interpreter, body, &[], Protocol::Resp2);
     for written in ["t", "cjson.encode(t)", "{map = {[1] = t}}"] {
-        // It holds itself twice, sixty times over.
+        // Each of the 60 levels contains the previous one twice, so the table expands to 2^60 values.
         let body = format!("local t = {{}} for i = 1, 60 do t = {{t, t}} end return {written}");
         let ended = run(&mut Impatient(9, Tick::End("enough")), &body);
         assert!(ended.starts_with("-ERR") && ended.contains("enough"), "{body}: {ended}");
         assert_eq!(run(&mut Impatient(9, Tick::Abandon), &body), "");
         assert_eq!(run(&mut Echo, "return 1"), ":1\r\n", "the next one goes on");
     }
-    // The invalid option at its end is met only after everything else was written.
+    // The invalid option at the end of the format is reached only after everything else is written.
     let packed = "struct.pack(string.rep('s', 1000) .. '?', unpack(t))";
     for written in ["t", "cjson.encode(t)", "cmsgpack.pack(t)", packed, "cjson.encode(string.rep('\\1', 20000000))"] {
         let body =

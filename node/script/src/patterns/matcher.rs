@@ -1,6 +1,6 @@
 //! A backtracking matcher for the patterns of Lua 5.1 (reference manual, section 5.4.1) that polls while it works.
 //!
-//! A poll may leave by a jump, so nothing in this file has anything to drop.
+//! A poll may raise a Lua error, which jumps over these frames, so no value in this file may need dropping.
 
 use std::ffi::CStr;
 
@@ -13,7 +13,7 @@ pub(super) type Checked<T> = Result<T, &'static CStr>;
 
 #[derive(Clone, Copy)]
 pub(super) enum Capture<'a> {
-    /// It starts at this offset, and its closing parenthesis has not been reached.
+    /// A capture that starts at this offset, and whose closing parenthesis has not been reached.
     Open(usize),
     Text(&'a [u8]),
     /// `()` at this offset.
@@ -33,7 +33,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Self { subject, captures: [Capture::Open(0); CAPTURES_MAX], count: 0, steps: 0, poll }
     }
 
-    /// The start and end of the first match at or, unless it is anchored, after `from`.
+    /// Returns the start and end of the first match at or after `from`. An anchored pattern matches only at `from`.
     pub(super) fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Checked<Option<(usize, usize)>> {
         for start in from..=if is_anchored { from } else { self.subject.len() } {
             self.count = 0;
@@ -44,7 +44,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Ok(None)
     }
 
-    /// The same for a text in which no character is special.
+    /// Like `find`, but searches for literal text.
     pub(super) fn find_plain(&mut self, text: &[u8], from: usize) -> Option<(usize, usize)> {
         let Some(first) = text.first() else { return Some((from, from)) };
         let offset = self.rest(from).windows(text.len()).position(|window| {
@@ -77,7 +77,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         }
     }
 
-    /// Where a match that starts at `at` ends. Recurses once for each repetition and parenthesis.
+    /// Matches `pattern` at `at`, and returns where the match ends. Recurses once for each repetition and parenthesis.
     fn run(&mut self, mut pattern: &[u8], mut at: usize) -> Checked<Option<usize>> {
         loop {
             self.spend(1);
@@ -159,7 +159,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Ok(())
     }
 
-    /// The length of what `%b` matches.
+    /// Matches `%b`, and returns the length of the match.
     fn balanced(&mut self, open: u8, close: u8, at: usize) -> Option<usize> {
         let mut depth = 1_usize;
         let inner = self.rest(at).strip_prefix(&[open])?.iter().position(|&byte| {
@@ -170,7 +170,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Some(inner + 2)
     }
 
-    /// The length of what `%1` to `%9` match.
+    /// Matches a back reference (`%1` to `%9`), and returns the length of the match.
     fn back_reference(&mut self, digit: u8, at: usize) -> Checked<Option<usize>> {
         match self.captures().get(usize::from(digit.wrapping_sub(b'1'))) {
             None | Some(Capture::Open(_)) => Err(c"invalid capture index"),
