@@ -1,7 +1,8 @@
-//! Measures the part of a write that serving threads cannot do in parallel, in the engine alone. `bench/threads` runs it.
+//! Measures the part of a write that serving threads cannot do in parallel, in the engine alone. `bench/threads` runs
+//! it.
 //!
-//! It prints three times in nanoseconds: an append under the log's lock, and a `SET` on each of two threads, first with
-//! an engine each and then with one engine. The keys are those of one shard of a hundred.
+//! It prints three times in nanoseconds: one append under the log's lock, a `SET` on two threads that each have their
+//! own engine, and a `SET` on two threads that share one. All keys belong to one shard of a 100-shard cluster.
 
 use std::time::Instant;
 
@@ -27,7 +28,7 @@ fn main() -> anyhow::Result<()> {
             });
         })
     };
-    // The first run fills the logs.
+    // The first run is a warm-up that fills the logs.
     let [_, separate_ns, shared_ns] = [[&one, &other], [&one, &other], [&one, &one]].map(write_ns);
     println!("{:.0} {separate_ns:.0} {shared_ns:.0}", append_ns(&one)?);
     Ok(())
@@ -42,7 +43,7 @@ fn write(engine: &Engine, set: &CommandSpec, keys: &[String]) {
     }
 }
 
-/// Adopting one record does what an append does: it locks the log, copies the record, and trims.
+/// Times `adopt` of a single record, which does the same work as an append: lock the log, copy the record, and trim.
 fn append_ns(engine: &Engine) -> anyhow::Result<f64> {
     let log = engine.log();
     let mut record = log.read_after(Seq(log.end().seq.0 - 1), 1)?.context("the log is empty")?;

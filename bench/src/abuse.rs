@@ -1,7 +1,7 @@
-//! What a well-behaved client notices while another abuses the server: its latency before and meanwhile.
+//! Abusive client workloads, for measuring how much they raise the latency of a well-behaved client.
 //!
-//! The server has one thread, so both share it, and the memory that a pod of 1 GiB has. Each way of abuse goes on until it is told to stop,
-//! and begins anew if the server ends it.
+//! The server has one thread, which both clients share, and the memory of a 1 GiB pod. Each abusive workload runs until
+//! it is stopped, and reconnects if the server closes its connection.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -11,12 +11,12 @@ use std::time::Duration;
 use crate::load::{Load, Request};
 use crate::servers::{Kind, Memory, Server};
 
-/// What the server has for data, as a pod would.
+/// The server's memory limit and eviction policy, as in a pod.
 pub(crate) const MEMORY: Memory = Memory { max_bytes: 1 << 30, policy: "allkeys-lru" };
-/// Requests a second of the client that is measured, and its connections.
+/// The measured client's requests per second, and its number of connections.
 pub(crate) const RATE: u64 = 2_000;
 pub(crate) const CONNECTIONS: usize = 20;
-/// What it does: what it would read may have been evicted.
+/// The measured client only writes, because keys that it would read may have been evicted.
 pub(crate) const LOAD: Load = Load { keys: 100_000, ..Request::Set.load() };
 
 const IDLE_CONNECTIONS: usize = 9_900;
@@ -55,12 +55,13 @@ impl Abuse {
         }
     }
 
-    /// Whether the others get replies at all: Valkey answers nobody for 5 s, and then everybody with BUSY.
+    /// Whether other clients get replies at all. During an endless script, Valkey replies to no client for 5 s, and
+    /// then to all with BUSY.
     pub(crate) fn can_be_endured_by(self, kind: Kind) -> bool {
         self != Self::EndlessScript || !kind.is_peer()
     }
 
-    /// Brings the server to where the abuse begins.
+    /// Puts the server into the state that this workload needs.
     pub(crate) fn prepare(self, server: &Server) -> anyhow::Result<()> {
         match self {
             Self::FullMemory => {
@@ -76,11 +77,11 @@ impl Abuse {
         Ok(())
     }
 
-    /// Abuses the server until it is told to stop.
+    /// Runs this workload until `stop` is set.
     pub(crate) fn go_on(self, port: u16, stop: &AtomicBool) {
         let mut idle = Vec::new();
         while !stop.load(Ordering::Relaxed) {
-            // Whatever ends it, it begins again.
+            // Start again, whether the last run finished or failed.
             let ended = self.once(port, stop, &mut idle);
             if ended.is_err() {
                 std::thread::sleep(Duration::from_millis(10));
@@ -159,7 +160,7 @@ fn write_set(stream: &mut TcpStream, number: u32, value_bytes: usize) -> anyhow:
     Ok(write_all(stream, &request, &AtomicBool::new(false))?)
 }
 
-/// Writes all of it, however long the server takes, unless it is told to stop.
+/// Writes all bytes, retrying after timeouts until `stop` is set.
 fn write_all(stream: &mut TcpStream, mut rest: &[u8], stop: &AtomicBool) -> std::io::Result<()> {
     while !rest.is_empty() {
         match stream.write(rest) {
@@ -171,7 +172,7 @@ fn write_all(stream: &mut TcpStream, mut rest: &[u8], stop: &AtomicBool) -> std:
     Ok(())
 }
 
-/// Takes the replies that have come, without waiting for any.
+/// Discards the replies that have arrived, without blocking.
 fn drain(stream: &mut TcpStream) -> anyhow::Result<()> {
     stream.set_nonblocking(true)?;
     let mut buffer = [0; 64 << 10];
@@ -187,7 +188,7 @@ fn drain(stream: &mut TcpStream) -> anyhow::Result<()> {
     Ok(drained?)
 }
 
-/// Waits until something comes, and takes all that follows it at once.
+/// Waits for the first byte of a reply, then discards all input that has arrived.
 fn await_reply(stream: &mut TcpStream, stop: &AtomicBool) -> anyhow::Result<()> {
     let mut first = [0; 1];
     while !stop.load(Ordering::Relaxed) {

@@ -1,12 +1,12 @@
-//! What a server's process has cost so far, by the kernel's own account of it.
+//! Reads a process's CPU time and resident memory from `/proc`.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-/// The time that all threads of a process have been on a CPU, in nanoseconds. A thread that ended is no longer counted: the servers
-/// measured here keep theirs.
+/// The total CPU time of a process's threads, in nanoseconds. Threads that have exited are not counted, but the threads
+/// of the measured servers do not exit.
 pub(crate) fn cpu_ns(pid: u32) -> anyhow::Result<u64> {
     let mut sum = 0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).with_context(|| format!("the server {pid} has ended"))? {
@@ -17,7 +17,7 @@ pub(crate) fn cpu_ns(pid: u32) -> anyhow::Result<u64> {
     Ok(sum)
 }
 
-/// Waits for `span`, and returns the share of one CPU that each process has used meanwhile.
+/// Sleeps for `duration`, and returns each process's CPU usage in that time, in percent of one CPU.
 pub(crate) fn cpu_percent(pids: &[u32], span: Duration) -> anyhow::Result<Vec<f64>> {
     let (began, before) = (Instant::now(), Vec::from_iter(pids.iter().map(|pid| cpu_ns(*pid))));
     std::thread::sleep(span);
@@ -25,7 +25,7 @@ pub(crate) fn cpu_percent(pids: &[u32], span: Duration) -> anyhow::Result<Vec<f6
     pids.iter().zip(before).map(|(pid, before)| Ok(percent(cpu_ns(*pid)?.saturating_sub(before?)))).collect()
 }
 
-/// The memory of a process that is resident, in bytes.
+/// A process's resident memory, in bytes.
 pub(crate) fn rss_bytes(pid: u32) -> anyhow::Result<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;

@@ -1,8 +1,9 @@
-//! The load generator: one thread, some connections, requests in a closed or an open loop, every reply checked.
+//! The load generator. One thread sends requests on several connections, in a closed or an open loop, and checks every
+//! reply.
 //!
-//! Closed: a connection sends its next batch when it has all replies to the last one. Open: requests are due at fixed times, are sent
-//! then whether or not earlier ones were answered, and their latency counts from when they were due, so that a server that stalls does
-//! not slow its own examination (Tene: "coordinated omission").
+//! In a closed loop, a connection sends its next batch once the previous one is fully answered. In an open loop,
+//! requests are sent at fixed times, even if earlier ones are unanswered. Their latency counts from the scheduled time,
+//! so that a stalled server cannot hide the stall by slowing the client down (Tene: "coordinated omission").
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -15,14 +16,14 @@ use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
 use crate::load::{Dialect, Expect, Load, command};
 
-/// A server that answers nothing for so long has failed.
+/// The run fails if the server sends no reply for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 pub(crate) struct Client {
     dialect: Dialect,
     epoll: std::os::fd::OwnedFd,
     connections: Vec<Connection>,
-    /// What requests are made from.
+    /// State of the random number generator that picks the requests.
     random: u64,
     scratch: Vec<u8>,
 }
@@ -38,13 +39,13 @@ struct Connection {
 /// When a closed loop ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Until {
-    /// No further request is sent after so long.
+    /// Stop sending after this long.
     Time(Duration),
-    /// The numbers from 0 on, each once.
+    /// Send the requests numbered `0..count`, each once.
     Count(u64),
 }
 
-/// What a closed loop did.
+/// How many operations a closed loop completed, and how long it took.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Done {
     pub(crate) operations: u64,
@@ -60,14 +61,14 @@ impl Client {
             stream.set_nodelay(true)?;
             stream.set_nonblocking(true)?;
             let data = epoll::EventData::new_u64(number as u64);
-            // Level-triggered and for input alone: what is sent fits the socket's buffer as a rule.
+            // Level-triggered, and for input only: requests usually fit the socket's send buffer.
             epoll::add(&epoll, &stream, data, epoll::EventFlags::IN)?;
             all.push(Connection { stream, out: Vec::new(), written: 0, input: Vec::new(), pending: VecDeque::new() });
         }
         Ok(Self { dialect, epoll, connections: all, random: seed | 1, scratch: vec![0; 256 << 10] })
     }
 
-    /// Sends `AUTH` on every connection. The next load checks the replies.
+    /// Sends `AUTH` on every connection. The replies are checked when the next load runs.
     pub(crate) fn authenticate(&mut self, user: &str, password: &str) -> anyhow::Result<()> {
         self.connections.iter_mut().try_for_each(|connection| {
             command(&mut connection.out, &[b"AUTH", user.as_bytes(), password.as_bytes()]);
@@ -76,7 +77,8 @@ impl Client {
         })
     }
 
-    /// Sends batches of `depth` requests on every connection until the end, and waits for the last reply.
+    /// Sends batches of `depth` requests on every connection until `stop_after` is reached, then waits for the last
+    /// reply.
     pub(crate) fn closed(&mut self, load: Load, depth: usize, until: Until) -> anyhow::Result<Done> {
         let began = Instant::now();
         let (mut operations, mut next) = (0, 0);
@@ -112,14 +114,14 @@ impl Client {
                 heard = Instant::now();
             } else {
                 anyhow::ensure!(heard.elapsed() < SILENCE_MAX, "the server does not answer");
-                // A batch that did not fit the socket's buffer goes on.
+                // Resume writing any batch that did not fit the socket's buffer.
                 active = (0..self.connections.len()).collect();
             }
         }
     }
 
-    /// Sends `rate` requests a second in batches of `depth`, one connection after another, for so long. Returns the latencies, in
-    /// nanoseconds.
+    /// Sends `rate` requests per second for `duration`, in batches of `depth`, round-robin over the connections.
+    /// Returns the latencies in nanoseconds.
     pub(crate) fn open(&mut self, load: Load, depth: u64, rate: u64, limit: Duration) -> anyhow::Result<Vec<u64>> {
         // The kernel would otherwise end each wait up to 50 µs late.
         rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?;
@@ -141,7 +143,7 @@ impl Client {
                 sent += depth;
             }
             let wait = if sent < total { due_at(sent).saturating_duration_since(Instant::now()) } else { SILENCE_MAX };
-            // The timeout of epoll counts in milliseconds, which would send requests that much too late.
+            // Use `poll`: epoll's timeout is in whole milliseconds, which would delay requests by up to that much.
             match poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&Timespec::try_from(wait)?)) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
@@ -155,7 +157,7 @@ impl Client {
         Ok(latencies)
     }
 
-    /// Waits for input and takes the replies in it. Returns which connections had some, and how many replies there were.
+    /// Waits for input and checks the replies in it. Returns the connections that had input, and the number of replies.
     fn read(&mut self, wait: Duration, mut answered: impl FnMut(Option<Instant>)) -> anyhow::Result<(Vec<usize>, u64)> {
         let timeout = Timespec::try_from(wait)?;
         let mut events = Vec::with_capacity(self.connections.len());
@@ -218,7 +220,7 @@ mod tests {
     use crate::load::Request;
     use std::net::TcpListener;
 
-    /// A server that answers every 5 bytes of input, whatever they are, with +OK, after a pause.
+    /// Starts a server that pauses after each read, then replies +OK to every SET in it. Returns its port.
     fn serve(pause: Duration) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();

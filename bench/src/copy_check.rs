@@ -1,4 +1,4 @@
-//! Measures the CPU and the pace of the background comparison of copies. No peer has such a check.
+//! Measures the CPU cost and the speed of the background comparison of copies. The other servers have no such check.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use crate::pieces::{Bench, fill};
 use crate::results::Measure;
 use crate::servers::{Kind, Setting, port_of};
 
-/// Each is large enough that the first pass outlasts the measurement.
+/// Each data set is large enough that the check's first pass outlasts the measurement.
 const DATA: [(&str, Load); 3] = [
     ("strings of 64 bytes", Load { keys: 2_000_000, ..Request::Set.load() }),
     ("strings of 1 KiB", Load { keys: 500_000, value_bytes: 1 << 10, ..Request::Set.load() }),

@@ -1,4 +1,4 @@
-//! The pieces that measure a server's CPU time for an operation of our own load generator, in microseconds.
+//! Benchmarks of a server's CPU time per operation, in microseconds, under our own load generator.
 
 use std::time::Instant;
 
@@ -10,17 +10,17 @@ use crate::results::{Compared, Measure};
 use crate::servers::{Kind, Memory, Server, Setting};
 
 pub(crate) const ROUNDS: usize = 7;
-/// The column of the replica of a primary with `acks: inSync`.
+/// The column name for the replica's own cost, with `acks: inSync`.
 pub(crate) const REPLICA: &str = "its replica";
-/// Requests a second at which threads are compared: every server takes that many with one thread.
+/// The requests per second at which thread counts are compared. Every server sustains this rate with one thread.
 const FIXED_RATE: u64 = 200_000;
 
 /// A row of a table.
 struct Row {
     load: Load,
-    /// How many requests a connection sends at once.
+    /// The pipeline depth.
     depth: usize,
-    /// What its name says beside the request and the depth.
+    /// Extra text for the row's name, between the request and the depth.
     detail: &'static str,
     goal: Option<f64>,
 }
@@ -39,7 +39,7 @@ impl Row {
     }
 }
 
-/// The part of the best peer's CPU that Ringmaster is to take, with a million random keys.
+/// The goal for Ringmaster's CPU time with a million random keys, as a fraction of the best competitor's.
 pub(crate) fn goal(request: Request, depth: usize) -> Option<f64> {
     match (request, depth) {
         (Request::Set, 1) => Some(0.8),
@@ -59,7 +59,8 @@ pub(crate) fn commands(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let requests = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd, Request::Limit];
     let mut measures = Vec::new();
     for row in requests.map(|request| Row::with_goal(request, 16)) {
-        // New servers for each: one that frees flushed data in the background would have that counted.
+        // Use new servers for each row. Otherwise a server that frees flushed data in the background would be charged
+        // for that.
         if bench.measures(&row.name()) {
             measures.extend(measure(bench, &bench.start(&ALONE_IN_RESP, Setting::PLAIN)?, &[row])?);
         }
@@ -101,7 +102,7 @@ pub(crate) fn large(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     measure(bench, &bench.start(&ALONE, Setting::PLAIN)?, &rows)
 }
 
-/// Nine in ten of these writes evict a key.
+/// SETs into a full cache. Nine in ten of them evict a key.
 pub(crate) fn full(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Load { keys: 1_000_000, value_bytes: 600, ..Request::Set.load() };
     let memory = Some(Memory { max_bytes: 64 << 20, policy: "allkeys-lru" });
@@ -109,12 +110,12 @@ pub(crate) fn full(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     measure(bench, &servers, &[1, 16].map(|depth| Row::new(load, depth, " into a full cache")))
 }
 
-/// What a write costs a primary that has a replica, by who has to acknowledge it.
+/// A primary's CPU time per write when it has a replica, for each `acks` setting.
 pub(crate) fn copies(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     writes_of_pair(bench, &[Kind::Ringmaster, Kind::RingmasterCopied, Kind::RingmasterInSync], 1.5)
 }
 
-/// SETs at these servers. The ratio is that of the last one to the one before it.
+/// Measures SETs on these servers. The reported ratio is the last server's cost over the second last's.
 pub(crate) fn writes_of_pair(bench: &Bench<'_>, kinds: &[Kind], goal: f64) -> anyhow::Result<Vec<Measure>> {
     let [.., without, with] = kinds else { anyhow::bail!("a pair takes two servers") };
     let compared = Compared::Pair(with.name().to_owned(), without.name().to_owned());
@@ -125,7 +126,7 @@ pub(crate) fn writes_of_pair(bench: &Bench<'_>, kinds: &[Kind], goal: f64) -> an
         .collect())
 }
 
-/// memcached's protocol at a member, beside memcached.
+/// Compares a member's memcached port with memcached itself.
 pub(crate) fn memcached(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Memcached], Setting::PLAIN)?;
     servers.iter_mut().filter(|server| !server.kind.is_peer()).try_for_each(Server::turn_to_memcached)?;
@@ -134,14 +135,15 @@ pub(crate) fn memcached(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     measure(bench, &servers, &rows)
 }
 
-/// The plainest commands, for a look at what a change brought.
+/// Only the basic commands, as a quick check of a change's effect.
 pub(crate) fn plain(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let servers = bench.start(&[Kind::Ringmaster, Kind::Before], Setting::PLAIN)?;
     let rows = at_both_depths(&[Request::Set, Request::Get]).into_iter().chain([Row::with_goal(Request::Del, 16)]);
     measure(bench, &servers, &rows.collect::<Vec<_>>())
 }
 
-/// CPU at one rate with one, two and four threads. And at full speed: the rate, and how much of a CPU the client takes for it.
+/// For one, two and four threads, measures the CPU time at a fixed rate, the maximum throughput, and the client's own
+/// CPU usage at that throughput.
 pub(crate) fn threads(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Request::Mix(1).load();
     let (mut costs, mut rates, mut shares) = (Vec::new(), Vec::new(), Vec::new());
@@ -177,7 +179,7 @@ fn at_both_depths(requests: &[Request]) -> Vec<Row> {
     requests.iter().flat_map(|request| [1, 16].map(|depth| Row::with_goal(*request, depth))).collect()
 }
 
-/// The servers are filled anew only for a row that needs other data than the one before.
+/// Measures each row on all servers. Refills them only if a row needs different data than the previous one.
 fn measure(bench: &Bench<'_>, servers: &[Server], rows: &[Row]) -> anyhow::Result<Vec<Measure>> {
     let (mut measures, mut filled) = (Vec::new(), None);
     for row in rows.iter().filter(|row| bench.measures(&row.name())) {

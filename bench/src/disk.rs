@@ -1,4 +1,5 @@
-//! The pieces about `storage`: what a volume adds to a write, what a snapshot adds to latencies, and how long a value of the disk tier takes.
+//! Benchmarks of `storage`: a volume's cost per write, a snapshot's effect on latency, and the latency of reads from
+//! the disk tier.
 
 use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,13 +16,14 @@ use crate::results::{Compared, Measure};
 use crate::servers::{Kind, Memory, Server, Setting, TIER_FACTOR};
 
 const VALUE_BYTES: usize = 1_000;
-/// The data of a snapshot, and the memory beside a tier.
+/// The size of the data in the snapshot benchmark, and the memory limit in the tier benchmark.
 const MEMORY_BYTES: u64 = 256 << 20;
 const FITTING_KEYS: u64 = MEMORY_BYTES / VALUE_BYTES as u64;
-/// Requests a second.
+/// Requests per second.
 const SNAPSHOT_RATE: u64 = 10_000;
 const TIER_RATES: [u64; 2] = [5_000, 20_000];
-/// A few stalls of the machine decide a 99th percentile, so a measurement takes so many times as long as one of CPU, and there are more.
+/// A few machine stalls can dominate a 99th percentile, so latency measurements run this many times longer than CPU
+/// measurements, and for more rounds.
 const SPANS: u32 = 2;
 const LATENCY_ROUNDS: usize = 2 * ROUNDS + 1;
 const LOOK: Duration = Duration::from_millis(50);
@@ -31,7 +33,7 @@ pub(crate) fn writes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     cpu::writes_of_pair(bench, &[Kind::Ringmaster, Kind::RingmasterStored], 1.1)
 }
 
-/// The 99th percentile while snapshots follow each other, and without any.
+/// The 99th percentile of latency during back-to-back snapshots, and without snapshots.
 pub(crate) fn snapshot(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let (at_rest, during) = ("at rest", "during a snapshot");
     let load = of_keys(Request::Mix(1), FITTING_KEYS);
@@ -46,7 +48,7 @@ pub(crate) fn snapshot(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         };
         for round in 0..bench.rounds(LATENCY_ROUNDS) {
             let mut client = server.client(CONNECTIONS, seed(round))?;
-            // The same thread asks in both cases, so that only the snapshot differs.
+            // The background thread sends commands in both cases, so that only the snapshot differs.
             for (column, line) in [(at_rest, &b"PING\r\n"[..]), (during, b"BGSAVE\r\n")] {
                 await_snapshot(server)?;
                 let mut latencies =
@@ -61,7 +63,8 @@ pub(crate) fn snapshot(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-/// GETs of data that is several times the memory, beside a member whose data fills three quarters of it.
+/// GETs on a member whose data is several times its memory, compared with a member whose data fills three quarters of
+/// its memory.
 pub(crate) fn tier(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let memory = Some(Memory { max_bytes: MEMORY_BYTES, policy: "noeviction" });
     let servers = bench.start(&[Kind::RingmasterStored, Kind::RingmasterTiered], Setting { threads: 1, memory })?;
@@ -99,7 +102,8 @@ fn of_keys(request: Request, keys: u64) -> Load {
     Load { keys, value_bytes: VALUE_BYTES, ..request.load() }
 }
 
-/// Sends a line again and again while `work` lasts. What the server says does not matter: it refuses BGSAVE while the last one is under way.
+/// Sends the command `line` repeatedly while `work` runs. Ignores the replies, since a server refuses BGSAVE while the
+/// previous one is in progress.
 fn while_asking<T>(server: &Server, line: &[u8], work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {

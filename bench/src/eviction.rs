@@ -1,10 +1,10 @@
-//! How often a full cache has what it is asked for, by eviction policy and by the shape of what is asked.
+//! Measures the miss ratio of a full cache, for each eviction policy and each synthetic access pattern.
 //!
-//! Every server has room for [`ROOM`] items of the same size, and is asked for keys at the same pace: what it has not is set, as a cache is
-//! used. The pace is slow, because Redis and its kin tell the age of a key in whole seconds.
-//! In: a server for each policy. Out: misses in percent.
+//! Every server has room for [`CAPACITY`] items of equal size, and receives GETs at the same rate. Each miss is
+//! followed by a SET. The rate is low, because Redis and its forks track a key's age in whole seconds.
+//! In: one server for each policy. Out: misses in percent.
 //!
-//! The shapes are those by which the literature tells policies apart; each names where it is from.
+//! The access patterns are those that the literature uses to compare policies. Each cites its source.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -22,12 +22,12 @@ use crate::traces::{Sizes, column};
 /// How many items each cache has room for.
 const ROOM: u64 = 20_000;
 const VALUE_BYTES: usize = 1_000;
-/// How many keys there are that are asked for again and again.
+/// The number of keys that are requested repeatedly.
 const KEYS: u64 = 10 * ROOM;
 const REQUESTS_A_SECOND: u32 = 10_000;
 /// Requests that are sent together.
 const BATCH: usize = 32;
-/// Room enough for all that is filled in to find out how much it takes.
+/// A memory limit high enough that no item is refused while the size of the data is measured.
 const AMPLE_BYTES: u64 = 1 << 30;
 
 const POLICIES: [(Kind, Eviction); 6] = [
@@ -39,19 +39,20 @@ const POLICIES: [(Kind, Eviction); 6] = [
     (Kind::Valkey, Eviction::AllKeysLfu),
 ];
 
-/// What keys are asked for.
+/// The order in which keys are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
-    /// Popularity by Zipf's law (Breslau et al., "Web caching and Zipf-like distributions", INFOCOM 1999), with the constant of YCSB (Cooper
-    /// et al., SoCC 2010).
+    /// Popularity by Zipf's law (Breslau et al., "Web caching and Zipf-like distributions", INFOCOM 1999), with the
+    /// constant of YCSB (Cooper et al., SoCC 2010).
     Zipf,
-    /// The same, and now and then somebody reads a table that is twice as large as the cache (Megiddo and Modha, "ARC", FAST 2003).
+    /// Zipf's law, with periodic scans of a table twice as large as the cache (Megiddo and Modha, "ARC", FAST 2003).
     Scans,
-    /// Every key of half as many again as there is room for, over and over (Jiang and Zhang, "LIRS", SIGMETRICS 2002).
+    /// A loop over 1.5 times as many keys as the cache holds (Jiang and Zhang, "LIRS", SIGMETRICS 2002).
     Loop,
-    /// Zipf's law, and four in ten requests are for a key that never comes again (Yang et al., "FIFO queues are all you need", SOSP 2023).
+    /// Zipf's law, but four in ten requests are for a key that is never requested again (Yang et al., "FIFO queues are
+    /// all you need", SOSP 2023).
     OneHitWonders,
-    /// Zipf's law, and which keys are popular changes (Yang et al., on Twitter's caches, OSDI 2020).
+    /// Zipf's law, but the set of popular keys changes over time (Yang et al., on Twitter's caches, OSDI 2020).
     Shifting,
 }
 
@@ -89,9 +90,9 @@ impl Shape {
     }
 }
 
-/// Ranks, of which the nth comes up with a probability in proportion to 1 / n^0.99.
+/// A distribution in which rank n has a probability proportional to 1 / n^0.99.
 struct Zipf {
-    /// For each rank, how probable it and those before it are.
+    /// The cumulative weight of each rank.
     sums: Vec<f64>,
 }
 
@@ -110,7 +111,7 @@ impl Zipf {
     }
 }
 
-/// Misses in percent of all policies for each shape, `span` of asking each.
+/// Returns each policy's misses in percent, for each access pattern. Each pattern runs for `duration`.
 pub(crate) fn compare(programs: &Programs, span: Duration) -> anyhow::Result<Vec<Measure>> {
     let ours = Cache::used_bytes(programs, Kind::Ringmaster, ROOM)?;
     let theirs = Cache::used_bytes(programs, Kind::Valkey, ROOM)?;
@@ -134,7 +135,7 @@ pub(crate) fn compare(programs: &Programs, span: Duration) -> anyhow::Result<Vec
         .collect()
 }
 
-/// A cache as an application uses it.
+/// A cache-aside client: it reads keys, and sets those that are missing.
 pub(crate) struct Cache {
     stream: BufReader<TcpStream>,
     out: Vec<u8>,
@@ -148,7 +149,7 @@ impl Cache {
         Ok(Self { stream: BufReader::new(stream), out: Vec::new(), sizes })
     }
 
-    /// What a server says that it uses with so many items.
+    /// Starts a server, stores `items` items, and returns its `used_memory`.
     pub(crate) fn used_bytes(programs: &Programs, kind: Kind, items: u64) -> anyhow::Result<u64> {
         let memory = Memory { max_bytes: AMPLE_BYTES, policy: "noeviction" };
         let server = programs.start(kind, Setting { memory: Some(memory), threads: 1 })?;
@@ -158,7 +159,7 @@ impl Cache {
         Ok(used.context("no used_memory")?.trim().parse()?)
     }
 
-    /// Asks for all keys at a pace, and sets those that are not there. Returns whether each request was a hit.
+    /// GETs the keys at the given rate, and sets those that are missing. Returns whether each request was a hit.
     pub(crate) fn ask(&mut self, keys: &[u64], requests_a_second: u32) -> anyhow::Result<Vec<bool>> {
         let (began, mut hits) = (Instant::now(), Vec::new());
         for (batch, number) in keys.chunks(BATCH).zip(0u32..) {
@@ -170,7 +171,7 @@ impl Cache {
             self.send()?;
             let mut missing = Vec::new();
             for key in batch {
-                // Without batches, the first miss would have set the key.
+                // A repeated key in one batch counts as a hit: without batching, its first miss would have set it.
                 let is_hit = self.has_value(*key)? || missing.contains(key);
                 missing.extend((!is_hit).then_some(*key));
                 hits.push(is_hit);

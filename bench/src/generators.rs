@@ -1,5 +1,5 @@
-//! The pieces whose load is not of our making: that of `valkey-benchmark`, and that of an application with the library redis-rs. Both
-//! measure a server's CPU time for an operation, in microseconds.
+//! Benchmarks with third-party load generators: `valkey-benchmark`, and an application that uses redis-rs. Both measure
+//! a server's CPU time per operation, in microseconds.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -13,10 +13,11 @@ use crate::pieces::{ALONE_IN_RESP, Bench, CONNECTIONS, at_once, fill, per, seed,
 use crate::results::Measure;
 use crate::servers::{Server, Setting};
 
-/// About how many requests a second servers take, one and 16 at a time. The tool ends after a number of requests, not after a time.
+/// Approximate requests per second at pipeline depths 1 and 16. They are needed because `valkey-benchmark` takes a
+/// number of requests, not a duration.
 const RATES: [u64; 2] = [100_000, 600_000];
 
-/// Its HSET, LPUSH and ZADD go to one key each, which has up to a million elements.
+/// Runs `valkey-benchmark`. Its HSET, LPUSH and ZADD each use a single key, with up to a million elements.
 pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let strings = [(Request::Set, 1), (Request::Set, 16), (Request::Get, 1), (Request::Get, 16)];
     let others = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd].map(|request| (request, 16));
@@ -50,7 +51,7 @@ pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>
     Ok(measures)
 }
 
-/// The tool fails if a reply is an error.
+/// Runs `valkey-benchmark` once. It fails if any reply is an error.
 fn run_tool(bench: &Bench<'_>, server: &Server, load: Load, count: u64, options: &[&str]) -> anyhow::Result<()> {
     let mut command = Command::new(&bench.programs.valkey_benchmark);
     command.args(["-h", "127.0.0.1", "-p", &server.port.to_string(), "-q", "-c", &CONNECTIONS.to_string()]);
@@ -61,7 +62,7 @@ fn run_tool(bench: &Bench<'_>, server: &Server, load: Load, count: u64, options:
     Ok(())
 }
 
-/// An application with a thread for each connection, each of which waits for its reply.
+/// Simulates an application with one thread per connection. Each thread waits for a reply before its next request.
 pub(crate) fn library(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Load { is_zipf: true, ..Request::Mix(9).load() };
     let servers = bench.start(&ALONE_IN_RESP, Setting::PLAIN)?;
@@ -78,7 +79,7 @@ pub(crate) fn library(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(vec![measure])
 }
 
-/// Makes the requests of the numbers from `first` on, for so long. Returns how many.
+/// Sends the requests numbered from `first` for `duration`. Returns how many it sent.
 fn use_library(client: &redis::Client, load: Load, first: u64, span: Duration) -> anyhow::Result<u64> {
     let (mut connection, began, mut count) = (client.get_connection()?, Instant::now(), 0);
     while began.elapsed() < span {

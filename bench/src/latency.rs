@@ -1,4 +1,4 @@
-//! The piece that measures latencies in an open loop, in microseconds.
+//! Measures latencies in an open loop, in microseconds.
 
 use anyhow::Context as _;
 
@@ -8,11 +8,11 @@ use crate::pieces::{ALONE, Bench, CONNECTIONS, fill, seed, turns};
 use crate::results::{Measure, Spread};
 use crate::servers::{Kind, Setting};
 
-/// A few stalls of the machine decide a round's 99.9th percentile, so it takes more rounds than CPU does.
+/// A few machine stalls can dominate a round's 99.9th percentile, so latency needs more rounds than CPU time.
 const ROUNDS: usize = 25;
 const QUANTILES: [(&str, f64, Option<f64>); 3] = [("p50", 0.5, None), ("p99", 0.99, None), ("p99.9", 0.999, Some(1.0))];
 
-/// At half of the rate that Valkey reaches with one request at a time.
+/// Measures latency at half of the throughput that Valkey reaches without pipelining.
 pub(crate) fn at_half_rate(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let servers = bench.start(&ALONE, Setting::PLAIN)?;
     let valkey = servers.iter().find(|server| server.kind == Kind::Valkey).context("the rate depends on Valkey")?;
@@ -39,7 +39,7 @@ pub(crate) fn at_half_rate(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-/// Of latencies in nanoseconds, which it sorts.
+/// Sorts `latencies`, which are in nanoseconds, and returns a quantile in microseconds.
 pub(crate) fn quantile_us(latencies: &mut [u64], quantile: f64) -> f64 {
     latencies.sort_unstable();
     let at = (latencies.len() as f64 * quantile) as usize;

@@ -1,49 +1,51 @@
-//! The loads: what is asked of a server, and what it has to answer.
+//! Workloads: the requests to send, and the replies to expect.
 //!
-//! Keys, values and members follow from a number, so every reply can be checked to the byte wherever the protocol determines it. Nothing
-//! here allocates: a client that is slower than the server lets that sleep between requests, which costs it CPU.
+//! Keys, values and members are derived from a number, so every reply can be checked byte for byte wherever the
+//! protocol determines it. Nothing here allocates: if the client is slower than the server, the server sleeps between
+//! requests, and its wakeups cost CPU.
 
 use std::ops::Deref;
 use std::sync::LazyLock;
 
-/// How a server is spoken to.
+/// The wire protocol that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     Resp,
     /// memcached's text protocol.
     Memcached,
-    /// Ringmaster's HTTP API, with these credentials of Basic authentication.
+    /// Ringmaster's HTTP API, with these credentials for Basic authentication.
     Http {
         credentials: &'static str,
     },
 }
 
-/// How many fields or members each hash or sorted set is given.
+/// The number of fields or members in each hash or sorted set.
 const ELEMENTS: u64 = 4;
 /// The exponent of Zipf's law, as in YCSB (Cooper et al., SoCC 2010).
 const ZIPF_EXPONENT: f64 = 0.99;
 const VALUE_BYTES_MAX: usize = 16 << 10;
-/// A value is its key and then a part of these letters, which begins at one of so many places.
+/// A value is its key followed by a slice of `LETTERS`. The slice starts at one of this many offsets.
 const LETTER_PLACES: usize = 251;
 static LETTERS: LazyLock<Vec<u8>> = LazyLock::new(|| {
     (0..(VALUE_BYTES_MAX + LETTER_PLACES) as u64).map(|at| b'a' + (scrambled(at) % 26) as u8).collect()
 });
 
-/// Counts calls in a window of ARGV[1] ms and says whether ARGV[2] of them are not exceeded. One line, without double quotes.
+/// A Lua rate limiter. It counts calls in a window of ARGV[1] ms, and returns whether there were at most ARGV[2]. It
+/// must be one line, without double quotes.
 pub(crate) const LIMITER: &str = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end \
                                   return n <= tonumber(ARGV[2]) and 1 or 0";
-/// What EVALSHA calls it.
+/// The SHA-1 of `LIMITER`, for EVALSHA.
 pub(crate) const LIMITER_SHA: &str = "d44204219b72b4f0624df1859a0509113544f432";
 
-/// Requests, each made from a number.
+/// A workload. Each of its requests is derived from a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) request: Request,
-    /// How many different keys there are. The numbers below this stand for one each, unless `is_zipf`.
+    /// The number of distinct keys. Each number below this maps to its own key, unless `is_zipf` is set.
     pub(crate) keys: u64,
     /// Whether some keys are more popular than others, by Zipf's law.
     pub(crate) is_zipf: bool,
-    /// Of strings: from 16 to 16,384.
+    /// The size of string values, from 16 to 16,384.
     pub(crate) value_bytes: usize,
 }
 
@@ -51,9 +53,9 @@ pub(crate) struct Load {
 pub(crate) enum Request {
     Set,
     Get,
-    /// So many GET for one SET.
+    /// This many GETs for each SET.
     Mix(u64),
-    /// Of a key that is there: each number may come once.
+    /// DEL of an existing key, so each request number may be used only once.
     Del,
     Incr,
     Hset,
@@ -62,25 +64,25 @@ pub(crate) enum Request {
     /// A rate limiter, as a script.
     Limit,
     SetWithExpiry,
-    /// Keys beside those of the other requests, which expire one after another within a second from this time on, in unix ms.
+    /// SET of keys that no other request uses. They expire over the second that starts at `from_ms`, in Unix time.
     SetExpiring {
         from_ms: u64,
     },
-    /// This and the following make one new item a number.
+    /// This and the other `Fill` requests create one new item per request number.
     FillHash,
-    /// An expiry for what `FillHash` made.
+    /// Sets an expiry on a hash that `FillHash` created.
     ExpireHash,
     FillSortedSet,
     FillSet,
     FillList,
 }
 
-/// What the reply has to be.
+/// The expected reply to a request.
 #[derive(Debug)]
 pub(crate) enum Expect {
     /// These bytes.
     Exactly(&'static [u8]),
-    /// The value of a key, of so many bytes.
+    /// The value for this key number, with this length in bytes.
     Value(u64, usize),
     /// Any integer.
     Integer,
@@ -89,7 +91,7 @@ pub(crate) enum Expect {
 }
 
 impl Request {
-    /// With a million keys that are equally popular, and values of 64 bytes.
+    /// The default load for this request: a million equally popular keys, with values of 64 bytes.
     pub(crate) const fn load(self) -> Load {
         Load { request: self, keys: 1_000_000, is_zipf: false, value_bytes: 64 }
     }
@@ -122,24 +124,24 @@ impl Request {
 }
 
 impl Load {
-    /// The load that makes each key of this one, given each number below `keys`.
+    /// The load that creates all keys of this one, when it is run once for each number below `keys`.
     pub(crate) fn fill(self) -> Self {
         let is_on_strings = matches!(self.request, Request::Get | Request::Mix(_) | Request::Del);
         Self { request: if is_on_strings { Request::Set } else { self.request }, is_zipf: false, ..self }
     }
 
-    /// The request that a number stands for, which is no mix, and its key.
+    /// Maps a request number to a request and a key number. A `Mix` resolves to `Get` or `Set`.
     pub(crate) fn draw(self, number: u64) -> (Request, u64) {
         let request = match self.request {
             Request::Mix(reads) if scrambled(!number).is_multiple_of(reads + 1) => Request::Set,
             Request::Mix(_) => Request::Get,
             other => other,
         };
-        // Popular keys were not made one after another, so they do not lie side by side.
+        // Scramble the rank, so that popular keys were not created consecutively and are not adjacent in memory.
         (request, if self.is_zipf { scrambled(zipf_rank(number, self.keys)) } else { number } % self.keys)
     }
 
-    /// Appends the request that the number stands for.
+    /// Encodes the request with this number into `out`, and returns the expected reply.
     pub(crate) fn request(self, dialect: Dialect, number: u64, out: &mut Vec<u8>) -> Expect {
         match dialect {
             Dialect::Resp => self.resp(number, out),
@@ -193,7 +195,7 @@ impl Load {
         Expect::Exactly(b"+OK\r\n")
     }
 
-    /// Every request but GET stands for a PUT.
+    /// Sends every request other than GET as a PUT.
     fn http(self, credentials: &str, number: u64, out: &mut Vec<u8>) -> Expect {
         let (request, key) = self.draw(number);
         let (name, letters) = value_of(key, self.value_bytes);
@@ -207,7 +209,7 @@ impl Load {
         Expect::NoContent
     }
 
-    /// Only what memcached has; the others stand for a set.
+    /// Sends every request other than GET as a `set`.
     fn memcached(self, number: u64, out: &mut Vec<u8>) -> Expect {
         let (request, key) = self.draw(number);
         let (name, letters) = value_of(key, self.value_bytes);
@@ -223,7 +225,8 @@ impl Load {
 }
 
 impl Expect {
-    /// How long the reply at the front of `input` is, once all of it is there. An error shows what came instead.
+    /// Returns the length of the reply at the start of `input`, or `None` if it is incomplete. An unexpected reply is
+    /// an error that quotes it.
     pub(crate) fn check(&self, dialect: Dialect, input: &[u8]) -> anyhow::Result<Option<usize>> {
         match *self {
             Self::Exactly(bytes) => begins_with(input, &[bytes]),
@@ -250,7 +253,8 @@ impl Expect {
     }
 }
 
-/// The length of the reply that has these parts, if the input has all of it.
+/// Checks that `input` starts with the concatenated parts of `reply`. Returns their length, or `None` if more input is
+/// needed.
 #[inline(always)]
 fn begins_with(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
     let mut rest = input;
@@ -264,7 +268,8 @@ fn begins_with(input: &[u8], reply: &[&[u8]]) -> anyhow::Result<Option<usize>> {
     Ok(Some(input.len() - rest.len()))
 }
 
-/// The length of the response with this status and body, if the input has all of it.
+/// Checks that `input` starts with a response with this status and body. Returns its length, or `None` if more input is
+/// needed.
 fn http_response(input: &[u8], status: &[u8], body: &[&[u8]]) -> anyhow::Result<Option<usize>> {
     begins_with(input, &[b"HTTP/1.1 ", status])?;
     let Some(head) = input.windows(4).position(|end| end == b"\r\n\r\n").map(|at| at + 4) else { return Ok(None) };
@@ -275,7 +280,7 @@ fn unexpected(input: &[u8]) -> anyhow::Error {
     anyhow::anyhow!("unexpected reply: {}", input.get(..120).unwrap_or(input).escape_ascii())
 }
 
-/// Appends a request.
+/// Appends a command in RESP.
 pub(crate) fn command(out: &mut Vec<u8>, args: &[&[u8]]) {
     append(out, &[b"*", &decimal(args.len() as u64), b"\r\n"]);
     args.iter().for_each(|arg| argument(out, arg));
@@ -290,35 +295,36 @@ fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
     parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
-/// A well mixed number for each number (the finaliser of SplitMix64).
+/// Hashes a number with the finaliser of SplitMix64.
 pub(crate) fn scrambled(number: u64) -> u64 {
     let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
 }
 
-/// A rank from 1 to `ranks`, by the inverse of the law's integral. A table of ten million sums would make the client wait for memory.
+/// Draws a rank from 1 to `ranks` by inverting the integral of Zipf's law. A table of ten million cumulative weights
+/// would stall the client on cache misses.
 fn zipf_rank(number: u64, ranks: u64) -> u64 {
     let (share, power) = (scrambled(number) as f64 / u64::MAX as f64, 1.0 - ZIPF_EXPONENT);
     let (first, last) = (0.5f64.powf(power), (ranks as f64 + 0.5).powf(power));
     ((first + share * (last - first)).powf(power.recip()) + 0.5) as u64
 }
 
-/// 16 bytes.
+/// The 16-byte key for a number.
 pub(crate) fn key_of(number: u64) -> [u8; 16] {
     let mut key = *b"key:000000000000";
     write_digits(&mut key, number);
     key
 }
 
-/// 16 bytes of another kind.
+/// The 16-byte element of a collection for a number.
 fn short(number: u64) -> [u8; 16] {
     let mut text = *b"element-00000000";
     write_digits(&mut text, number);
     text
 }
 
-/// A value of so many bytes, in two parts. The first is its key, so no other number gives it.
+/// The value for a key number, `bytes` long, in two parts. The first part is the key, which makes the value unique.
 pub(crate) fn value_of(number: u64, bytes: usize) -> ([u8; 16], &'static [u8]) {
     let (key, from) = (key_of(number), number as usize % LETTER_PLACES);
     (key, LETTERS.get(from..from + bytes.saturating_sub(key.len())).unwrap_or_default())
@@ -348,7 +354,7 @@ pub(crate) fn decimal(number: u64) -> Decimal {
     Decimal { digits, count }
 }
 
-/// Puts the number's digits at the end of the text. Returns how many these are; none for 0.
+/// Writes the number's digits at the end of `text`. Returns how many it wrote, which is none for 0.
 fn write_digits(text: &mut [u8], mut number: u64) -> usize {
     let mut count = 0;
     for place in text.iter_mut().rev() {
@@ -404,7 +410,7 @@ mod tests {
         let drawn: Vec<(Request, u64)> = (0..100_000).map(|number| load.draw(number)).collect();
         let writes = drawn.iter().filter(|(request, _)| *request == Request::Set).count();
         assert!((9_500..10_500).contains(&writes), "{writes} writes");
-        // The law gives the first of a million keys 6.5%, and the tenth 0.67%.
+        // By Zipf's law, the most popular of a million keys gets 6.5% of requests, and the tenth 0.67%.
         let times = |rank| drawn.iter().filter(|(_, key)| *key == scrambled(rank) % load.keys).count();
         assert!(
             (6_000..7_500).contains(&times(1)) && (550..800).contains(&times(10)),

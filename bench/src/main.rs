@@ -1,12 +1,12 @@
-//! `ringmaster-bench`: the same loads on Ringmaster, Valkey, Redis and memcached, in turn and for several rounds.
+//! `ringmaster-bench` runs the same loads on Ringmaster, Valkey, Redis and memcached, interleaved over several rounds.
 //!
-//! In: paths of the servers' programs (`bench/run` finds them) and which pieces to run. Out: the raw values of each piece as JSON in a
-//! folder, and from those that are there the tables and the picture under `docs/`. Compared are ratios of rounds that ran beside each
-//! other: the absolute figures are this machine's.
+//! In: the paths of the server binaries (`bench/run` finds them), and the benchmarks to run. Out: each benchmark's raw
+//! results as JSON in a folder, and the tables and the chart under `docs/`, generated from all results in that folder.
+//! Servers are compared by ratios within each round, because absolute figures depend on the machine.
 //!
 //! ```text
-//! pieces (cpu, memory, latency and others) ─ servers ─ client (loads, replies checked) ─ accounts (CPU, RSS)
-//!    └── results ─ report (markdown) ─ picture (SVG)
+//! benchmarks (cpu, memory, latency and others) ─ servers ─ client (loads, replies checked) ─ usage (CPU, RSS)
+//!    └── results ─ report (markdown) ─ chart (SVG)
 //! ```
 
 mod abuse;
@@ -42,7 +42,7 @@ use pieces::{Bench, PIECES};
 use results::Results;
 use servers::{Kind, Programs};
 
-/// How long one measurement takes, unless another time is asked for.
+/// The default duration of one measurement.
 const SPAN_MS: u64 = 500;
 
 /// Measures Ringmaster beside its peers. A run with --quick, --only, --row or --before changes no page, unless it has --record.
@@ -147,7 +147,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the figures were found on.
+/// Describes the machine that the benchmarks run on.
 fn machine() -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split(": ").nth(1)).unwrap_or("CPU");

@@ -1,4 +1,4 @@
-//! The pieces that measure resident memory: that of an item, and that of a server that has nothing to do, with its CPU.
+//! Benchmarks of resident memory per item, and of an idle server's memory and CPU.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use crate::pieces::{ALONE, Bench, at_once, per};
 use crate::results::Measure;
 use crate::servers::{Kind, Server, Setting};
 
-/// How many items a server is given, and forgets again, before its memory is measured: code and buffers are there then.
+/// This many items are written and flushed before the measurement, so that code and buffers are already resident.
 const WARM_UP_ITEMS: u64 = 1_000;
-/// An item, the requests that make it, and the goal.
+/// Each kind of item: its name, the requests that create it, and the goal for its ratio.
 const ITEMS: [(&str, &[Request], Option<f64>); 7] = [
     ("string of 16 + 64 bytes", &[Request::Set], Some(0.85)),
     ("string with an expiry", &[Request::SetWithExpiry], None),
@@ -23,17 +23,17 @@ const ITEMS: [(&str, &[Request], Option<f64>); 7] = [
     ("member of a set, 16 bytes", &[Request::FillSet], None),
     ("element of a list, 16 bytes", &[Request::FillList], None),
 ];
-/// How long servers have after their start before they count as idle.
+/// How long after their start servers count as idle.
 const SETTLES: Duration = Duration::from_secs(3);
 
-/// The growth of resident memory for each item, in bytes, in servers that were just started. Whatever they take for it counts.
+/// The growth of resident memory per item, in bytes and including all overhead, on freshly started servers.
 pub(crate) fn of_items(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut measures = Vec::new();
     for (name, requests, goal) in ITEMS.into_iter().filter(|(name, ..)| bench.measures(name)) {
         let knows_them = |kind: &Kind| requests.iter().all(|request| request.is_known_to(kind.dialect()));
         let kinds: Vec<Kind> = ALONE.into_iter().filter(knows_them).collect();
         let mut measure = Measure::of_cost(name, goal);
-        // Rounds differ by a page or two.
+        // Rounds differ by only a memory page or two, so one is enough for a row without a goal.
         for _ in 0..bench.rounds(if goal.is_some() { ROUNDS } else { 1 }) {
             let servers = bench.start(&kinds, Setting::PLAIN)?;
             for (server, bytes) in servers.iter().zip(at_once(&servers, |server| growth(server, requests))?) {
@@ -50,19 +50,19 @@ fn growth(server: &Server, requests: &[Request]) -> anyhow::Result<f64> {
     let mut make = |count| {
         requests.iter().try_for_each(|request| client.closed(request.load(), 64, Until::Count(count)).map(drop))
     };
-    // A key was set to find out whether it serves.
+    // Remove the keys that the readiness check wrote.
     server.flush()?;
     make(WARM_UP_ITEMS)?;
     server.flush()?;
     sleep(Duration::from_millis(300));
     let before = rss_bytes(server.pid)?;
     make(items)?;
-    // Tables that grow step by step come to rest.
+    // Let incremental table resizes finish.
     sleep(Duration::from_millis(500));
     Ok(per(rss_bytes(server.pid)?.saturating_sub(before), items))
 }
 
-/// Servers without clients, with one key.
+/// Measures servers that have no clients and one key.
 pub(crate) fn when_idle(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let servers = bench.start(&[&ALONE[..], &[Kind::RingmasterInSync]].concat(), Setting::PLAIN)?;
     let replicas = servers.iter().filter_map(|server| Some((REPLICA, server.copy?)));

@@ -1,5 +1,5 @@
-//! What a request costs a client without cluster support: the CPU time of all server processes, as a ratio to a Valkey
-//! primary with its replica. `docs/benchmarks/one-address.md` has the method.
+//! Measures the cost of a request from a client without cluster support: the CPU time of all server processes, as a
+//! ratio to a Valkey primary with its replica. `docs/benchmarks/one-address.md` has the method.
 
 mod deployment;
 
@@ -22,7 +22,7 @@ struct Row {
     name: &'static str,
     topology: Topology,
     entry: Entry,
-    /// None where there is no password.
+    /// `None` if the servers need no password.
     user: Option<&'static str>,
 }
 
@@ -109,7 +109,8 @@ fn measure(bench: &Bench<'_>, targets: &[Target<'_>], column: &Column) -> anyhow
     Ok(costs)
 }
 
-/// A row of the table: each round's cost over the baseline's in that round. The baseline keeps its microseconds.
+/// Builds a row of the table: each round's cost divided by the baseline's in that round. The baseline's own row stays
+/// in microseconds.
 fn ratios(row: &str, costs: &[Measure]) -> Measure {
     let mut ratios = Measure::new(row);
     for column in costs {
@@ -143,7 +144,7 @@ impl Target<'_> {
         self.deployment.await_replicas()
     }
 
-    /// Returns how many batches per client take about as long as a measurement should.
+    /// Returns how many batches per client take about `Bench::duration`.
     fn warm_up(&self, column: &Column) -> anyhow::Result<usize> {
         let mut batches = 1;
         loop {

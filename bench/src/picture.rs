@@ -1,4 +1,4 @@
-//! The picture: Ringmaster's costs relative to the best peer's, as bars with their spread.
+//! Draws the SVG bar chart of Ringmaster's costs relative to the best competitor's, with their spread.
 
 use std::fmt::Write as _;
 
@@ -6,27 +6,27 @@ use crate::results::{Measure, Spread};
 
 const ROW_PX: f64 = 22.0;
 const BAR_PX: f64 = 14.0;
-/// Above the first row, and below the last.
+/// The margins above the first row and below the last.
 const HEAD_PX: f64 = 78.0;
 const FOOT_PX: f64 = 34.0;
-/// Where the bars begin, and how wide one of ratio 1 is.
+/// The x position at which bars start, and the width of a bar of ratio 1.
 const LEFT_PX: f64 = 340.0;
 const ONE_PX: f64 = 300.0;
 const WIDTH_PX: f64 = 852.0;
-/// A longer bar is cut off; its number says how long it is.
+/// Bars are clipped at this ratio. Their label still shows the true value.
 const RATIO_MAX: f64 = 1.3;
 
 const BETTER: &str = "#6ea8d8";
 const WORSE: &str = "#d98a4b";
 
-/// One row for each of these measures that has a goal, under the title that it comes with.
+/// Draws one bar for each measure that has a goal, grouped by title.
 pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
     let shown = measures.iter().filter(|(_, measure)| measure.goal.is_some());
     let rows: Vec<(&str, &Measure, Spread)> =
         shown.filter_map(|(title, measure)| Some((*title, measure, measure.verdict()?.1))).collect();
     let mut tables: Vec<&str> = rows.iter().map(|(title, ..)| *title).collect();
     tables.dedup();
-    // Each table has a row for its name.
+    // Each section has an extra row for its title.
     let height = HEAD_PX + (rows.len() + tables.len()) as f64 * ROW_PX + FOOT_PX;
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH_PX} {height}\" width=\"{WIDTH_PX}\" height=\"{height}\" \
@@ -85,7 +85,7 @@ fn row(svg: &mut String, y: f64, measure: &Measure, ratio: Spread) {
          <rect x=\"{LEFT_PX}\" y=\"{bar}\" width=\"{:.1}\" height=\"{BAR_PX}\" rx=\"2\" fill=\"{colour}\"/>\
          <line x1=\"{:.1}\" x2=\"{:.1}\" y1=\"{middle}\" y2=\"{middle}\" stroke=\"#24292f\" stroke-opacity=\"0.6\"/>",
         LEFT_PX - 10.0,
-        // What stands in brackets is for the table.
+        // The part of the name in parentheses appears only in the table.
         measure.name.split(" (").next().unwrap_or_default(),
         end - LEFT_PX,
         x_of(ratio.min),

@@ -1,5 +1,5 @@
-//! The pieces of the benchmark, and what they share. Each piece starts the servers that it compares, measures them in turn for some rounds,
-//! and ends them.
+//! The list of benchmarks, and the helpers that they share. Each benchmark starts the servers that it compares,
+//! measures them in turn for several rounds, and stops them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use crate::servers::{Kind, Programs, Server, Setting};
 use crate::{copy_check, cpu, disk, generators, latency, memory, one_address, stress, traces, training};
 
 pub(crate) const CONNECTIONS: usize = 50;
-/// Ringmaster without a replica, and its peers with one thread.
+/// Ringmaster without a replica, and its competitors with one thread.
 pub(crate) const ALONE: [Kind; 5] = [Kind::Ringmaster, Kind::Before, Kind::Valkey, Kind::Redis, Kind::Memcached];
-/// Those of them that speak RESP.
+/// The standalone servers that speak RESP.
 pub(crate) const ALONE_IN_RESP: [Kind; 4] = [Kind::Ringmaster, Kind::Before, Kind::Valkey, Kind::Redis];
 
 pub(crate) struct Piece {
     pub(crate) name: &'static str,
-    /// Whether it runs when no piece is named.
+    /// Whether it runs when the command line names no benchmark.
     pub(crate) is_usual: bool,
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
@@ -53,14 +53,14 @@ pub(crate) const PIECES: [Piece; 27] = [
     Piece { name: "training", is_usual: false, run: training::run },
 ];
 
-/// What pieces work with, and how thoroughly.
+/// The programs and options that all benchmarks use.
 pub(crate) struct Bench<'a> {
     pub(crate) programs: &'a Programs,
-    /// The servers that may take part.
+    /// The kinds of server that the command line selects.
     pub(crate) kinds: &'a [Kind],
-    /// What the names of the rows to measure begin with; all without a name.
+    /// Only rows whose names start with one of these are measured. Empty means all rows.
     pub(crate) rows: &'a [String],
-    /// In place of the number that a piece takes by itself.
+    /// Overrides each benchmark's own number of rounds.
     pub(crate) rounds: Option<usize>,
     /// How long one measurement takes.
     pub(crate) span: Duration,
@@ -79,14 +79,14 @@ impl Bench<'_> {
         self.rows.is_empty() || self.rows.iter().any(|name| row.starts_with(name.as_str()))
     }
 
-    /// Starts those of these servers that may take part.
+    /// Starts a server of each of these kinds, unless the command line excludes it.
     pub(crate) fn start(&self, kinds: &[Kind], setting: Setting) -> anyhow::Result<Vec<Server>> {
         let kinds = kinds.iter().filter(|kind| self.kinds.contains(kind));
         kinds.map(|kind| self.programs.start(*kind, setting)).collect()
     }
 }
 
-/// The rounds, each with every server. Each round begins with another server, so that none always follows the same one.
+/// Yields every server once per round. Each round starts with a different server, to even out the effects of the order.
 pub(crate) fn turns<T>(servers: &[T], rounds: usize) -> impl Iterator<Item = (usize, &T)> {
     (0..rounds).flat_map(move |round| {
         let in_order = servers.iter().cycle().skip(round).take(servers.len());
@@ -94,7 +94,7 @@ pub(crate) fn turns<T>(servers: &[T], rounds: usize) -> impl Iterator<Item = (us
     })
 }
 
-/// Gives the servers every key of a load, and no other.
+/// Flushes the servers, then writes every key of a load.
 pub(crate) fn fill(servers: &[Server], load: Load) -> anyhow::Result<()> {
     let filled = at_once(servers, |server| {
         server.flush()?;
@@ -108,7 +108,7 @@ pub(crate) fn fill(servers: &[Server], load: Load) -> anyhow::Result<()> {
     filled.map(drop)
 }
 
-/// Does something that is not timed with each of these, all at once.
+/// Runs `work` on each item, each in its own thread. Only for work that is not timed.
 pub(crate) fn at_once<T: Sync, R: Send>(
     all: &[T],
     work: impl Fn(&T) -> anyhow::Result<R> + Sync,

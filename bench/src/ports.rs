@@ -1,11 +1,12 @@
-//! Ports for servers that are started here. Also used by `bench/differential`.
+//! Finds free ports for the servers. Also used by `bench/differential`.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Context as _;
 
-/// A port that nobody uses, with some above it for a playground's members. All lie below those that the kernel gives to outgoing connections.
+/// Returns an unused port, with a gap above it for a playground's members. All are below the kernel's ephemeral port
+/// range.
 pub(crate) fn free_port() -> anyhow::Result<u16> {
     static CALLS: AtomicUsize = AtomicUsize::new(0);
     let begin = std::process::id() as usize + CALLS.fetch_add(1, Ordering::Relaxed);

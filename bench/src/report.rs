@@ -1,6 +1,7 @@
-//! Results as text: lines for the terminal, and the tables of the pages under `docs/`.
+//! Formats results: a summary for the terminal, and the tables in the pages under `docs/`.
 //!
-//! People write the pages. What stands between `<!-- bench: NAME -->` and `<!-- end -->` is written here, once all its pieces have results.
+//! Only the text between `<!-- bench: NAME -->` and `<!-- end -->` is generated. A table is rewritten once all of its
+//! benchmarks have results.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,7 +14,7 @@ use crate::picture;
 use crate::results::{Measure, Results, Spread};
 use crate::servers::Kind;
 
-/// A table: its name on the page, and the pieces whose rows it has.
+/// A table's name on its page, and the benchmarks that supply its rows.
 type Table = (&'static str, &'static [&'static str]);
 
 const PAGES: [(&str, &[Table]); 5] = [
@@ -43,7 +44,7 @@ const PAGES: [(&str, &[Table]); 5] = [
     ),
     ("benchmarks/storage.md", &[("volume", &["volume"]), ("snapshot", &["snapshot"]), ("tier", &["tier"])]),
 ];
-/// The titles in the picture, and the pieces under them.
+/// The chart's section titles, and the benchmarks in each section.
 const PICTURED: [Table; 4] = [
     ("CPU for an operation", &["strings", "commands"]),
     ("The same under valkey-benchmark", &["valkey-benchmark"]),
@@ -51,7 +52,7 @@ const PICTURED: [Table; 4] = [
     ("Memory", &["memory"]),
 ];
 
-/// Every server's median with its spread, and what Ringmaster takes of it.
+/// Lists each server's median and spread, and Ringmaster's ratio to it.
 pub(crate) fn summary(results: &Results) -> String {
     let mut text = String::new();
     for measure in &results.measures {
@@ -112,7 +113,7 @@ fn conditions_of(all: &[Results]) -> String {
     format!("{machines}; {dates}; {versions}.\n")
 }
 
-/// Medians, of which the one that the ratio refers to is bold.
+/// Formats the medians as a Markdown table. In each row, the ratio's baseline is bold.
 fn table(measures: &[Measure]) -> String {
     let columns = columns(measures);
     let has_ratios = measures.iter().any(|measure| measure.verdict().is_some());

@@ -1,4 +1,4 @@
-//! What was measured, as it is kept between runs, and the arithmetic of medians and ratios.
+//! Benchmark results as they are stored between runs, and their medians and ratios.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::servers::Kind;
 
-/// The results of one piece of the benchmark.
+/// The results of one benchmark.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Results {
     pub(crate) machine: String,
@@ -17,28 +17,28 @@ pub(crate) struct Results {
     pub(crate) measures: Vec<Measure>,
 }
 
-/// One measure of all servers.
+/// One quantity, measured on all servers: a row of a table.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Measure {
     pub(crate) name: String,
-    /// The ratio that is to be reached, where one is set.
+    /// The ratio that Ringmaster aims for, if there is one.
     pub(crate) goal: Option<f64>,
     pub(crate) compared: Compared,
-    /// By server; one value a round. Rounds of one number ran beside each other.
+    /// Each server's values, one per round. Values at the same index were measured back to back.
     pub(crate) rounds: BTreeMap<String, Vec<f64>>,
 }
 
-/// Which ratio sums a measure up.
+/// Which ratio summarises a measure.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Compared {
-    /// That of Ringmaster to the peer with the least median.
+    /// Ringmaster over the competitor with the lowest median.
     WithBestPeer,
-    /// That of the first of these to the second.
+    /// The first of these columns over the second.
     Pair(String, String),
     Not,
 }
 
-/// A median and what it was found among.
+/// The median and the range of some values.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -59,22 +59,22 @@ impl Spread {
 }
 
 impl Measure {
-    /// Without values, and without a ratio.
+    /// An empty measure that reports no ratio.
     pub(crate) fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), goal: None, compared: Compared::Not, rounds: BTreeMap::new() }
     }
 
-    /// Of something of which less is better.
+    /// An empty measure of a cost, where less is better. It is compared with the best competitor.
     pub(crate) fn of_cost(name: impl Into<String>, goal: Option<f64>) -> Self {
         Self { goal, compared: Compared::WithBestPeer, ..Self::new(name) }
     }
 
-    /// Adds a server's next round.
+    /// Records a server's value for its next round.
     pub(crate) fn note(&mut self, server: &str, value: f64) {
         self.rounds.entry(server.to_owned()).or_default().push(value);
     }
 
-    /// The server that the ratio refers to, and the ratio.
+    /// The name of the baseline server, and the ratio that summarises this measure.
     pub(crate) fn verdict(&self) -> Option<(&str, Spread)> {
         let (server, to) = match &self.compared {
             Compared::WithBestPeer => (Kind::Ringmaster.name(), self.best_peer()?),
@@ -94,7 +94,7 @@ impl Measure {
         Spread::of(self.rounds.get(server)?.iter().copied())
     }
 
-    /// Each round of a server over the same round of another.
+    /// Divides a server's value in each round by the baseline's value in the same round.
     pub(crate) fn ratio(&self, server: &str, to: &str) -> Option<Spread> {
         let (values, others) = (self.rounds.get(server)?, self.rounds.get(to)?);
         Spread::of(values.iter().zip(others).map(|(value, other)| value / other))

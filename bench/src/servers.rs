@@ -1,4 +1,4 @@
-//! The servers under load: how each is started, on which port it answers, and which processes count as it.
+//! Starts the servers under test, and finds their ports and the processes to measure.
 
 use std::fs;
 use std::net::TcpStream;
@@ -13,11 +13,11 @@ use crate::client::{Client, Until};
 use crate::load::{Dialect, Request};
 use crate::ports::free_port;
 
-/// How long a server may take until it serves.
+/// How long a server may take to start serving.
 const START_MAX: Duration = Duration::from_secs(30);
-/// How long a member may take until it is replaced.
+/// How long a member may take to be replaced and exit.
 const END_MAX: Duration = Duration::from_secs(180);
-/// A disk tier has so many times the size of the memory.
+/// The size of a disk tier, as a multiple of the memory limit.
 pub(crate) const TIER_FACTOR: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,9 +30,9 @@ pub(crate) enum Kind {
     RingmasterInSync,
     /// As [`Kind::Ringmaster`], with a volume and `sync: everySecond`.
     RingmasterStored,
-    /// The same with a disk tier.
+    /// As [`Kind::RingmasterVolume`], with a disk tier.
     RingmasterTiered,
-    /// Another build, as [`Kind::Ringmaster`]: to see what a change brought, in pairs.
+    /// As [`Kind::Ringmaster`], but another build, for before-and-after comparisons.
     Before,
     Valkey,
     /// With at least two `io-threads`.
@@ -41,7 +41,7 @@ pub(crate) enum Kind {
     Memcached,
 }
 
-/// Where the programs are.
+/// The paths of the binaries.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     /// `ringmaster`, whose playground starts the members.
@@ -58,11 +58,11 @@ pub(crate) struct Programs {
     pub(crate) folder: PathBuf,
 }
 
-/// What a server is to be started with.
+/// The options that a server is started with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setting {
     pub(crate) threads: u16,
-    /// None: all that it wants.
+    /// `None` means no effective limit.
     pub(crate) memory: Option<Memory>,
 }
 
@@ -73,28 +73,28 @@ impl Setting {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
     pub(crate) max_bytes: u64,
-    /// By the name that Redis gives it.
+    /// The eviction policy, by its name in Redis.
     pub(crate) policy: &'static str,
 }
 
-/// A server that runs. It ends with this.
+/// A running server. Dropping this stops it.
 pub(crate) struct Server {
     pub(crate) kind: Kind,
     pub(crate) port: u16,
-    /// What is spoken at that port.
+    /// The protocol that `port` speaks.
     pub(crate) dialect: Dialect,
-    /// The process that clients speak to.
+    /// The process that clients connect to.
     pub(crate) pid: u32,
-    /// The process that holds the copy.
+    /// The replica's process, if there is one.
     pub(crate) copy: Option<u32>,
     child: Process,
 }
 
-/// A child process that ends when this is dropped.
+/// A child process that is terminated when this is dropped.
 pub(crate) struct Process(Child);
 
 impl Kind {
-    /// In the order of columns.
+    /// In the order of the tables' columns.
     pub(crate) const ALL: [Self; 10] = [
         Self::Ringmaster,
         Self::RingmasterCopied,
@@ -152,7 +152,7 @@ impl Programs {
         program.map(PathBuf::as_path).with_context(|| format!("no program for {}", kind.name()))
     }
 
-    /// What a server says about its version.
+    /// The server's name and version, from `--version`.
     pub(crate) fn version(&self, kind: Kind) -> anyhow::Result<String> {
         let program = self.program(kind)?;
         let output = Command::new(program).arg("--version").output().with_context(|| program.display().to_string())?;
@@ -174,7 +174,7 @@ impl Programs {
 
     pub(crate) fn start(&self, kind: Kind, setting: Setting) -> anyhow::Result<Server> {
         let Setting { threads, memory } = setting;
-        // Servers that run at once differ in one of these.
+        // Servers that run at the same time differ in kind or policy, so this name is unique.
         let name = [kind.name(), memory.map_or("", |memory| memory.policy)].join(" ");
         let port = free_port()?;
         let mut command = Command::new(self.program(kind)?);
@@ -189,7 +189,7 @@ impl Programs {
                 command = self.playground(self.program(kind)?, &place, &cluster(kind, setting), port)?;
             }
             Kind::Valkey | Kind::ValkeyThreads | Kind::Redis => {
-                // It would load the snapshot of an earlier piece, if there is one.
+                // Otherwise the server would load a snapshot left by an earlier benchmark.
                 drop(fs::remove_file(self.folder.join("dump.rdb")));
                 let threads = threads.max(if kind == Kind::ValkeyThreads { 2 } else { 1 }).to_string();
                 command.args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--io-threads", &threads]);
@@ -215,14 +215,14 @@ impl Server {
         Client::connect(self.port, self.dialect, connections, seed)
     }
 
-    /// Has a member spoken to at its port for clients of memcached from now on.
+    /// Makes later clients connect to the member's memcached port.
     pub(crate) fn turn_to_memcached(&mut self) -> anyhow::Result<()> {
         self.port = port_of(self.pid, "--memcached-port=").context("the member has no port for memcached")?;
         self.dialect = Dialect::Memcached;
         Ok(())
     }
 
-    /// Empties the server, as far as its protocol has a way.
+    /// Deletes all keys. Fails for HTTP.
     pub(crate) fn flush(&self) -> anyhow::Result<()> {
         let command: &[u8] = match self.dialect {
             Dialect::Resp => b"FLUSHALL\r\n",
@@ -234,23 +234,23 @@ impl Server {
         Ok(())
     }
 
-    /// How many keys it holds.
     pub(crate) fn keys(&self) -> anyhow::Result<u64> {
         let reply = self.ask(b"DBSIZE\r\n")?;
         reply.trim_end().strip_prefix(':').and_then(|count| count.parse().ok()).context(reply)
     }
 
-    /// Returns what the server says, which has the script's name in it.
+    /// Sends SCRIPT LOAD and returns the reply, which contains the script's SHA-1.
     pub(crate) fn load_script(&self, script: &str) -> anyhow::Result<String> {
         self.ask(format!("SCRIPT LOAD \"{script}\"\r\n").as_bytes())
     }
 
-    /// Sends one line and returns what comes back first.
+    /// Sends one inline command, and returns the first chunk of the reply.
     pub(crate) fn ask(&self, line: &[u8]) -> anyhow::Result<String> {
         ask(self.port, line)
     }
 
-    /// Has its members replaced, and returns once their processes have ended by themselves. A playground that ends kills them.
+    /// Sends SIGTERM to the members, and waits until they are replaced and have exited normally. Stopping the
+    /// playground would kill them instead.
     pub(crate) fn end_members(&self) -> anyhow::Result<()> {
         for pid in self.copy.into_iter().chain([self.pid]) {
             let process = Pid::from_raw(i32::try_from(pid)?).context("a member without a process")?;
@@ -315,9 +315,9 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // A playground takes its members and its folder along when it is asked to end.
+        // On SIGTERM, a playground also stops its members and removes its folder.
         if let Some(pid) = i32::try_from(self.id()).ok().and_then(Pid::from_raw) {
-            // It may have ended already.
+            // The process may have exited already.
             let _ = kill_process(pid, Signal::TERM);
         }
         let began = Instant::now();
@@ -348,20 +348,20 @@ fn cluster(kind: Kind, Setting { threads, memory }: Setting) -> String {
     )
 }
 
-/// The members of a playground: their processes, and their ports for clients.
+/// The process id and the client port of each member of a playground.
 pub(crate) fn members_of(playground: u32) -> anyhow::Result<Vec<(u32, u16)>> {
     let children = fs::read_to_string(format!("/proc/{playground}/task/{playground}/children"))?;
     let pids = children.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok());
     Ok(pids.filter_map(|pid| Some((pid, port_of(pid, "--client-port=")?))).collect())
 }
 
-/// The port that a member was given by this option.
+/// Reads the port after `option` from a member's command line.
 pub(crate) fn port_of(pid: u32, option: &str) -> Option<u16> {
     let line = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("cmdline")).ok()?;
     line.split('\0').find_map(|argument| argument.strip_prefix(option))?.parse().ok()
 }
 
-/// Sends one line and returns what comes back first.
+/// Sends one inline command, and returns the first chunk of the reply.
 fn ask(port: u16, line: &[u8]) -> anyhow::Result<String> {
     use std::io::{Read as _, Write as _};
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;

@@ -1,4 +1,4 @@
-//! The pieces that put servers under stress: keys that expire at once, a full cache, and clients that abuse it.
+//! Stress benchmarks: mass expiry, a full cache, and abusive clients.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -15,17 +15,18 @@ use crate::servers::{Kind, Setting};
 
 const KINDS: [Kind; 5] = [Kind::Ringmaster, Kind::RingmasterInSync, Kind::Before, Kind::Valkey, Kind::Redis];
 const ROUNDS: usize = 5;
-/// What is asked for while keys expire, and how often a second.
+/// The load that runs while keys expire, and its requests per second.
 const BESIDE_EXPIRY: Load = Load { keys: 100_000, ..Request::Get.load() };
 const EXPIRY_RATE: u64 = 10_000;
-/// How long after the first of them is set the keys begin to expire: until then all are there, and the load has run without.
+/// The time from setting the first key until keys start to expire. It covers setting all keys and measuring the
+/// baseline latency.
 const EXPIRY_LEAD: Duration = Duration::from_secs(8);
-/// How long all that has expired may take to go.
+/// How long a server may take to remove all expired keys.
 const EXPIRED_MAX: Duration = Duration::from_secs(20);
-/// How long caches are asked for the keys of one shape.
+/// How long each access pattern runs.
 const EVICTION_SPAN: Duration = Duration::from_secs(40);
 
-/// The worst latency while a million keys expire at once, beside the same load just before, and how long it takes until they are gone.
+/// Measures the worst latency just before and while a million keys expire, and the time until all are removed.
 pub(crate) fn expiry(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let servers = bench.start(&KINDS, Setting::PLAIN)?;
     fill(&servers, BESIDE_EXPIRY)?;
@@ -57,7 +58,7 @@ pub(crate) fn eviction(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     crate::eviction::compare(bench.programs, EVICTION_SPAN)
 }
 
-/// The 99th percentile of a well-behaved client's latency, before another abuses the server and meanwhile.
+/// The 99th percentile of a well-behaved client's latency, before and while another client abuses the server.
 pub(crate) fn abuse(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let setting = Setting { threads: 1, memory: Some(abuse::MEMORY) };
     let mut measures = Vec::new();

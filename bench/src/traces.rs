@@ -1,7 +1,7 @@
 //! Replays recorded cache traces: each key is read, and set if it is missing.
 //!
-//! In: a folder of `NAME.trace` or `NAME.trace.xz` files, each a row of keys as big-endian numbers of four bytes.
-//! Out: misses in percent, of real servers, of the engine with its own clock, and of reference policies.
+//! In: a folder of `NAME.trace` or `NAME.trace.xz` files, each a sequence of keys as four-byte big-endian numbers.
+//! Out: misses in percent, for real servers, for the engine with a simulated clock, and for reference policies.
 
 mod engine;
 mod reference;
@@ -21,12 +21,12 @@ use crate::pieces::{Bench, at_once};
 use crate::results::{Compared, Measure};
 use crate::servers::{Kind, Memory, Setting};
 
-/// The engine replays at most this many requests of a trace, and servers this many.
+/// How many requests of a trace are replayed at most, on the engine and on real servers.
 const ENGINE_REQUESTS_MAX: usize = 1_000_000;
 const SERVER_REQUESTS_MAX: usize = 200_000;
-/// At this pace a key stays for several seconds, which Valkey's clock needs.
+/// At this rate a key stays cached for several seconds. Valkey needs that, as it tracks a key's age in whole seconds.
 const REQUESTS_A_SECOND: u32 = 4_000;
-/// This part of a trace warms the cache, and is not counted.
+/// The first `1 / WARM_UP_DIVISOR` of a trace warms the cache, and is not counted.
 const WARM_UP_DIVISOR: usize = 5;
 /// Room for about 4,000 values of one size, or 5,000 of mixed sizes.
 const UNIFORM_MEMORY_BYTES: u64 = 4 << 20;
@@ -44,17 +44,17 @@ struct Trace {
     requests: Vec<u64>,
 }
 
-/// The length of each key's value.
+/// Returns the length of a key's value.
 pub(crate) type Sizes = fn(u64) -> usize;
 
-/// Counts the requests after the warm-up.
+/// The misses after the warm-up, in percent of requests and of bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Misses {
     requests: f64,
     bytes: f64,
 }
 
-/// Real servers with values of mixed sizes, beside the reference policies.
+/// Replays the traces on real servers and on the reference policies, with values of mixed sizes.
 pub(crate) fn of_servers(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let ours = OUR_POLICIES.map(|policy| (Kind::Ringmaster, policy));
     let servers = [&ours[..], &VALKEY_POLICIES.map(|policy| (Kind::Valkey, policy))].concat();
@@ -88,7 +88,7 @@ pub(crate) fn of_servers(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-/// The engine with keys in each layout, beside exact LRU.
+/// Replays the traces on the engine in each key layout, and compares that with exact LRU.
 pub(crate) fn by_layout(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut measures = Vec::new();
     for Trace { name, requests } in read_traces(bench, ENGINE_REQUESTS_MAX)? {
@@ -104,7 +104,8 @@ pub(crate) fn by_layout(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
             for (policy, misses, keys) in at_once(&OUR_POLICIES, replay)? {
                 measure.note(policy.name(), misses);
                 if policy == Eviction::AllKeysLru && matches!(layout, Layout::Bucket(_)) {
-                    // A bucket's tables take a part of its quota. Exact LRU gets the same bytes for entries.
+                    // A bucket's tables use part of its quota. Give exact LRU only the bytes that were left for
+                    // entries.
                     capacity = keys * bytes.iter().sum::<u64>() / bytes.len() as u64;
                 }
             }
@@ -115,7 +116,8 @@ pub(crate) fn by_layout(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     Ok(measures)
 }
 
-/// By how many points the engine's estimates differ, on average, from replays with the other amounts of memory.
+/// The mean error of the engine's hit ratio estimates, in percentage points, against real replays at those memory
+/// sizes.
 pub(crate) fn curve_errors(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut measures = Vec::new();
     for Trace { name, requests } in read_traces(bench, ENGINE_REQUESTS_MAX)? {

@@ -1,4 +1,5 @@
-//! The loads by which `ci/guided` has the node compiled. What they never ask for is compiled to be small rather than fast.
+//! The training loads for profile-guided optimization in `ci/guided`. Code that they never run is optimized for size
+//! rather than speed.
 
 use crate::client::Until;
 use crate::load::{Load, Request};
@@ -6,10 +7,10 @@ use crate::pieces::{Bench, CONNECTIONS, fill, seed};
 use crate::results::Measure;
 use crate::servers::{Kind, Setting};
 
-/// More than fit the processor's caches, so that keys are prefetched.
+/// More keys than fit in the CPU caches, so that the prefetching code runs.
 const KEYS: u64 = 200_000;
 
-/// Measures nothing.
+/// Runs the training loads. Returns no measures.
 pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     use Request::{FillHash, FillSet, FillSortedSet, Get, Hset, Incr, Limit, Lpush, Mix, Set, SetWithExpiry, Zadd};
     let short = |request: Request| Load { keys: KEYS, ..request.load() };
@@ -28,7 +29,7 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
                     server.client(CONNECTIONS, seed(round))?.closed(*load, depth, Until::Time(bench.span))?;
                 }
             }
-            // The last of them stays for the spares' full sync.
+            // The last of these data sets stays, so that the spares' full sync has data to copy.
             for request in [FillHash, FillSet, FillSortedSet] {
                 fill(&servers, short(request))?;
             }

@@ -1,7 +1,8 @@
-//! The client that uses the cluster as a cache: it tags keys and flushes tags, refills keys with tokens, and has the same names in the
-//! default database and in two buckets.
+//! A simulated client of the caching features. It tags keys, flushes tags, refills keys with tokens, and uses the same
+//! key names in the default database and in two buckets.
 //!
-//! In: a seed of its own. Out: one request at a time, whose outcome goes to the [`ledger`]. It keeps to slots that move, or have just moved.
+//! In: its own random seed. Out: one request at a time, with the outcome recorded in the [`ledger`]. It prefers slots
+//! that are migrating, or have just migrated.
 
 pub(crate) mod ledger;
 
@@ -22,22 +23,23 @@ use crate::scenario::PARTS;
 use crate::serve::{Ask, CLIENT_PORT, Told};
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(100);
-/// A failover fits in. The client does not wait for longer, or a run would be over after few requests.
+/// Long enough for a failover. With a longer timeout, a run would end after only a few requests.
 const ANSWER_LIMIT: Duration = Duration::from_millis(600);
-/// How long the client waits where nobody takes its request.
+/// How long the client waits before it retries a request that no member accepted.
 const AGAIN: Duration = Duration::from_millis(20);
-/// How often a request that was not executed is sent again.
+/// How many times the client sends a request that is not executed.
 const HOPS_MAX: u32 = 8;
-/// How many requests about one key follow each other at most, and for how long the client rests after them at most.
+/// The most requests in a burst on one key, and the longest pause after a burst.
 const BURST_MAX: u64 = 5;
 const REST_MS: u64 = 100;
-/// No bucket comes near it, so that nothing is evicted.
+/// A quota that no bucket comes near, so that nothing is evicted.
 const BUCKET_BYTES: u64 = 64 << 20;
-/// How often a member frees flushed keys and forgets flushes. It is rare, so that slots move with either.
+/// How often a member frees flushed keys and drops its records of flushes. The interval is long, so that both still
+/// exist when slots migrate.
 const SWEEPS_EVERY: Duration = Duration::from_millis(700);
 const SWEPT_KEYS_MAX: usize = 1_000;
 
-/// Does for a member what its serving side and its housekeeper do for buckets and tags.
+/// Sets up a member's buckets and sweeps its flushed tags, as a real node's server and background maintenance do.
 pub(crate) async fn keep_house(env: SimEnv, engine: Arc<Engine>) {
     let limits = BucketLimits { bytes_max: BUCKET_BYTES, ..BucketLimits::default() };
     engine.set_buckets(&DATABASES.into_iter().filter(|db| *db > 0).map(|db| (db, limits)).collect());
@@ -51,7 +53,7 @@ pub(crate) struct CacheClient {
     env: SimEnv,
     workload: Arc<Workload>,
     connections: BTreeMap<String, SimStream>,
-    /// The member that served each part of the slots last.
+    /// The member that last served each slot range.
     servers: BTreeMap<u16, String>,
 }
 
@@ -60,7 +62,7 @@ impl CacheClient {
         Self { env, workload, connections: BTreeMap::new(), servers: BTreeMap::new() }
     }
 
-    /// Works as the workload's mode says, and ends with a read of every key.
+    /// Follows the workload's mode, and finally reads every key once.
     pub(crate) async fn run(mut self) {
         loop {
             match self.workload.mode() {
@@ -81,7 +83,7 @@ impl CacheClient {
         self.workload.note_settled();
     }
 
-    /// Sends some requests about one key.
+    /// Sends a burst of requests for one key.
     async fn work(&mut self) {
         let moved = self.workload.ledger.lock().cache.moved_last().to_vec();
         let moved = self.pick(&moved).filter(|_| !self.env.random().is_multiple_of(4));
@@ -105,7 +107,7 @@ impl CacheClient {
         }
     }
 
-    /// Sends a request until a member executes it. Says whether it was answered.
+    /// Sends a request until a member executes it. Returns whether a reply arrived.
     async fn perform(&mut self, part: u16, db: u8, deed: Deed) -> bool {
         let Some(step) = self.workload.ledger.lock().cache.begin(part, db, deed) else { return false };
         let ask = Ask { args: step.args(), db, at_replica: false };
@@ -140,7 +142,7 @@ impl CacheClient {
         false
     }
 
-    /// Returns false, as [`Self::perform`] does for a request without an answer.
+    /// Records the request's outcome as unknown. Returns false, so that [`Self::perform`] can return the result.
     fn give_up(&self, step: &Step) -> bool {
         self.workload.trace.line(format_args!("cache client {step} unknown"));
         self.workload.ledger.lock().cache.give_up(step);

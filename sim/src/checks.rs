@@ -1,8 +1,9 @@
-//! What must hold at every instant, whatever the scenario does.
+//! Checks the invariants that must hold at every instant, in every scenario.
 //!
-//! In: the processes as they are after each millisecond, and the rings that they know. Out: violations.
-//! Nothing here trusts what a member says of itself where it can be seen: who may serve is asked of the gate and the
-//! clock that its serving threads would ask.
+//! In: the state of all processes after each millisecond, including the rings that they know. Out: violations.
+//!
+//! Where possible, the checks observe a member instead of trusting its status. For example, whether it may serve is
+//! read from the same gate and clock that its serving threads use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,18 +22,18 @@ use crate::scenario::{Scenario, Weather, parts};
 use crate::violation::{Promise, Violation};
 use crate::volume::MustSurvive;
 
-/// How many ring documents are kept for comparison.
+/// How many ring versions are kept for comparison.
 const RINGS_KEPT: usize = 512;
-/// How long any request may take in planned work, from its first attempt to its answer.
+/// The longest that a request may take during planned maintenance, from its first attempt to its reply.
 const WAIT_MS_MAX: u64 = 500;
-/// How long a primary may accept writes after it heard that too few copies are in sync.
+/// How long a primary may still accept writes after it learns that too few copies are in sync.
 const REFUSES_WITHIN_MS: u64 = 5;
 
 /// Every machine of a run.
 #[derive(Clone, Copy)]
 pub(crate) struct Machines<'a> {
     pub(crate) present: &'a BTreeMap<MemberId, Machine>,
-    /// Kubernetes has forgotten them; their processes live on for a while.
+    /// Machines whose pods were force-deleted. Their processes keep running for a while.
     pub(crate) left_behind: &'a [Machine],
 }
 
@@ -41,45 +42,45 @@ impl<'a> Machines<'a> {
         self.present.values().chain(self.left_behind)
     }
 
-    /// What the volumes of the in-sync set had to keep, as far as they are there.
+    /// Which writes each remaining volume of the in-sync set must have kept.
     fn owed(self, shard: &Shard) -> impl Iterator<Item = MustSurvive> {
         shard.in_sync.iter().filter_map(move |(member, boot)| self.present.get(member)?.volume.as_ref()?.owed_by(*boot))
     }
 
-    /// The process that has this role, if it lives and Kubernetes knows of it.
+    /// The process that `holder` names, if it is alive and its pod still exists.
     fn process(self, holder: Holder) -> Option<&'a Process> {
         let process = self.present.get(&holder.member)?.process.as_ref();
         process.filter(|process| process.holder == holder)
     }
 }
 
-/// The checks of one run, with what they remember.
+/// The invariant checker of one run, with the history that it needs.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
-    /// Only planned work happens: no shard may ever be short of a copy, and no client may see an error.
+    /// The run has only planned maintenance, so no shard may ever lack a copy, and no client may see an error.
     planned_only: bool,
-    /// No two things go wrong at a time: no shard may lose anything that was acknowledged.
+    /// Faults never overlap, so no shard may lose an acknowledged write.
     keeps_data: bool,
     /// Slots move between shards.
     moves_slots: bool,
-    /// Every ring, with the member that knew it first.
+    /// Recent ring versions, each with the first member that was seen to have it.
     rings: BTreeMap<(Generation, RingEpoch), (MemberId, Arc<Ring>)>,
-    /// Two rings of one epoch that differ.
+    /// Two different rings with the same epoch.
     unlike: Option<(Arc<Ring>, Arc<Ring>)>,
     newest: Option<Arc<Ring>>,
-    /// What the process on each machine knew when it was last looked at.
+    /// The ring that each machine's process had when it was last checked.
     known: BTreeMap<HostId, Arc<Ring>>,
-    /// Who serves in each epoch, by the ring.
+    /// The primary that the ring names for each shard epoch.
     primaries: BTreeMap<(Generation, ShardId, ShardEpoch), Holder>,
-    /// Since when a primary has accepted writes that it should refuse.
+    /// Since when a primary has been accepting writes that it should refuse.
     accepts_since: BTreeMap<HostId, u64>,
-    /// The last write of each shard that its copies were asked for, and the ring that named them.
+    /// For each shard, the ring epoch and the write for which its copies were last checked.
     held: BTreeMap<ShardId, (RingEpoch, ShardEpoch, Seq)>,
-    /// Every member that was made to replace another one. The ring forgets that with the other one.
+    /// Every spare created so far. The ring forgets that a member was a spare once the replaced member is removed.
     spares: BTreeSet<MemberId>,
-    /// How often a part of the slots got another shard.
+    /// How many times a slot range changed its shard.
     moved: usize,
-    /// How often a shard went on from a disk.
+    /// How many times a shard recovered from a disk.
     recoveries: usize,
     violations: Vec<Violation>,
 }
@@ -91,25 +92,25 @@ impl Checks {
         Self { planned_only: weather == Weather::Planned, moves_slots, keeps_data, ..Self::default() }
     }
 
-    /// The newest committed ring that anybody knew.
+    /// The newest committed ring that any process has had.
     #[must_use]
     pub(crate) fn newest(&self) -> Option<&Arc<Ring>> {
         self.newest.as_ref()
     }
 
-    /// Two rings of one epoch that differ, if any were found.
+    /// Two different rings with the same epoch, if any were found.
     #[must_use]
     pub(crate) fn unlike(&self) -> Option<&(Arc<Ring>, Arc<Ring>)> {
         self.unlike.as_ref()
     }
 
-    /// How many members were made to replace others.
+    /// How many spares were created.
     #[must_use]
     pub(crate) fn spares(&self) -> usize {
         self.spares.len()
     }
 
-    /// How often a part of the slots got another shard.
+    /// How many times a slot range changed its shard.
     #[must_use]
     pub(crate) fn moved(&self) -> usize {
         self.moved
@@ -120,18 +121,18 @@ impl Checks {
         self.recoveries
     }
 
-    /// What was found so far.
+    /// The violations found so far.
     #[must_use]
     pub(crate) fn violations(&self) -> &[Violation] {
         &self.violations
     }
 
-    /// Adds a violation that others found.
+    /// Records a violation.
     pub(crate) fn report(&mut self, promise: Promise, what: String) {
         self.violations.push(Violation { promise, what });
     }
 
-    /// Looks at everything once.
+    /// Runs all checks once.
     pub(crate) fn look(&mut self, machines: Machines<'_>, ledger: &mut Ledger, now_ms: u64) {
         for machine in machines.all() {
             let Some(process) = &machine.process else {
@@ -139,14 +140,14 @@ impl Checks {
                 self.accepts_since.remove(&machine.host);
                 continue;
             };
-            // A process that had no turn knows nothing new.
+            // A process that did not run in the last millisecond cannot have a new ring.
             let Some(ring) = process.ran_at(now_ms - 1).then(|| process.ring()).flatten() else { continue };
             if !self.known.get(&machine.host).is_some_and(|known| Arc::ptr_eq(known, &ring)) {
                 self.known.insert(machine.host, Arc::clone(&ring));
                 self.learn(machine.member, &ring, machines, ledger);
             }
         }
-        // Where nobody had a turn, leases have ended at most.
+        // If no process ran, the only possible change is that leases expired.
         if machines.all().filter_map(|machine| machine.process.as_ref()).any(|process| process.ran_at(now_ms - 1)) {
             self.look_who_serves(machines, now_ms);
         }
@@ -162,7 +163,7 @@ impl Checks {
         }
     }
 
-    /// In planned work.
+    /// Checks that planned maintenance caused no errors or long waits for clients.
     fn look_what_clients_noticed(&mut self, counts: Counts) {
         let Counts { errors, refused, longest_wait_ms, .. } = counts;
         let noticed = [
@@ -175,7 +176,7 @@ impl Checks {
         }
     }
 
-    /// Somebody knows a ring that it did not know before.
+    /// Checks and records a ring that is new to `member`.
     fn learn(&mut self, member: MemberId, ring: &Arc<Ring>, machines: Machines<'_>, ledger: &mut Ledger) {
         let version = (ring.generation, ring.epoch);
         if let Some((first, seen)) = self.rings.get(&version) {
@@ -224,7 +225,7 @@ impl Checks {
             self.moved += parts().iter().filter(|slots| owner(before, slots) != owner(ring, slots)).count();
         }
         if let Some(before) = before.filter(|before| before.generation != ring.generation) {
-            // A shard that the next generation does not have may come anew later.
+            // The new generation lacks these shards, and may later reuse their numbers.
             for (id, former) in before.shards.iter().filter(|(id, _)| !ring.shards.contains_key(id)) {
                 self.look_at_loss(*id, former, machines);
                 ledger.slots_lost(*id, &former.slots);
@@ -257,7 +258,8 @@ impl Checks {
                     ledger.log_lost(*id, former.epoch);
                 }
             }
-            // A shard without slots begins anew without a loss. What it had acknowledged is another shard's to keep.
+            // A shard without slots may restart empty without a declared loss. The writes that it acknowledged now
+            // belong to other shards.
             if has_failed_over && shard.slots.is_empty() && !former.holds(shard.primary) {
                 ledger.slots_lost(*id, &[]);
                 ledger.log_lost(*id, former.epoch);
@@ -272,7 +274,7 @@ impl Checks {
         }
     }
 
-    /// The ring declared that a shard lost its data, or there is another ring.
+    /// Checks that a shard was allowed to lose its data, after the ring declared the loss or a new generation started.
     fn look_at_loss(&mut self, id: ShardId, former: &Shard, machines: Machines<'_>) {
         for (member, boot) in &former.in_sync {
             let holder = Holder { member: *member, boot: *boot };
@@ -321,7 +323,7 @@ impl Checks {
     /// No slot is served by the primaries of two shards.
     fn look_who_serves_slots(&mut self, serving: &BTreeMap<ShardId, &Process>) {
         for slots in parts() {
-            // Before the ring can move slots, it alone says whose they are.
+            // Until the ring supports slot migration, the engine has no slot states, and only the ring assigns slots.
             let serves = |process: &&&Process| {
                 let states = process.engine().slots();
                 states.ring() > RingEpoch(0) && states.of(slots.first) == SlotState::Served
@@ -334,7 +336,7 @@ impl Checks {
         }
     }
 
-    /// A primary accepts no write while it knows of fewer copies than `minInSync`.
+    /// A primary must refuse writes while its ring shows fewer in-sync copies than `minInSync`.
     fn look_at_writes(&mut self, machine: &Machine, process: &Process, accepts: bool, now_ms: u64) {
         let too_few = |ring: &Ring| {
             let shard = machine.shard.and_then(|id| ring.shards.get(&id));
@@ -351,7 +353,7 @@ impl Checks {
         }
     }
 
-    /// Every in-sync copy holds the last write that was acknowledged: any of them may have to serve next.
+    /// Every in-sync copy must hold the last acknowledged write, because any of them may be promoted.
     fn look_what_copies_hold(&mut self, machines: Machines<'_>, ledger: &Ledger, now_ms: u64) {
         let Some(ring) = self.newest.clone().filter(|ring| ring.settings.acks == Acks::InSync) else { return };
         for (id, shard) in &ring.shards {
@@ -360,7 +362,7 @@ impl Checks {
             let is_new = self.held.insert(*id, asked) != Some(asked);
             for (member, boot) in &shard.in_sync {
                 let holder = Holder { member: *member, boot: *boot };
-                // What held the write, and had no turn since, holds it still.
+                // A process that had the write and has not run since still has it.
                 let process = machines.process(holder).filter(|process| is_new || process.ran_at(now_ms - 1));
                 let Some(process) = process else { continue };
                 if !process.holds(epoch, seq) {
@@ -372,7 +374,8 @@ impl Checks {
     }
 }
 
-/// A shard has gone on from a disk. Unless the ring says that nothing was lost, clients take other keys.
+/// Checks the data that a shard recovered from a disk. Unless the ring says that nothing was lost, clients switch to
+/// new keys.
 fn look_at_recovery(id: ShardId, former: &Shard, recovery: DiskRecovery, machines: Machines<'_>, ledger: &mut Ledger) {
     let DiskRecovery { member, boot, is_complete, .. } = recovery;
     let before_ms = machines.owed(former).map(|owed| owed.before_ms).max().unwrap_or(0);
@@ -380,7 +383,7 @@ fn look_at_recovery(id: ShardId, former: &Shard, recovery: DiskRecovery, machine
         let before_ms = if is_complete { u64::MAX } else { before_ms };
         ledger.expect_kept(&former.slots, before_ms, |key| process.value_of(key));
     }
-    // A primary without replicas whose disk has stopped shows writes that wait for it.
+    // A primary without replicas whose disk has failed lets clients read writes that are not on disk yet.
     let may_have_shown_more = former.in_sync.len() == 1 && machines.owed(former).all(|owed| owed.has_failed);
     if !is_complete || may_have_shown_more {
         ledger.slots_lost(id, &former.slots);

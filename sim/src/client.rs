@@ -1,7 +1,7 @@
-//! Clients: they write counters and registers, follow redirects, and keep the ledger.
+//! Simulated clients. They write counters and registers, follow redirects, and record every outcome in the ledger.
 //!
-//! A client works on one shard at a time, with one request or several under way on the same connection. It knows the members by name, as from
-//! DNS, and learns from redirects who serves what.
+//! A client uses one shard at a time, with one or more requests in flight on one connection. It finds the members by
+//! name, as through DNS, and learns from redirects which member serves each shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,23 +22,23 @@ use crate::scenario::{ROUNDS, Scenario, Weather};
 use crate::serve::{Ask, CLIENT_PORT, Executing, Told};
 use crate::trace::Trace;
 
-/// The name under which the directory has all members.
+/// The name that resolves to all members, like a headless Service.
 pub const MEMBERS: &str = "members";
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(300);
 const ANSWER_LIMIT: Duration = Duration::from_millis(2_500);
 /// How many counters each shard has. All clients share them.
 const COUNTERS: u64 = 3;
-/// A client works in bursts, of so many rounds on average. What goes wrong in a burst meets many requests, and the time between two bursts
-/// costs little.
+/// The average number of rounds in a client's burst. A fault during a burst hits many requests, and the pauses between
+/// bursts are cheap to simulate.
 const BURST: u64 = 10;
-/// For how long a client rests at most within a burst, and after one.
+/// The longest pause within a burst, and between two bursts.
 const PAUSE_MS: u64 = 8;
 const REST_MS: u64 = 300;
-/// How often requests that were not executed are sent again before the client takes up others.
+/// How many times the client sends requests that are not executed, before it abandons them.
 const HOPS_MAX: u32 = 40;
 
-/// What clients are to do at present.
+/// The current phase of the clients' workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mode {
@@ -48,20 +48,21 @@ pub enum Mode {
     Settle = 2,
 }
 
-/// What all clients of a run share.
+/// State shared by all clients of a run.
 #[derive(Debug)]
 pub struct Workload {
     pub ledger: Mutex<Ledger>,
     pub directory: Directory,
     pub trace: Trace,
     pipeline_max: u64,
-    /// Replicas may be asked: nothing that they show is lost again.
+    /// Whether clients also read from replicas. Set with `acks: inSync`, where a value read from a replica is never
+    /// lost.
     asks_replicas: bool,
     replica_rounds: u64,
-    /// The slots of each shard, as the ring was formed.
+    /// The ring by which clients choose keys for each shard, normally as it was first formed.
     shards: Mutex<Option<Arc<Ring>>>,
     mode: AtomicU8,
-    /// How many clients finished their part of settling, and how many are at rest.
+    /// How many clients have finished their final reads, and how many are idle.
     settled: Mutex<u32>,
     resting: Mutex<u32>,
 }
@@ -84,7 +85,7 @@ impl Workload {
         })
     }
 
-    /// Tells the clients where keys belong; without it they wait.
+    /// Sets the ring by which clients choose their keys. Clients wait until it is set.
     pub fn set_ring(&self, ring: Arc<Ring>) {
         *self.shards.lock() = Some(ring);
     }
@@ -93,13 +94,13 @@ impl Workload {
         self.mode.store(mode as u8, Ordering::Release);
     }
 
-    /// How many clients have nothing under way.
+    /// How many clients have no request in flight.
     #[must_use]
     pub fn resting(&self) -> u32 {
         *self.resting.lock()
     }
 
-    /// How many clients have read what they were to read at the end.
+    /// How many clients have finished their final reads.
     #[must_use]
     pub fn settled(&self) -> u32 {
         *self.settled.lock()
@@ -125,18 +126,19 @@ pub struct Client {
     number: u32,
     clients: u32,
     connections: BTreeMap<String, SimStream>,
-    /// Who served each shard last.
+    /// The member that last served each shard.
     servers: BTreeMap<ShardId, String>,
-    /// This client's registers: how often each was given up, and its last number.
+    /// This client's register for each shard and era (see [`Ledger::era`]): how many times it was abandoned, and the
+    /// last number written.
     registers: BTreeMap<(ShardId, u32), (u32, u64)>,
 }
 
-/// An operation that was begun and not answered yet.
+/// An operation that has started and has no reply yet.
 struct Errand {
     operation: Operation,
     ask: Ask,
     began: Mono,
-    /// Of a register that this client writes: where its count is kept.
+    /// For a write to this client's register: the register's key in `Client::registers`.
     register: Option<(ShardId, u32)>,
 }
 
@@ -153,7 +155,7 @@ impl Client {
         Self { env, workload, number, clients, connections, servers, registers }
     }
 
-    /// Works as the workload's mode says, for as long as the process lives.
+    /// Follows the workload's mode until the process ends.
     pub async fn run(mut self) {
         let mut rested = false;
         let mut settled = false;
@@ -183,7 +185,7 @@ impl Client {
         }
     }
 
-    /// Has one or several operations on one shard executed.
+    /// Runs one or more operations on one shard.
     async fn work(&mut self, ring: &Ring) {
         let shards: Vec<ShardId> = ring.shards.keys().copied().collect();
         let picked = usize::try_from(self.below(shards.len() as u64)).unwrap_or(0);
@@ -194,14 +196,15 @@ impl Client {
         let count = 1 + self.below(self.workload.pipeline_max);
         let mut errands: Vec<Errand> = Vec::new();
         for _ in 0..count {
-            // Of two writes to one register the first may be redirected and the second not: they would change places.
+            // At most one register write per batch. Otherwise the first might be redirected and the second not, which
+            // would reorder them.
             let may_set = errands.iter().all(|errand| errand.register.is_none());
             errands.extend(self.draw(ring, shard, may_set));
         }
         self.run_errands(errands, shard).await;
     }
 
-    /// Reads a counter at some member, as after READONLY.
+    /// Reads a counter from a random member, as a READONLY client would.
     async fn ask_replica(&mut self, ring: &Ring, shard: ShardId) {
         let era = self.workload.ledger.lock().era(shard);
         let Some(key) = key_in_shard(ring, shard, &format!("c{}:{era}", self.below(COUNTERS))) else { return };
@@ -245,7 +248,7 @@ impl Client {
         Some(Errand { ask: ask_of(&operation), operation, began: self.env.now(), register })
     }
 
-    /// Reads this client's part of all keys, until each is read.
+    /// Reads this client's share of all keys, retrying until each read succeeds.
     async fn settle(&mut self) {
         let keys = self.workload.ledger.lock().keys();
         let mine = keys
@@ -253,7 +256,7 @@ impl Client {
             .enumerate()
             .filter(|(index, _)| *index as u64 % u64::from(self.clients) == u64::from(self.number));
         for (_, (key, shard, kind)) in mine.collect::<Vec<_>>() {
-            // What was lost meanwhile is in the ledger no more.
+            // Skip a key whose data was declared lost meanwhile: the ledger no longer has it.
             while self.workload.ledger.lock().knows(&key) {
                 let operation = self.workload.ledger.lock().begin(&key, kind, shard, Deed::Get);
                 let errand = Errand { ask: ask_of(&operation), operation, began: self.env.now(), register: None };
@@ -266,7 +269,8 @@ impl Client {
         }
     }
 
-    /// Sends all on one connection, and again what was not executed. Returns the value of the last answer, if there was one.
+    /// Sends the operations on one connection, and retries those that were not executed. Returns the value in the last
+    /// reply, if any.
     async fn run_errands(&mut self, mut errands: Vec<Errand>, shard: ShardId) -> Option<u64> {
         let mut value = None;
         for _ in 0..HOPS_MAX {
@@ -294,7 +298,7 @@ impl Client {
                     Some(Told::Reply(executed)) => {
                         value = self.finish(&errand, &executed);
                         if let Some(seen) = value {
-                            // What follows on the connection was executed later.
+                            // Later requests on this connection were executed later, so they must see this value.
                             let same_key = |later: &&mut Errand| later.operation.key == errand.operation.key;
                             sent.as_mut_slice().iter_mut().filter(same_key).for_each(|e| e.operation.follows(seen));
                         }
@@ -333,7 +337,7 @@ impl Client {
         value
     }
 
-    /// It was executed and answered. Returns the value that the answer shows.
+    /// Records an operation's reply in the ledger. Returns the value in the reply.
     fn finish(&mut self, errand: &Errand, executed: &Executing) -> Option<u64> {
         let Errand { operation, began, .. } = errand;
         let Some(value) = value_of(&executed.bytes, operation.deed) else {
@@ -350,7 +354,7 @@ impl Client {
         Some(ledger.complete(operation, value, executed))
     }
 
-    /// It was sent, and no answer came.
+    /// Records an operation that was sent but got no usable reply.
     fn give_up(&mut self, errand: &Errand) {
         let Errand { operation, register, .. } = errand;
         self.workload.trace.line(format_args!("client {} {} {:?} unknown", self.number, operation.key, operation.deed));
@@ -382,7 +386,8 @@ impl Client {
         within(&self.env, CONNECT_LIMIT, self.env.connect(server, CLIENT_PORT)).await?.ok()
     }
 
-    /// Sends all requests, then reads their answers. There are fewer of these if the connection broke or an answer took too long.
+    /// Sends all requests, then reads the responses. Returns fewer responses than requests if the connection breaks or
+    /// times out.
     async fn call(&self, stream: &mut SimStream, errands: &[Errand]) -> Vec<Told> {
         let mut answers = Vec::new();
         for (index, errand) in errands.iter().enumerate() {
@@ -417,7 +422,7 @@ fn ask_of(operation: &Operation) -> Ask {
     Ask { args, db: 0, at_replica: false }
 }
 
-/// A key with this name that belongs to the shard.
+/// Finds a key that starts with `name` and hashes to the shard.
 fn key_in_shard(ring: &Ring, shard: ShardId, name: &str) -> Option<String> {
     (0..1_000)
         .map(|salt| format!("{name}#{salt}"))

@@ -1,8 +1,7 @@
-//! A machine's disk: a few named files that outlive processes.
+//! A simulated disk: a few named files that outlive the machine's processes.
 //!
-//! What was synced stays. What was under way when the process died may be there in part: an append torn at any byte, a
-//! replacement whole or not at all. A lost disk comes back empty. A disk that lies about syncing is not simulated: the
-//! fault model excludes it.
+//! Synced data survives a crash. A write in progress may survive in part: an append can be torn at any byte, and a
+//! replacement is atomic. A lost disk comes back empty. The fault model excludes disks that lie about syncing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -22,7 +21,7 @@ use crate::time::Timers;
 const SYNC_MS: std::ops::RangeInclusive<u64> = 1..=2;
 const SLOW_SYNC_MS: std::ops::RangeInclusive<u64> = 10..=60;
 
-/// A handle on one disk. It belongs to the machine; processes come and go.
+/// A handle on one disk. The disk belongs to the machine, and outlives its processes.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     inner: Arc<Mutex<Inner>>,
@@ -31,7 +30,7 @@ pub struct SimDisk {
 #[derive(Debug)]
 struct Inner {
     files: BTreeMap<String, Vec<u8>>,
-    /// Not synced yet, oldest first. They end in this order.
+    /// Writes that are not synced yet, oldest first. They complete in this order.
     under_way: VecDeque<Write>,
     next: u64,
     slow_per_mille: u32,
@@ -59,7 +58,7 @@ impl SimDisk {
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// The process died: what it had under way is there in part.
+    /// Simulates a crash of the process: its pending writes survive only in part.
     pub fn crash(&self) {
         let mut inner = self.inner.lock();
         let under_way: Vec<Write> = inner.under_way.drain(..).collect();
@@ -74,20 +73,20 @@ impl SimDisk {
             let torn = kept < write.bytes.len();
             inner.files.entry(write.file).or_default().extend(write.bytes.iter().take(kept));
             if torn {
-                // What comes after a torn write never reached the disk.
+                // The writes after a torn write never reached the disk.
                 break;
             }
         }
     }
 
-    /// The disk is gone; the machine gets an empty one.
+    /// Replaces the disk with an empty one.
     pub fn lose(&self) {
         let mut inner = self.inner.lock();
         inner.files.clear();
         inner.under_way.clear();
     }
 
-    /// Hands a write to the kernel. Returns its number, and how long it will take.
+    /// Queues a write. Returns its number, and how long it will take.
     fn begin(&self, file: &str, bytes: Vec<u8>, replaces: bool) -> (u64, Duration) {
         let mut inner = self.inner.lock();
         let number = inner.next;
@@ -98,7 +97,7 @@ impl SimDisk {
         (number, Duration::from_millis(took_ms))
     }
 
-    /// This write is durable, and so are those before it.
+    /// Makes this write and all earlier ones durable.
     fn finish_through(&self, number: u64) {
         let mut inner = self.inner.lock();
         while inner.under_way.front().is_some_and(|write| write.number <= number) {
@@ -112,7 +111,7 @@ impl SimDisk {
     }
 }
 
-/// A machine's disk, as one process has it.
+/// One process's view of its machine's disk.
 #[derive(Debug)]
 pub(crate) struct MountedDisk {
     disk: SimDisk,
@@ -127,12 +126,12 @@ impl MountedDisk {
     async fn write(&self, file: &str, bytes: Vec<u8>, replaces: bool) -> io::Result<()> {
         let (number, takes) = self.disk.begin(file, bytes, replaces);
         let (done, synced) = oneshot::channel();
-        // The kernel goes on with a write whose caller has lost interest.
+        // The kernel completes a write even if the caller is cancelled.
         let (disk, passed) = (self.disk.clone(), self.timers.sleep(takes));
         tokio::spawn(async move {
             passed.await;
             disk.finish_through(number);
-            // The caller may have lost interest.
+            // The caller may have been cancelled.
             let _ = done.send(());
         });
         synced.await.map_err(io::Error::other)

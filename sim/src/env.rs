@@ -1,7 +1,8 @@
-//! One process's outside: what production takes from the kernel, a simulated process takes from here.
+//! The simulated `Env`: the clocks, randomness, network and disk that a real process gets from the kernel.
 //!
-//! A process has a tokio runtime and timers of its own, which run only in the turns that the simulation gives it. So a process that is killed
-//! takes every task with it, Raft's included, and one that is stopped wakes no task, while its machine's clock goes on.
+//! Each process has its own tokio runtime and timers, which run only when the simulation gives it a turn. Killing a
+//! process therefore drops all of its tasks, including Raft's. A stopped process runs no task, while its machine's
+//! clock keeps advancing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,22 +22,22 @@ use crate::time::Timers;
 /// A machine's clocks, as functions of the true time.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// What the boot clock showed at true time 0.
+    /// The boot clock's reading at true time 0.
     pub offset_ns: u64,
-    /// How much faster than the truth it runs, in parts per million.
+    /// How much faster than true time the clocks run, in parts per million.
     pub drift_ppm: i64,
-    /// What the wall clock showed at true time 0.
+    /// The wall clock's reading at true time 0.
     pub wall_ms: u64,
 }
 
 impl Clock {
-    /// What the boot clock shows.
+    /// The boot clock's reading at a true time.
     #[must_use]
     pub fn mono(&self, true_ns: u64) -> Mono {
         Mono(self.offset_ns.saturating_add(self.drifted(true_ns)))
     }
 
-    /// What the wall clock shows.
+    /// The wall clock's reading at a true time.
     #[must_use]
     pub fn wall(&self, true_ns: u64) -> u64 {
         self.wall_ms.saturating_add(self.drifted(true_ns) / 1_000_000)
@@ -49,10 +50,10 @@ impl Clock {
     }
 }
 
-/// Names and the addresses behind them.
+/// The simulated DNS: maps each name to its addresses.
 pub type Directory = Arc<Mutex<BTreeMap<String, Vec<String>>>>;
 
-/// The outside of one process. Clones are handles on the same one.
+/// The environment of one process. Clones share it.
 #[derive(Clone, Debug)]
 pub struct SimEnv {
     inner: Arc<Inner>,
@@ -70,7 +71,7 @@ struct Inner {
     random: Mutex<StdRng>,
 }
 
-/// What an outside is made of.
+/// The arguments of [`SimEnv::new`].
 #[derive(Clone, Debug)]
 pub struct EnvParts {
     pub net: Net,
@@ -123,7 +124,7 @@ impl Env for SimEnv {
     }
 
     fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
-        // Here nobody holds a lane between two tasks.
+        // No thread is needed: in the simulation, no task holds a lane's lock across an await.
         tokio::spawn(async move { work() });
     }
 

@@ -1,4 +1,4 @@
-//! What goes wrong, or is done on purpose, and how it ends: the scenario's faults, inflicted on the members that there are at the time.
+//! Injects a scenario's faults and planned changes into the current members, and ends each fault when its time is up.
 
 use std::io::ErrorKind;
 
@@ -16,17 +16,17 @@ use crate::process::{Machine, Process};
 use crate::scenario::{Disks, Fault, Moment, Target, Weather, parts};
 use crate::world::{CLIENTS_HOST, HEAL_LIMIT_MS, World};
 
-/// How much longer a process that was left behind lives while the ring needs its vote.
+/// How much longer an orphaned process keeps running while the ring needs its vote.
 const REPRIEVE_MS: u64 = 100;
 
-/// The end of a fault.
+/// The action that ends a fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ending {
-    /// The process is started again, on its disk.
+    /// Restarts the process on its disk.
     Start {
         member: MemberId,
     },
-    /// The machine is gone for good, and everybody knows: its pod is no more.
+    /// Removes the pod of a machine that is permanently down, as Kubernetes' garbage collection would.
     PodIsCollected {
         member: MemberId,
     },
@@ -35,7 +35,7 @@ pub(crate) enum Ending {
         holder: Holder,
     },
     HealLinks,
-    /// Somebody switches off what Kubernetes has forgotten.
+    /// Powers off a machine whose pod was force-deleted.
     LeftBehindEnds {
         host: HostId,
     },
@@ -48,7 +48,8 @@ impl World {
         for (at_ms, fault) in faults {
             let pause_ms = (began_ms + at_ms).saturating_sub(self.now_ms);
             self.run_until(pause_ms, true, |_| false)?;
-            // Nobody waits for copies in the middle of a power cut.
+            // Let shards regain their copies before the next fault. Not in runs with volumes, which may be in the
+            // middle of a power cut.
             if self.scenario.weather == Weather::Showers
                 && self.scenario.sync.is_none()
                 && !self.run_until(HEAL_LIMIT_MS, true, |world| world.has_every_copy())?
@@ -60,7 +61,7 @@ impl World {
             }
             if let Fault::Await { moment, for_ms } = fault {
                 self.wait_for(moment, for_ms)?;
-                // What follows keeps its distance from the moment.
+                // Later faults keep their offsets, counted from the milestone.
                 began_ms = self.now_ms.saturating_sub(at_ms);
             } else if let Fault::Expect { what, ms } = fault {
                 self.expect(what, ms)?;
@@ -84,7 +85,7 @@ impl World {
         Ok(())
     }
 
-    /// `before` is the ring as it was when the wait for the moment began.
+    /// Whether the milestone has been reached. `before` is the ring at the start of the wait.
     fn has_come(&self, moment: Moment, before: &Ring) -> bool {
         let Some(ring) = self.checks.newest() else { return false };
         let owner = |ring: &Ring, part: u16| {
@@ -109,7 +110,7 @@ impl World {
         }
     }
 
-    /// Whether every shard has its copies in sync, and all of these live.
+    /// Whether every shard has all its copies in sync, and their processes are alive.
     fn has_every_copy(&self) -> bool {
         let lives = |member: &MemberId, boot: &BootId| {
             let process = self.machines.get(member).and_then(|machine| machine.process.as_ref());
@@ -134,7 +135,7 @@ impl World {
                     self.trace.line(format_args!("kill {member}"));
                     machine.kill(&self.net);
                     if loses_disk {
-                        // Its pod is deleted by force: the next one stands elsewhere, on an empty disk.
+                        // The pod is force-deleted, and its replacement starts on another machine with an empty disk.
                         self.remove_machine(member);
                         self.kubernetes.lose_pod(member);
                     } else {
@@ -237,7 +238,7 @@ impl World {
                 self.operators.iter_mut().for_each(|operator| operator.pause_until(until_ms));
             }
             Fault::LinksHeal => self.net.heal(),
-            // The course of time is not for here: `endure` waits.
+            // `run_faults` handles these, because they advance time.
             Fault::Await { .. } | Fault::Expect { .. } => {}
             Fault::Cordon { target } => {
                 let Some(member) = self.find(target) else { return };
@@ -271,7 +272,7 @@ impl World {
         }
     }
 
-    /// Members do not hear this host, nor does it hear them.
+    /// Cuts the links between this host and all other members, in both directions.
     fn isolate(&self, host: HostId, from_clients_too: bool) {
         let mut others: Vec<HostId> = self.machines.values().map(|machine| machine.host).collect();
         if from_clients_too {
@@ -316,7 +317,7 @@ impl World {
         self.publish_members();
     }
 
-    /// `kubectl delete pod --force` of a pod that runs: another one takes its place at once.
+    /// Force-deletes a running pod, if the ring can survive losing its disk. The pod is replaced at once.
     fn leave_behind(&mut self, member: MemberId, for_ms: u64, is_cut_off: bool) {
         let runs = self.machines.get(&member).is_some_and(|machine| machine.process.is_some());
         if runs && self.may_lose_disk(member) {
@@ -337,7 +338,7 @@ impl World {
         self.publish_members();
     }
 
-    /// Somebody asks a primary for a handover to some replica that is in sync.
+    /// Proposes a handover from this primary to a random in-sync replica.
     fn hand_over(&mut self, from: MemberId) {
         let Some(ring) = self.checks.newest().cloned() else { return };
         let Some((id, shard)) = ring.shards.iter().find(|(_, shard)| shard.primary.member == from) else { return };
@@ -353,7 +354,7 @@ impl World {
         }
     }
 
-    /// Somebody has a part of the slots move to another shard than the one that has it.
+    /// Proposes to migrate a slot range to another shard.
     fn move_slots(&mut self, part: u16) {
         let Some(ring) = self.checks.newest().cloned() else { return };
         let Some(slots) = parts().get(usize::from(part)).copied() else { return };
@@ -365,7 +366,7 @@ impl World {
         }
     }
 
-    /// The member that a fault is about.
+    /// Resolves a fault's target to a member.
     fn find(&self, target: Target) -> Option<MemberId> {
         self.find_in(self.checks.newest()?, target)
     }
@@ -398,7 +399,7 @@ impl World {
         self.machines.contains_key(&found).then_some(found)
     }
 
-    /// The same member, and where its machine is.
+    /// Resolves a fault's target to a member and its host.
     fn find_host(&self, target: Target) -> Option<(MemberId, HostId)> {
         let member = self.find(target)?;
         Some((member, self.machines.get(&member)?.host))
@@ -438,7 +439,7 @@ impl World {
                 }
             }
             Ending::PodIsCollected { member } => {
-                // Unless it has gone by other ways, and another one stands on another machine.
+                // Skip this if the pod was already removed, and its replacement is on another machine.
                 if self.machines.get(&member).is_some_and(|machine| machine.is_down) {
                     self.trace.line(format_args!("the pod of {member} is collected"));
                     self.remove_machine(member);
@@ -501,7 +502,8 @@ mod tests {
         process.is_some_and(|process| ring.is_ready(process.holder))
     }
 
-    /// A member whose pod was deleted while a process began in it. That process, whose boot this gives, goes on only now that the next pod is in sync.
+    /// Force-deletes a member's pod while a process is starting in it. That process resumes only once the new pod is in
+    /// sync. Returns the member, and the boot of that late process.
     fn with_late_process() -> (World, MemberId, BootId) {
         let mut world = world();
         assert!(world.form().unwrap());

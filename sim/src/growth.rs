@@ -1,13 +1,13 @@
-//! Large clusters: the traffic between members must grow about linearly with their number.
+//! Checks on large clusters that the traffic between members grows about linearly with their number.
 
 use crate::net::Traffic;
 use crate::scenario::{Fault, Scenario, Target, Weather};
 use crate::violation::{Promise, Violation};
 use crate::world::{self, Options, Report};
 
-/// The cluster is compared with one that is so many times smaller.
+/// The cluster is compared with one that has this many times fewer shards.
 const RATIO: u16 = 4;
-/// By how much the traffic per shard may differ between the two. Quadratic growth gives [`RATIO`].
+/// The largest allowed factor between the two clusters' traffic per shard. Quadratic growth would give [`RATIO`].
 const GROWTH_MAX: f64 = 1.5;
 /// How long the idle cluster is measured.
 pub(crate) const IDLE_MS: u64 = 2_000;
@@ -37,7 +37,7 @@ pub(crate) fn arrange(scenario: &mut Scenario, shards: u16) {
 /// Runs a seed with a quarter of `shards` and with all of them. The report has the traffic of both runs.
 ///
 /// # Errors
-/// The operating system gave no runtime.
+/// A tokio runtime could not be created.
 pub fn run(options: &Options, shards: u16) -> std::io::Result<Report> {
     let small = world::run(&Options { shards: Some(shards.div_ceil(RATIO)), ..*options })?;
     if !small.violations.is_empty() {

@@ -1,8 +1,9 @@
-//! What an API server would show of the cluster, and what scheduler, StatefulSet controller and kubelets do about it.
+//! A model of Kubernetes: the API server's objects, and what the scheduler, the StatefulSet controller and the kubelets
+//! do with them.
 //!
-//! Owns nodes, StatefulSets and pods; machines and processes follow them. In: the steps of plans, and what people and
-//! faults do to pods and nodes. Out: the picture that a plan is made from. Nothing happens at once: each step of a pod's
-//! life takes a while that the seed draws.
+//! Owns nodes, StatefulSets and pods. Machines and processes are created and removed to match them. In: the planner's
+//! steps, and the changes that users and faults make to pods and nodes. Out: the `Observed` state for the planner. Each
+//! step in a pod's lifecycle takes a random time.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,40 +23,41 @@ use crate::world::World;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 const ZONES: u16 = 3;
-/// The version that knows the first feature level alone.
+/// An image that supports only the first feature level.
 const OLD_IMAGE: &str = "sim:0";
-/// What the operator waits for is counted in seconds, some in tens of them: here they pass twenty times as fast, so that a
-/// run need not be as long.
+/// The operator's clock runs this many times faster than simulated time. Its waits last up to tens of seconds, which
+/// would make runs long.
 const SECONDS_PASS: u64 = 20;
-/// How long each step of a pod's life may take, in ms.
+/// How long each step in a pod's lifecycle may take, in ms.
 const STEP_MS: std::ops::Range<u64> = 1..30;
 
-/// The API server's memory.
+/// The objects in the API server.
 #[derive(Debug)]
 pub(crate) struct Kubernetes {
     pub(crate) cluster: CacheCluster,
-    /// What the specification asks for at present, if it is valid.
+    /// The cached result of validating the current spec. Holds `None` if the spec is invalid.
     spec: OnceCell<Option<Spec>>,
     pub(crate) identity: Option<Identity>,
     pub(crate) birth: Option<Birth>,
     pub(crate) nodes: BTreeMap<String, Node>,
     pub(crate) workloads: BTreeMap<MemberId, Workload>,
-    /// Copies of one shard that must not share a node with each other.
+    /// Members that must not share a Kubernetes node with another such copy of their shard.
     own_node_required: BTreeSet<MemberId>,
-    /// Where members best stand.
+    /// Each member's preferred zone.
     zones: BTreeMap<MemberId, String>,
-    /// The oldest first.
+    /// The cordoned nodes, oldest first.
     cordoned: Vec<String>,
-    /// What each member was made from.
+    /// The image that each member was created with.
     images: BTreeMap<MemberId, String>,
-    /// When the next step of a pod's life is done.
+    /// When the next step in each pod's lifecycle completes.
     due: BTreeMap<MemberId, u64>,
     next_uid: u64,
 }
 
 impl Kubernetes {
     pub(crate) fn new(scenario: &Scenario) -> Result<Self, serde_json::Error> {
-        // The times of faults are random already. Another draw would change what every seed stands for.
+        // Derive this from a fault's time, which is already random. Drawing another random number would change every
+        // seed's scenario.
         let canary_s = scenario.faults.first().map_or(0, |(at_ms, _)| at_ms % 2 * 2);
         let mut cluster: CacheCluster = serde_json::from_value(serde_json::json!({
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
@@ -103,13 +105,14 @@ impl Kubernetes {
         })
     }
 
-    /// What the operator's host would call the time.
+    /// The time on the operator's clock.
     pub(crate) fn timestamp(now_ms: u64) -> Timestamp {
         let passed = i64::try_from(now_ms.saturating_mul(SECONDS_PASS)).unwrap_or(i64::MAX);
         Timestamp::from_millisecond(1_800_000_000_000_i64.saturating_add(passed)).unwrap_or_default()
     }
 
-    /// The objects as they are now, with what members said before.
+    /// The planner's input: the current objects, with the statuses and the ring that were polled from the members
+    /// earlier.
     pub(crate) fn observed(&self, statuses: BTreeMap<MemberId, MemberStatus>, ring: Option<Ring>) -> Observed {
         Observed {
             cluster: self.cluster.clone(),
@@ -126,7 +129,7 @@ impl Kubernetes {
         }
     }
 
-    // ---- what the operator does
+    // ---- operator actions
 
     /// Creates a member's StatefulSet, unless there is one.
     pub(crate) fn create(&mut self, new: &NewMember, now: Timestamp) {
@@ -155,9 +158,9 @@ impl Kubernetes {
         }
     }
 
-    // ---- what people do
+    // ---- user actions
 
-    /// At most two nodes are cordoned at a time: there is room for every member elsewhere.
+    /// Cordons a node. At most two are cordoned at a time, so that every member still fits elsewhere.
     pub(crate) fn cordon(&mut self, name: &str) {
         if self.cordoned.iter().any(|cordoned| cordoned == name) {
             return;
@@ -181,19 +184,19 @@ impl Kubernetes {
         }
     }
 
-    /// `kubectl delete pod`: it ends when it may.
+    /// `kubectl delete pod`: the pod terminates gracefully.
     pub(crate) fn delete_pod(&mut self, member: MemberId, now: Timestamp) {
         if let Some(pod) = self.pod_mut(member) {
             pod.delete(now);
         }
     }
 
-    /// Another image.
+    /// Changes the image, which starts a rolling update.
     pub(crate) fn roll(&mut self, image: u32) {
         self.change_spec(|spec| spec.image = format!("sim:{image}"));
     }
 
-    /// Whether the specification names the version that knows the first feature level alone.
+    /// Whether the spec names the image that supports only the first feature level.
     pub(crate) fn is_old(&self) -> bool {
         self.cluster.spec.image == OLD_IMAGE
     }
@@ -205,9 +208,9 @@ impl Kubernetes {
         self.cluster.metadata.generation = Some(generation + 1);
     }
 
-    // ---- what goes wrong
+    // ---- faults
 
-    /// The pod object is gone, and its disk with it.
+    /// Removes the pod object. Its disk is lost with it.
     pub(crate) fn lose_pod(&mut self, member: MemberId) {
         if let Some(workload) = self.workloads.get_mut(&member) {
             workload.pod = None;
@@ -230,7 +233,7 @@ impl Kubernetes {
         }
     }
 
-    /// What a member's pod is made of: generation, shard, feature level, and the pod's UID.
+    /// The generation, shard, feature level and UID of a member's pod.
     pub(crate) fn make_of(&self, member: MemberId) -> Option<(Generation, Option<ShardId>, FeatureLevel, String)> {
         let workload = self.workloads.get(&member)?;
         let is_old = self.images.get(&member).is_some_and(|image| image == OLD_IMAGE);
@@ -242,12 +245,12 @@ impl Kubernetes {
         self.workloads.get(&member)?.pod.as_ref()?.node.as_deref()
     }
 
-    /// Why this member cannot be called settled, if it cannot.
+    /// Why this member's pod is not in a steady state, if it is not.
     pub(crate) fn unsettled(&self, member: MemberId, reserved_with: &str) -> Option<&'static str> {
         let Some(pod) = self.workloads.get(&member).and_then(|workload| workload.pod.as_ref()) else {
             return Some("has no pod");
         };
-        // The specification may have changed between a member's reservation and its creation.
+        // The spec may have changed between a member's reservation and its creation.
         let set = self.workloads.get(&member).and_then(|workload| workload.set.as_ref());
         let made_from = set.map_or(reserved_with, |set| &set.template);
         let node = pod.node.as_ref().and_then(|node| self.nodes.get(node));
@@ -260,7 +263,8 @@ impl Kubernetes {
         }
     }
 
-    /// Faults hit canaries, too. Once one was taken back, a person overrules the verdict: each roll has to end.
+    /// Stores the status. Faults can hit a canary too. Once one was rolled back, this disables canaries as a user
+    /// would, so that every rolling update finishes.
     pub(crate) fn write_status(&mut self, status: crd::CacheClusterStatus) {
         let aborted = status.canary.as_ref().filter(|canary| canary.phase == crd::CanaryPhase::Aborted);
         let is_taken_back = aborted.is_some_and(|canary| status.replacing.iter().all(|it| it.spare != canary.member));
@@ -290,7 +294,7 @@ impl Kubernetes {
         self.next_uid.to_string()
     }
 
-    /// Whether a step that began when it was first asked for is done.
+    /// Whether the pod's current lifecycle step is complete. The first call starts the step.
     fn is_done(&mut self, member: MemberId, now_ms: u64, random: &mut StdRng) -> bool {
         let due = *self.due.entry(member).or_insert_with(|| now_ms + random.gen_range(STEP_MS));
         let done = due <= now_ms;
@@ -300,7 +304,8 @@ impl Kubernetes {
         done
     }
 
-    /// Another node than the other copies of its shard have, another zone if there is one, the emptiest of those.
+    /// Picks a Kubernetes node for a member. Prefers, in order: a node without a copy of its shard, its preferred zone,
+    /// the zone with the fewest copies, and the node with the fewest pods.
     fn best_node(&self, member: MemberId) -> Option<String> {
         let shard = self.workloads.get(&member)?.shard;
         let copies = self.workloads.iter().filter(|(other, workload)| **other != member && workload.shard == shard);
@@ -321,18 +326,18 @@ impl Kubernetes {
     }
 }
 
-/// What is next in the life of a member's pod.
+/// The next step in a pod's lifecycle.
 enum Next {
     MakePod,
     Schedule,
     Start,
     AskToEnd,
-    /// Its process has ended, or may.
+    /// Removes the pod, once its process has exited or is ready to.
     End,
 }
 
 impl World {
-    /// Brings what runs towards what the objects say.
+    /// Advances each pod towards the state that the objects specify.
     pub(crate) fn tend_pods(&mut self) -> std::io::Result<()> {
         for member in self.kubernetes.workloads.keys().copied().collect::<Vec<_>>() {
             if let Some(next) = self.next_of_pod(member) {
@@ -363,20 +368,21 @@ impl World {
         }
         let Some(machine) = machine else { return Some(Next::End) };
         match &machine.process {
-            // A ring that would not survive the loss of this disk is beyond the fault model: somebody deletes the pod later.
+            // Losing a disk that the ring cannot do without is outside the fault model, so such a pod's removal is
+            // postponed.
             Some(process) if process.may_end() && process.ring().is_some() => Some(Next::End),
             Some(process) if process.may_end() => {
                 (self.may_lose_disk(member) || self.is_vote_stranded()).then_some(Next::End)
             }
             Some(_) => Some(Next::AskToEnd),
-            // A kubelet that does not answer removes no pod.
+            // An unreachable kubelet cannot remove its pod.
             None if machine.is_down => None,
             None => self.may_lose_disk(member).then_some(Next::End),
         }
     }
 
     fn advance_pod(&mut self, member: MemberId, next: Next) -> std::io::Result<()> {
-        // The signal needs no time; whoever has it already takes no notice of another.
+        // SIGTERM takes no time, and a process ignores repeats of it.
         let takes_time = !matches!(next, Next::AskToEnd);
         if takes_time && !self.kubernetes.is_done(member, self.now_ms, &mut self.random) {
             return Ok(());
@@ -414,7 +420,7 @@ impl World {
         Ok(())
     }
 
-    /// As the members' own probes would say.
+    /// Sets each pod's readiness to what the member's probe would report.
     fn note_readiness(&mut self) {
         let now = Kubernetes::timestamp(self.now_ms);
         for (member, workload) in &mut self.kubernetes.workloads {

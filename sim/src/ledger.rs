@@ -1,18 +1,24 @@
-//! What clients were told, and whether one history explains it all.
+//! Records every reply to the clients, and checks that the history is linearizable.
 //!
-//! Two kinds of keys suffice. A *counter* is incremented by everybody: its replies must all differ, must grow along
-//! with real time, and must never exceed the increments that were begun. A *register* is written by one client alone,
-//! with growing numbers: a read must return one that was written, none older than what was acknowledged before the read
-//! began, and none older than what an earlier read returned. Every fourth number of a register stands for its deletion, so that a deleted key
-//! that comes back shows. Both are exact: a history of such operations is linearizable if and only if these hold. A write whose outcome is unknown may take effect at any later time; a
-//! register is given up after one, so that no such write can come between.
+//! Two kinds of keys suffice:
 //!
-//! Of several requests under way on one connection the later ones are executed later, and have to show it.
+//! - A *counter* is incremented by all clients. Its replies must be distinct, must grow with real time, and must never
+//!   exceed the number of increments started.
+//! - A *register* is written by one client only, with increasing numbers. A read must return a number that was written.
+//!   That number must not be older than a write acknowledged before the read started, or than the result of an earlier
+//!   read. Every fourth write is a deletion, to detect deleted keys that reappear.
 //!
-//! A key belongs to a *region*, by the shard that owned its slot when the ring was formed. The slots may move: the region's name stays.
+//! Both checks are exact: a history of these operations is linearizable if and only if they pass. A write with unknown
+//! outcome may take effect at any later time, so its register is abandoned, and the write cannot interleave with later
+//! ones.
 //!
-//! Data may be lost: when the ring declares it and, with `acks: primary`, when another member serves after a fault. What clients were told
-//! before binds nobody then, and they take other keys.
+//! Pipelined requests on one connection are executed in order, and their replies must reflect that.
+//!
+//! A key's *region* is the shard that owned its slot when the ring was formed. The region stays the same when the slot
+//! migrates.
+//!
+//! Data loss is allowed when the ring declares it and, with `acks: primary`, when another member takes over after a
+//! fault. Earlier replies are then no longer checked, and clients switch to new keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,33 +41,33 @@ pub enum Deed {
     Increment,
     /// Writes this number.
     Set(u64),
-    /// Deletes the register, which stands for writing this number.
+    /// Deletes the register, which counts as writing this number.
     Delete(u64),
     Get,
 }
 
-/// Of the numbers of a register, every so many-th stands for its deletion.
+/// A register write whose number is a multiple of this is a deletion.
 const DELETED_EVERY: u64 = 4;
 
 impl Deed {
-    /// What gives a register its next number.
+    /// The action that advances a register to `number`: a set or a deletion.
     #[must_use]
     pub fn write(number: u64) -> Self {
         if number.is_multiple_of(DELETED_EVERY) { Self::Delete(number) } else { Self::Set(number) }
     }
 }
 
-/// An operation under way.
+/// An operation in progress.
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub key: String,
     pub deed: Deed,
-    /// The least value that it may observe.
+    /// The lowest value that the operation may observe.
     floor: u64,
 }
 
 impl Operation {
-    /// It was executed after another one, which showed `value`.
+    /// Records that this operation runs after one that returned `value`.
     pub(crate) fn follows(&mut self, value: u64) {
         self.floor = self.floor.max(value);
     }
@@ -74,7 +80,7 @@ struct Key {
     kind: Kind,
     /// The greatest value of any finished operation.
     floor: u64,
-    /// The greatest value that any operation begun so far can have led to.
+    /// The greatest value that the operations started so far can have produced.
     ceiling: u64,
     acknowledged: u64,
     unknown: u64,
@@ -93,44 +99,44 @@ struct Write {
     by: Holder,
 }
 
-/// How many operations ended which way.
+/// Counts of operations, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub writes: u64,
     pub reads: u64,
-    /// Writes of which nobody knows whether they took effect.
+    /// Writes that may or may not have taken effect.
     pub unknown: u64,
-    /// Answers that a client of a healthy cluster must not see: nobody serves the key, or the connection broke.
+    /// Failures that a client of a healthy cluster must not see: no member serves the key, or the connection broke.
     pub errors: u64,
     pub redirects: u64,
-    /// Connections that a member did not take, although it had served the client before.
+    /// Failed connection attempts to a member that had served the client before.
     pub refused: u64,
-    /// The longest that an operation took, from its first attempt to its answer.
+    /// The longest that an operation took, from its first attempt to its reply.
     pub longest_wait_ms: u64,
 }
 
-/// The greatest value of a counter that each process has shown as a replica.
+/// The greatest value of a counter that each process has returned as a replica.
 pub(crate) type Shown = BTreeMap<Holder, u64>;
 
-/// All keys of one run.
+/// The history of all keys in one run.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// The keys with tags and tokens, which are lost with the others.
+    /// The cache client's keys. They are here so that a data loss applies to them too.
     pub(crate) cache: CacheLedger,
     keys: BTreeMap<String, Key>,
-    /// Who holds each number of acknowledged writes.
+    /// The acknowledged write at each log position. Two writes must never share a position.
     numbers: BTreeMap<(ShardId, ShardEpoch, Seq), Write>,
-    /// The last of them in each shard.
+    /// The position of each shard's last acknowledged write.
     last: BTreeMap<ShardId, (ShardEpoch, Seq)>,
-    /// The last epoch of each shard whose log it has lost.
+    /// For each shard that lost its log, the last epoch of that log.
     lost_logs: BTreeMap<ShardId, ShardEpoch>,
-    /// Whether a primary may acknowledge what its successor never hears of.
+    /// Whether a primary may acknowledge writes that its successor never receives (`acks: primary`).
     primaries_forget: bool,
-    /// The last epoch of each shard in which a client was answered.
+    /// The epoch of each shard in which clients were answered.
     epochs: BTreeMap<ShardId, ShardEpoch>,
-    /// By the counter's name.
+    /// Reads from replicas, by the counter's name.
     shown: BTreeMap<String, Shown>,
-    /// How often each region lost data.
+    /// How many times each region lost data.
     eras: BTreeMap<ShardId, u32>,
     now_ms: u64,
     counts: Counts,
@@ -138,25 +144,26 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// With `primaries_forget`, what clients were told binds nobody once another epoch is served.
+    /// With `failover_may_lose`, earlier replies are no longer checked once a later epoch replies.
     #[must_use]
     pub fn new(primaries_forget: bool) -> Self {
         Self { primaries_forget, ..Self::default() }
     }
 
-    /// Part of the names of a region's keys. It is another one after a loss, so that what was under way confuses nobody.
+    /// A number in the names of a region's keys. It increases after each data loss, so that requests still in flight
+    /// cannot affect the new keys.
     #[must_use]
     pub fn era(&self, region: ShardId) -> u32 {
         self.eras.get(&region).copied().unwrap_or(0)
     }
 
-    /// Every key, for a last look.
+    /// Every key, for the final reads.
     #[must_use]
     pub fn keys(&self) -> Vec<(String, ShardId, Kind)> {
         self.keys.iter().map(|(name, key)| (name.clone(), key.region, key.kind)).collect()
     }
 
-    /// Begins an operation.
+    /// Starts an operation.
     pub fn begin(&mut self, key: &str, kind: Kind, region: ShardId, deed: Deed) -> Operation {
         let entry = self.keys.entry(key.to_owned()).or_insert_with(|| Key {
             region,
@@ -177,33 +184,33 @@ impl Ledger {
         Operation { key: key.to_owned(), deed, floor: entry.floor }
     }
 
-    /// Whether clients were told anything of this key that still holds.
+    /// Whether the ledger tracks this key. It forgets keys whose data was lost.
     #[must_use]
     pub fn knows(&self, key: &str) -> bool {
         self.keys.contains_key(key)
     }
 
-    /// It was not executed, and is sent again.
+    /// Prepares to resend an operation that was not executed.
     pub fn begin_again(&self, operation: &mut Operation) {
         if let Some(key) = self.keys.get(&operation.key) {
             operation.follows(key.floor);
         }
     }
 
-    /// The last write of a shard that was acknowledged.
+    /// The position of a shard's last acknowledged write.
     #[must_use]
     pub fn last_write(&self, shard: ShardId) -> Option<(ShardEpoch, Seq)> {
         self.last.get(&shard).copied()
     }
 
-    /// It was not executed, and never will be.
+    /// Cancels an operation that was not executed and will not be resent.
     pub fn withdraw(&mut self, operation: &Operation) {
         if let (Some(key), Deed::Increment) = (self.keys.get_mut(&operation.key), operation.deed) {
             key.ceiling = key.ceiling.saturating_sub(1);
         }
     }
 
-    /// Nobody will know whether it took effect.
+    /// Records that an operation may or may not have taken effect.
     pub fn give_up(&mut self, operation: &Operation) {
         if operation.deed != Deed::Get {
             self.counts.unknown += 1;
@@ -213,7 +220,7 @@ impl Ledger {
         }
     }
 
-    /// A client saw what a client of a healthy cluster does not see.
+    /// Counts a failure that a client of a healthy cluster would not see.
     pub fn note_error(&mut self) {
         self.counts.errors += 1;
     }
@@ -231,19 +238,20 @@ impl Ledger {
         self.counts.redirects += 1;
     }
 
-    /// It was answered with `value`: for a `Set` what was written, 0 where nothing was found. Returns the number for which the answer stands.
+    /// Checks and records a reply. `value` is the number in the reply: for a `Set` the number written, and 0 for a
+    /// missing key. Returns the counter value or register number that the reply implies.
     pub(crate) fn complete(&mut self, operation: &Operation, value: u64, executed: &Executing) -> u64 {
         let Operation { key: name, deed, floor } = operation;
         let epoch_before = self.epochs.get(&executed.shard).copied();
         if self.primaries_forget && epoch_before.is_some_and(|before| before < executed.epoch) {
-            // Where primaries may forget, no slots move.
+            // Runs with `acks: primary` migrate no slots, so a key's region is still its shard.
             self.lost(executed.shard, |key| key.region == executed.shard);
         }
         self.epochs.entry(executed.shard).or_insert(executed.epoch);
         let Some(key) = self.keys.get_mut(name) else { return value };
         let mut wrong = Vec::new();
         let value = match (key.kind, deed) {
-            // Nobody knows which deletion the reader saw: the first that it can have been, or a later one.
+            // The reader may have seen any deletion from `floor` on. Assume the earliest.
             (Kind::Register, Deed::Get) if value == 0 => floor.next_multiple_of(DELETED_EVERY),
             (_, Deed::Delete(number)) => {
                 if value == 0 && !floor.is_multiple_of(DELETED_EVERY) {
@@ -292,7 +300,8 @@ impl Ledger {
                     "number {epoch}:{after} of shard {shard} is also that of {key} {deed:?} = {value} by {by:?}"
                 ));
             }
-            // A reply may arrive after its shard's loss, for a key that had moved away before. Its value binds, and its number does not.
+            // A reply may arrive after its shard lost its log, for a key that had already migrated away. The value must
+            // still survive, but the shard's copies need not have this position.
             if self.lost_logs.get(shard).is_none_or(|lost| lost < epoch) {
                 let last = self.last.entry(*shard).or_default();
                 *last = (*last).max((*epoch, *after));
@@ -302,13 +311,13 @@ impl Ledger {
         value
     }
 
-    /// What replicas have shown of a counter so far.
+    /// The greatest value of a counter that each replica has returned so far.
     pub(crate) fn shown(&self, name: &str) -> Shown {
         self.shown.get(name).cloned().unwrap_or_default()
     }
 
-    /// A process showed a counter as a replica. It may be late, but what it shows is kept, and it never goes back behind what it had `shown`
-    /// before it was asked.
+    /// Checks and records a counter read from a replica. The value may be stale, but must never be lost, and must not
+    /// be lower than this replica's entry in `earlier_reads`, taken before the request.
     pub(crate) fn see_at_replica(&mut self, name: &str, value: u64, by: Holder, shown: &Shown) {
         let Some(key) = self.keys.get_mut(name) else { return };
         let before = shown.get(&by).copied().unwrap_or(0);
@@ -326,7 +335,8 @@ impl Ledger {
         self.now_ms = now_ms;
     }
 
-    /// Finds the keys of these slots that lack a write which was acknowledged before `before_ms`. `value_of` reads what is left: 0 for nothing.
+    /// Reports each key in these slots that lacks a write acknowledged before `before_ms`. `value_of` reads a key's
+    /// surviving value, or 0 if it is missing.
     pub fn expect_kept(&mut self, slots: &[SlotRange], before_ms: u64, value_of: impl Fn(&str) -> u64) {
         for (name, key) in self.keys.iter().filter(|(_, key)| slots.iter().any(|range| range.contains(key.slot))) {
             let old = key.written.iter().filter(|(at_ms, _)| *at_ms < before_ms);
@@ -342,18 +352,19 @@ impl Ledger {
         }
     }
 
-    /// The shard lost data, and may: what clients were told of these slots before binds nobody any more.
+    /// Forgets the history of these slots, after the shard had a data loss that is allowed.
     pub fn slots_lost(&mut self, shard: ShardId, slots: &[SlotRange]) {
         self.cache.lose(slots);
         self.lost(shard, |key| slots.iter().any(|range| range.contains(key.slot)));
     }
 
-    /// The shard has begun anew after this epoch.
+    /// Records that the shard restarted with an empty log after this epoch.
     pub(crate) fn log_lost(&mut self, shard: ShardId, epoch: ShardEpoch) {
         self.lost_logs.insert(shard, epoch);
     }
 
-    /// There is another generation of the ring. It gives out the numbers of shards anew, also of those that had been dissolved.
+    /// Forgets all per-shard state, because a new generation of the ring reuses shard numbers, including those of
+    /// removed shards.
     pub(crate) fn forget_shards(&mut self) {
         self.numbers.clear();
         self.last.clear();
@@ -370,7 +381,7 @@ impl Ledger {
         self.epochs.remove(&shard);
     }
 
-    /// Compares a key's last value, read when nothing was under way any more, with the whole history.
+    /// Checks a key's final value, read with no request in flight, against its whole history.
     pub fn settle(&mut self, name: &str, value: u64) {
         let Some(key) = self.keys.get(name) else { return };
         let most = match key.kind {
@@ -395,7 +406,7 @@ impl Ledger {
         self.counts
     }
 
-    /// What no history explains, once.
+    /// Returns and clears the violations found so far.
     pub fn take_violations(&mut self) -> Vec<String> {
         std::mem::take(&mut self.violations)
     }

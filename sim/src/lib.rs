@@ -1,13 +1,14 @@
-//! Seeded simulation of a whole cluster in one process.
+//! Deterministic simulation of a whole cluster in one process.
 //!
-//! Owns the world around the production crates: clocks, network, disks, machines, pods, clients and people, all drawn from one
-//! seed. The members are the production control plane (`ringmaster-node` with openraft), replica core and engine,
-//! through the node's `Env`; the operator is the production planner. In: a seed. Out: a [`world::Report`], with every violation of the system's
-//! invariants and a hash of its course that is equal for two runs of the same seed.
+//! This crate simulates everything around the production crates: clocks, network, disks, machines, pods, clients and
+//! administrators, all driven by one random seed. Members run the production control plane (`ringmaster-node` with
+//! openraft), replica core and engine, through the node's `Env`. The operator runs the production planner. In: a seed.
+//! Out: a [`world::Report`], with every invariant violation and a hash of the run, which is the same whenever that seed
+//! runs.
 //!
-//! Each process has a tokio runtime and timers of its own, so that it can be killed with all that runs in it, or stopped while its machine's
-//! clock goes on. The world moves time on by one millisecond after the other, and gives a turn to each process that has something to do, in an
-//! order that the seed draws.
+//! Each process has its own tokio runtime and timers, so that it can be killed with all its tasks, or stopped while its
+//! machine's clock keeps advancing. The simulation advances time in steps of one millisecond. In each step, every
+//! process that has work gets a *turn*, in random order, and runs until all its tasks wait.
 
 mod cache;
 mod checks;

@@ -1,4 +1,4 @@
-//! Runs seeds of the simulation: many, to look for failures, or one, to look at it.
+//! The simulation's command line. Runs many seeds to search for failures, or one seed to debug it.
 
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -154,7 +154,7 @@ impl Sum {
     }
 }
 
-/// Says of a failure what it was and how to see it again, and of a single run which way it went.
+/// Prints a run's violations and the command that reproduces them. For a single seed, also prints the run's hash.
 fn tell(report: &Report, arguments: &Arguments) {
     if arguments.seed.is_some() {
         println!("seed {} went the way {:016x}", report.seed, report.hash);
@@ -190,7 +190,7 @@ fn parse_seeds(text: &str) -> Result<(u64, u64), String> {
     Ok((number(first)?, number(end)?))
 }
 
-/// The one of `all` whose name in the code is `text`.
+/// Finds the value in `all` whose `Debug` name is `text`.
 fn parse_name<T: Copy + std::fmt::Debug>(text: &str, all: &[T]) -> Result<T, String> {
     let found = all.iter().copied().find(|one| format!("{one:?}") == text);
     found.ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! The bounds of the fault model: no fault but a power cut takes the majority of the ring's votes for good.
+//! The limits of the fault model: only a power cut may permanently destroy a majority of the ring's voters.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,12 @@ use crate::process::{Machine, Process};
 use crate::world::World;
 
 impl World {
-    /// Whether this member's disk may be lost: the ring survives it, or is lost already. It survives while every other vote's disk is
-    /// there, and there are enough. While a vote moves, that has to hold of the former voters, too. Only a power cut takes more.
+    /// Whether a fault may destroy this member's disk, because the ring would survive that or is already lost. The ring
+    /// survives if it has at least three voters, and all the others still have their disks. During a membership change,
+    /// that must also hold for the old set of voters. Only a power cut may destroy more.
     pub(crate) fn may_lose_disk(&self, member: MemberId) -> bool {
         let Some(ring) = self.checks.newest() else { return false };
-        // What was left behind votes until it is switched off.
+        // An orphaned process still votes until it is powered off.
         if self.is_ring_lost() && !is_majority(&self.disks_left(), &ring.voters) {
             return true;
         }
@@ -33,22 +34,23 @@ impl World {
             && self.checks.newest().is_some_and(|ring| self.electorates(ring).iter().all(|it| is_majority(&kept, it)))
     }
 
-    /// Whether a ring that lives has too few voters to lose this machine, which was left behind and has a vote or may get one. The ring may be
-    /// younger than the fault, so that `may_lose_disk` has judged another one.
+    /// Whether a live ring may need this orphaned machine for its majority, because the machine is a voter or may
+    /// become one. The ring may be newer than the fault, in which case `may_lose_disk` checked a different ring.
     pub(crate) fn may_decide_majority(&self, machine: &Machine) -> bool {
         let (Some(ring), Some(voter)) = (self.checks.newest(), machine.voter) else { return false };
         let kept = self.disks_left();
         let others = kept.iter().copied().filter(|other| *other != voter).collect();
         let needs_it = |voters: &BTreeSet<VoterId>| match voters.len() {
             ..3 => voters.is_subset(&kept),
-            // After a power cut the operator may give the ring up, on the word of whoever deleted this pod by force.
+            // After a power cut, the operator may abandon the ring, because it trusts that a force-deleted pod is gone.
             _ => !self.was_cut && is_majority(&kept, voters) && !is_majority(&others, voters),
         };
         (ring.voters.contains(&voter) || ring.member_of_voter(voter).is_some())
             && self.electorates(ring).iter().any(needs_it)
     }
 
-    /// Whether a vote was moving when disks were lost, so that each voter of the ring lacks a majority by its own log.
+    /// Whether disks were lost during a membership change, so that no voter can reach a majority of the voter sets in
+    /// its own log.
     pub(crate) fn is_vote_stranded(&self) -> bool {
         let Some(ring) = self.checks.newest().filter(|ring| !ring.voters.is_empty()) else { return false };
         let kept = self.disks_left();
@@ -59,19 +61,19 @@ impl World {
         })
     }
 
-    /// The votes that any machine has on its disk, also one that was left behind.
+    /// The voters whose disks still exist, including those of orphaned machines.
     fn disks_left(&self) -> BTreeSet<VoterId> {
         self.machines.values().chain(&self.left_behind).filter_map(|machine| machine.voter).collect()
     }
 
-    /// The ring's voters, and each set of voters by which one of them still goes.
+    /// The ring's voters, and every voter set that one of them still uses in Raft.
     fn electorates(&self, ring: &Ring) -> Vec<BTreeSet<VoterId>> {
         let votes = |machine: &&Machine| machine.voter.is_some_and(|voter| ring.voters.contains(&voter));
         let controls = self.machines.values().filter(votes).filter_map(|machine| machine.process.as_ref()?.control());
         controls.flat_map(|control| control.consensus().electorates()).chain([ring.voters.clone()]).collect()
     }
 
-    /// Whether so many disks of voters are lost that the others are no majority.
+    /// Whether so many voters have lost their disks that the rest are no majority.
     pub(crate) fn is_ring_lost(&self) -> bool {
         let Some(ring) = self.checks.newest() else { return false };
         let kept = self.machines.values().filter_map(|machine| machine.voter).collect();

@@ -1,11 +1,12 @@
-//! The network between machines: connections that behave as TCP's do, as far as a program can tell.
+//! The simulated network, with connections that behave like TCP as far as a program can tell.
 //!
-//! Owns every byte under way. In: what processes write, and what the scenario does to links, processes and machines.
-//! Out: bytes, in order or never; a reset where a process is gone but its machine answers; silence where the machine
-//! or the way to it is gone. A cut stalls what it holds up, as retransmission would, and delivers it when it is healed.
+//! Owns all bytes in flight. In: the writes of processes, and the scenario's faults of links, processes and machines.
+//! Out: bytes, delivered in order or not at all. A peer gets a reset if the process is dead but its machine is up, and
+//! no response if the machine or the link is down. A cut link holds packets back, as retransmission would, and delivers
+//! them once it heals.
 //!
-//! Each direction of a connection is a queue of packets with due times. Nothing happens between two ticks: what is due
-//! is delivered in [`Net::deliver`], in an order that the seed alone decides.
+//! Each direction of a connection is a queue of packets with due times. Packets arrive only in [`Net::deliver`], once
+//! per tick, in an order that depends only on the seed.
 
 mod sockets;
 
@@ -20,12 +21,12 @@ use rand::{Rng, SeedableRng};
 pub use self::sockets::{SimListener, SimStream};
 use crate::trace::Trace;
 
-/// A machine, with one address of its own.
+/// Identifies a machine, which has one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub u32);
 
 impl HostId {
-    /// Its address.
+    /// The host's address.
     #[must_use]
     pub fn name(self) -> String {
         format!("h{}", self.0)
@@ -44,23 +45,23 @@ impl std::fmt::Display for HostId {
     }
 }
 
-/// One run of a process on a machine: everything of an earlier run is dead.
+/// Identifies one run of a process on a machine. The sockets of earlier runs are dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProcessId(pub u64);
 
-/// How many bytes may be under way, or unread, in one direction of one connection.
+/// How many bytes may be in flight or unread in one direction of a connection.
 const WINDOW_BYTES: usize = 256 << 10;
-/// How long after a failed delivery the sender's kernel tries again, in ms.
+/// The delay before the sender retransmits after a failed delivery, in ms.
 const RETRANSMIT_MS: std::ops::Range<u64> = 10..60;
 
 /// How long packets take.
 #[derive(Clone, Copy, Debug)]
 pub struct Latency {
-    /// What a packet takes at most when nothing holds it up.
+    /// The maximum latency of a normal packet.
     pub usual_ms_max: u64,
-    /// Of 1,000 packets, so many are held up.
+    /// How many packets in 1,000 get an extra delay.
     pub slow_per_mille: u32,
-    /// By how much at most.
+    /// The maximum extra delay.
     pub slow_ms_max: u64,
 }
 
@@ -70,14 +71,14 @@ impl Default for Latency {
     }
 }
 
-/// What was sent. A message is one write to a connection, or one step of opening or closing it.
+/// Traffic counters. A message is one write to a connection, or one step of opening or closing it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     pub messages: u64,
     pub bytes: u64,
 }
 
-/// The network of one simulated world. Clones are handles on the same one.
+/// The network of one simulation run. Clones share it.
 #[derive(Clone)]
 pub struct Net {
     world: Arc<Mutex<World>>,
@@ -97,26 +98,26 @@ struct World {
     hosts: BTreeMap<HostId, Host>,
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
-    /// When the head of a lane is to be looked at: (due, order of scheduling) to (connection, side that receives).
+    /// The scheduled deliveries. Maps (due time, scheduling order) to (connection, receiving side).
     due: BTreeMap<(u64, u64), (u64, Side)>,
     next_due: u64,
-    /// Directions in which nothing arrives.
+    /// Links, as (from, to), on which no packet arrives.
     cuts: BTreeSet<(HostId, HostId)>,
-    /// Machines that reach only each other and one more host.
+    /// A set of machines that can reach only each other and one other host.
     island: Option<(BTreeSet<HostId>, HostId)>,
-    /// By the port that was connected to.
+    /// Traffic by destination port.
     traffic: BTreeMap<u16, Traffic>,
-    /// Machines that open no connections.
+    /// Machines that cannot open connections.
     shut_in: BTreeSet<HostId>,
-    /// Directions in which everything takes longer, in ms.
+    /// The extra delay on each link, in ms.
     delays: BTreeMap<(HostId, HostId), u64>,
-    /// Tasks to wake at the next delivery: never from within another process's turn.
+    /// Tasks to wake at the next delivery, so that no task is woken during another process's turn.
     wakes: Vec<Waker>,
 }
 
 #[derive(Default)]
 struct Host {
-    /// Whether its kernel answers.
+    /// Whether the machine's kernel responds to packets.
     is_up: bool,
     process: Option<ProcessId>,
     listeners: BTreeMap<u16, Listening>,
@@ -124,12 +125,12 @@ struct Host {
 
 #[derive(Default)]
 struct Listening {
-    /// Connections that came and were not accepted yet.
+    /// Incoming connections that are not accepted yet.
     backlog: VecDeque<u64>,
     waker: Option<Waker>,
 }
 
-/// The side of a connection: who made it, or who accepted it.
+/// The side of a connection that opened it, or the side that accepted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Side {
     Caller,
@@ -151,16 +152,16 @@ struct Connection {
     callee: End,
 }
 
-/// One side's half of a connection, with the lane that leads to it.
+/// One side of a connection, with the packets in flight to it.
 struct End {
     host: HostId,
-    /// None before the callee's kernel took the connection.
+    /// `None` until the callee's kernel has received the connection.
     process: Option<ProcessId>,
     state: EndState,
-    /// On their way to this end, in order, with the time from which each may arrive.
+    /// The packets on their way to this endpoint, in order, each with its earliest arrival time.
     lane: VecDeque<(u64, Packet)>,
     lane_bytes: usize,
-    /// Whether a look at the head of the lane is scheduled.
+    /// Whether a delivery of `in_flight` is scheduled.
     scheduled: bool,
     received: VecDeque<u8>,
     reader: Option<Waker>,
@@ -169,14 +170,14 @@ struct End {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndState {
-    /// The caller waits for an answer.
+    /// The handshake is not complete.
     Opening,
     Open,
-    /// The other side sends nothing more.
+    /// The peer will send no more data.
     Ended,
-    /// The other side does not know the connection any more, or refused it.
+    /// The peer refused or reset the connection.
     Reset,
-    /// This side's process dropped it, or died.
+    /// This side's process dropped the connection, or died.
     Gone,
 }
 
@@ -260,9 +261,9 @@ impl Net {
         Self { world: Arc::new(Mutex::new(world)) }
     }
 
-    // ---- what the scenario does
+    // ---- scenario actions
 
-    /// Delivers what is due at `now_ms`, and wakes whom it concerns.
+    /// Delivers the packets that are due at `now_ms`, and wakes the tasks that wait for them.
     pub fn deliver(&self, now_ms: u64) {
         let wakes = {
             let mut world = self.world.lock();
@@ -286,7 +287,7 @@ impl Net {
         self.world.lock().hosts.entry(host).or_default().is_up = true;
     }
 
-    /// A process begins on a machine that is up.
+    /// Registers a new process on a machine that is up.
     pub fn process_started(&self, host: HostId, process: ProcessId) {
         let mut world = self.world.lock();
         let host = world.hosts.entry(host).or_default();
@@ -294,12 +295,12 @@ impl Net {
         host.listeners.clear();
     }
 
-    /// The process on a machine dies; the kernel resets its connections.
+    /// Kills the process on a machine. The kernel resets its connections.
     pub fn process_died(&self, host: HostId) {
         self.world.lock().kill(host, true);
     }
 
-    /// A machine stops answering, and its process with it.
+    /// Powers off a machine and its process. Peers get no reset.
     pub fn host_down(&self, host: HostId) {
         let mut world = self.world.lock();
         world.kill(host, false);
@@ -322,12 +323,12 @@ impl Net {
         self.world.lock().traffic.remove(&port).unwrap_or_default()
     }
 
-    /// Everything from `from` to `to` takes `ms` longer; 0 for no longer than usual.
+    /// Adds `ms` of latency to packets from `from` to `to`.
     pub fn delay(&self, from: HostId, to: HostId, ms: u64) {
         self.world.lock().delays.insert((from, to), ms);
     }
 
-    /// Takes back every cut and delay.
+    /// Removes every cut and delay.
     pub fn heal(&self) {
         let mut world = self.world.lock();
         world.cuts.clear();
@@ -336,14 +337,15 @@ impl Net {
         world.delays.clear();
     }
 
-    /// Breaks every connection between two machines. Both sides hear of it, and what was under way is lost.
+    /// Resets every connection between two machines. Both sides see the reset, and packets in flight are lost.
     pub fn break_connections(&self, one: HostId, other: HostId) {
         self.world
             .lock()
             .break_those(|caller, callee| (caller, callee) == (one, other) || (callee, caller) == (one, other));
     }
 
-    /// Nobody hears of connections that this machine opens, until that is healed; those that it had opened break. Others still reach it.
+    /// Blocks this machine's outgoing connections until the network heals, and resets those that it has open. Incoming
+    /// connections still work.
     pub fn shut_in(&self, host: HostId) {
         let mut world = self.world.lock();
         world.shut_in.insert(host);
@@ -358,7 +360,7 @@ impl Net {
 }
 
 impl World {
-    /// Puts a packet on the lane that leads to `to`.
+    /// Queues a packet for the side `to` of a connection.
     fn send(&mut self, id: u64, to: Side, packet: Packet) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         packet.trace(&self.trace, id, to);
@@ -386,7 +388,7 @@ impl World {
         }
     }
 
-    /// Looks at the head of the lane that leads to `side`.
+    /// Delivers the due packets to `side`, or schedules a retransmission if the link is down.
     fn arrive(&mut self, id: u64, side: Side) {
         let now = self.now_ms;
         let Some(connection) = self.connections.get_mut(&id) else { return };
@@ -452,7 +454,7 @@ impl World {
         }
         let other_gone = connection.end(side.other()).state == EndState::Gone;
         for reply in replies {
-            // A reset ends what the other side had under way as well; one is enough.
+            // A peer that has already closed its side needs no reset.
             if !(other_gone && matches!(reply, Packet::Reset)) {
                 self.send(id, side.other(), reply);
             }
@@ -466,7 +468,7 @@ impl World {
         for connection in connections.values_mut().filter(broken) {
             for end in [&mut connection.caller, &mut connection.callee] {
                 end.state = match end.state {
-                    // Nobody there has heard of the connection yet, or has let go of it.
+                    // This side has not received the connection yet, or has already closed it.
                     EndState::Opening if end.process.is_none() => EndState::Gone,
                     EndState::Gone => EndState::Gone,
                     _ => EndState::Reset,
@@ -503,7 +505,7 @@ impl World {
                 end.received.clear();
                 (end.reader, end.writer) = (None, None);
                 if kernel_lives {
-                    // What was handed to the kernel may go out before the reset, or not.
+                    // Data already written to the kernel may or may not be sent before the reset.
                     if self.random.gen_bool(0.5) {
                         let lane = connection.end(side.other());
                         lane.lane.retain(|(_, packet)| !matches!(packet, Packet::Data(_)));
@@ -520,7 +522,7 @@ impl World {
         }
     }
 
-    /// The process of this end let go of it.
+    /// Closes one side of a connection, because its process dropped the stream.
     fn close(&mut self, process: ProcessId, id: u64, side: Side) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let end = connection.end(side);
@@ -535,7 +537,7 @@ impl World {
             EndState::Open | EndState::Ended if unread => self.send(id, side.other(), Packet::Reset),
             EndState::Open | EndState::Ended => self.send(id, side.other(), Packet::End),
             EndState::Opening => {
-                // Nobody learns that it was wanted, unless the answer was on its way already.
+                // If the callee has not received the SYN yet, it never learns of the connection.
                 let callee = connection.end(side.other());
                 if callee.state == EndState::Opening {
                     self.connections.remove(&id);

@@ -1,8 +1,8 @@
-//! The operator: the production planner, between eyes that see late and hands that may be gone before they are done.
+//! The simulated operator. It runs the production planner on stale observations, and may crash between any two actions.
 //!
-//! It asks the members, then lists the objects, then plans, then takes one step after the other, with a pause that the
-//! seed draws before each: what it acts on may be old. It may be killed between any two effects, and its successor
-//! starts from what is there; or it was only slow, and goes on beside its successor.
+//! It polls the members, lists the objects, plans, and executes the plan's steps one by one. A random pause precedes
+//! each action, so it may act on outdated state. It may be killed between any two actions, and its successor starts
+//! from the objects that exist. It may also merely stall, and later continue alongside its successor.
 //! In: members and objects. Out: objects, proposals, the status.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -23,18 +23,18 @@ use crate::world::World;
 pub(crate) const OPERATOR_HOST: HostId = HostId(60_001);
 /// How long the process of a pod runs on after the pod was deleted by force.
 const KILLED_POD_RUNS_MS: u64 = 2_000;
-/// Of 1,000 moments between two effects, so many are the operator's last.
+/// The chance, in 1,000, that the operator crashes before an action.
 const DEATHS_PER_MILLE: u32 = 15;
-/// How long it takes until there is another one, in ms.
+/// How long it takes until the next operator starts, in ms.
 const SUCCESSOR_MS: std::ops::Range<u64> = 10..400;
 
 /// One process of the operator.
 #[derive(Debug)]
 pub(crate) struct Operator {
-    /// When it does something next.
+    /// The time of its next action.
     at_ms: u64,
     doing: Doing,
-    /// Another one has its Lease: it ends when it has done what it was about to do.
+    /// Another operator holds the Lease. This one exits after finishing its current reconcile.
     is_deposed: bool,
 }
 
@@ -55,7 +55,7 @@ impl Operator {
     }
 }
 
-/// Mostly soon, sometimes late, rarely very late.
+/// A random pause: usually short, sometimes long, rarely very long.
 fn pause_ms(random: &mut StdRng) -> u64 {
     match random.gen_range(0..100) {
         0..90 => random.gen_range(1..8),
@@ -65,7 +65,7 @@ fn pause_ms(random: &mut StdRng) -> u64 {
 }
 
 impl World {
-    /// Every operator does what is due.
+    /// Runs the next action of every operator that is due.
     pub(crate) fn operate(&mut self) {
         for operator in std::mem::take(&mut self.operators) {
             if operator.at_ms > self.now_ms {
@@ -81,7 +81,8 @@ impl World {
         }
     }
 
-    /// It is killed; or, of every three that go, one does not know that it lost its Lease.
+    /// Kills an operator. If it is executing a plan, it may stall instead, and later continue unaware that it lost its
+    /// Lease.
     fn end_operator(&mut self, operator: Operator) {
         if !operator.is_deposed {
             let next_ms = self.now_ms + self.random.gen_range(SUCCESSOR_MS);
@@ -96,7 +97,7 @@ impl World {
         }
     }
 
-    /// One thing, and what the operator does then; none if it ends.
+    /// Runs one action. Returns the operator's next state, or `None` if it exits.
     fn let_act(&mut self, operator: Operator) -> Option<Operator> {
         let Operator { at_ms: _, doing, is_deposed } = operator;
         let mut pause_ms = pause_ms(&mut self.random);
@@ -130,7 +131,7 @@ impl World {
         (!ends).then_some(Operator { at_ms: self.now_ms + pause_ms, doing, is_deposed })
     }
 
-    /// Those that answer, and the newest ring that any of them knows.
+    /// Collects the statuses of the reachable members, and the newest ring that any of them has.
     fn ask_members(&self) -> Doing {
         let mut statuses = BTreeMap::new();
         let mut newest = None;
@@ -147,7 +148,7 @@ impl World {
         Doing::List { statuses, ring: newest }
     }
 
-    /// The process there, if it answers the operator.
+    /// The machine's process, if it is running and the operator can reach it.
     fn answering<'a>(&self, machine: &'a Machine) -> Option<&'a Process> {
         let host = machine.host;
         let reachable = self.net.reaches(OPERATOR_HOST, host) && self.net.reaches(host, OPERATOR_HOST);
@@ -173,7 +174,7 @@ impl World {
                 let process = machine.and_then(|machine| self.answering(machine));
                 if let Some((process, control)) = process.and_then(|process| Some((process, process.control()?))) {
                     process.spawn(async move {
-                        // Whether it worked is seen in the ring.
+                        // The outcome shows up in the ring.
                         drop(control.form(*formation).await);
                     });
                 }
@@ -183,7 +184,7 @@ impl World {
                 self.trace.line(format_args!("operator creates {}", new.member));
                 self.kubernetes.create(&new, Kubernetes::timestamp(self.now_ms));
             }
-            // Members without containers tell of no room, so these are never planned.
+            // Simulated members have no containers and report no capacity, so these steps are never planned.
             Step::ResizePod { .. } | Step::RecordSize { .. } | Step::Volume(_) => {}
             Step::ResetReplicas { .. } | Step::CheckRoom { .. } | Step::CancelRoomCheck { .. } => {}
             Step::KillPod { member, uid } => {
@@ -205,7 +206,7 @@ impl World {
         }
     }
 
-    /// Through some member that knows the ring, who may not get it there.
+    /// Proposes a command through a random reachable member that has a ring. The proposal may fail.
     pub(crate) fn propose(&mut self, command: Command) {
         let knowing = self.machines.values().filter_map(|machine| self.answering(machine));
         let knowing: Vec<&Process> = knowing.filter(|process| process.ring().is_some()).collect();

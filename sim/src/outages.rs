@@ -1,4 +1,4 @@
-//! Faults that hit a whole shard, a majority of the voters or all pods, and what must be served meanwhile.
+//! Faults that hit a whole shard, a majority of the voters or all pods, and the checks of availability during them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    /// Stops a majority of the voters, and spares one shard if that is possible.
+    /// Stops a majority of the voters, leaving one shard untouched if possible.
     pub(crate) fn stop_voters(&mut self, for_ms: u64) {
         let Some(ring) = self.checks.newest().cloned() else { return };
         let spared = shard_with_fewest_votes(&ring);
@@ -69,14 +69,15 @@ impl World {
         Ok(())
     }
 
-    /// Whether some shards have all their copies running, never close their gates, and keep acknowledging writes.
+    /// Whether at least one shard has all its copies running, and all such shards keep their gates open and acknowledge
+    /// writes for `for_ms`.
     fn healthy_shards_serve(&mut self, for_ms: u64) -> std::io::Result<bool> {
         let Some(ring) = self.checks.newest().cloned() else { return Ok(false) };
         let runs = |member| self.machines.get(member).and_then(running).is_some();
         let healthy: BTreeMap<_, _> = ring.shards.iter().filter(|(_, shard)| shard.in_sync.keys().all(runs)).collect();
         let last_writes =
             |world: &Self| healthy.keys().map(|id| world.workload.ledger.lock().last_write(**id)).collect::<Vec<_>>();
-        // Clients would spend most of their time waiting for the other shards.
+        // Restrict clients to the healthy shards. Otherwise they would spend most of their time waiting for the others.
         let shards = healthy.iter().map(|(id, shard)| (**id, Shard::clone(shard))).collect();
         self.workload.set_ring(Arc::new(Ring { shards, ..Ring::clone(&ring) }));
         for _ in 0..for_ms / WRITES_WITHIN_MS {

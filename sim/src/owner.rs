@@ -1,16 +1,17 @@
-//! The owner of the cluster: reads its status now and then, and does what it says where the decision is theirs.
+//! The simulated administrator who owns the cluster. They read its status periodically, and follow its advice when it
+//! asks for a decision.
 //!
-//! In: the conditions that the operator wrote. Out: changes of the specification, and deleted pods. A status that asks for nothing where
-//! a decision is needed leaves the cluster as it is, and the run fails.
+//! In: the conditions that the operator wrote. Out: spec changes and pod deletions. If a decision is needed and the
+//! status does not ask for it, the cluster stays stuck and the run fails.
 
 use ringmaster_plan::crd;
 use ringmaster_ring::{FeatureLevel, MemberId, OnDataLoss};
 
 use crate::world::World;
 
-/// How often the owner looks, in ms.
+/// How often the administrator reads the status, in ms.
 const LOOKS_EVERY_MS: u64 = 250;
-/// How long the owner waits for the effect of a deletion, in ms.
+/// How long the administrator waits after deleting the pods before doing so again, in ms.
 const WAITS_MS: u64 = 3_000;
 
 impl World {
@@ -33,13 +34,15 @@ impl World {
             self.trace.line(format_args!("the owner wants to be asked again"));
             self.kubernetes.change_spec(|spec| spec.consistency.on_data_loss = Some(crd::OnDataLoss::Wait));
         }
-        // Whoever goes back to a version that the ring has left behind sees its members fail, and comes forward again.
+        // After a downgrade to a version below the ring's feature level, the administrator sees the members fail, and
+        // upgrades again.
         let has_risen = self.checks.newest().is_some_and(|ring| ring.feature_level > FeatureLevel::FIRST);
         if has_risen && self.kubernetes.is_old() {
             self.trace.line(format_args!("the owner takes the later version again"));
             self.kubernetes.roll(1);
         }
-        // Who knows that a machine comes back waits for it.
+        // Delete the pods only if the ring is really lost. An administrator who knows that a machine will return waits
+        // for it.
         if gives_up_ring && self.is_ring_lost() && self.now_ms >= self.owner_waits_until_ms {
             self.owner_waits_until_ms = self.now_ms + WAITS_MS;
             self.delete_all_pods();

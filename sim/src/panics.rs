@@ -1,4 +1,4 @@
-//! Panics: a task that panics ends silently, so the hook remembers it for the run on this thread.
+//! Collects panics. Tokio swallows a task's panic, so a hook records it for the run on the current thread.
 
 use std::cell::RefCell;
 use std::sync::Once;
@@ -7,13 +7,13 @@ thread_local! {
     static SEEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// From now on panics on any thread are remembered there.
+/// Installs the hook that records each panic on its own thread, and clears this thread's list.
 pub(crate) fn record() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            // A thread that is ending has nobody to remember it for.
+            // This fails only on an exiting thread, which has no run to report to.
             let _ = SEEN.try_with(|seen| seen.borrow_mut().push(panic.to_string()));
             before(panic);
         }));
@@ -21,7 +21,7 @@ pub(crate) fn record() {
     SEEN.with(|seen| seen.borrow_mut().clear());
 }
 
-/// What panicked on this thread since the last call.
+/// Returns the panics on this thread since the last call.
 pub(crate) fn take() -> Vec<String> {
     SEEN.with(|seen| std::mem::take(&mut *seen.borrow_mut()))
 }

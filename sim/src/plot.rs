@@ -1,7 +1,7 @@
-//! Courses that are about one thing each, for what ordinary weather meets too rarely.
+//! Scripted scenarios for cases that random faults rarely reach. `--plot` selects one.
 //!
-//! In: a scenario as a seed drew it. Out: the same cluster with other faults. They show that the rules of the protocol are needed, and
-//! look for failures where each rule carries the weight.
+//! In: a randomly generated scenario. Out: the same cluster with its faults replaced. These scenarios show that each
+//! rule of the protocol is needed, and search for failures in the situations that depend on that rule.
 
 mod moves;
 mod outages;
@@ -12,52 +12,53 @@ use ringmaster_ring::Acks;
 
 use crate::scenario::{Fault, ROUNDS, Scenario, Target, Weather};
 
-/// What happens again and again.
+/// A pattern of faults that repeats throughout a run. The variants' names are the values of `--plot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plot {
-    /// Primaries lose sight of the other members.
+    /// Primaries are cut off from the other members.
     PrimariesCutOff,
-    /// As before, while clocks run far apart.
+    /// As `PrimariesCutOff`, with large clock drift.
     ClocksApart,
-    /// As before, while serving threads are interrupted for long.
+    /// As `PrimariesCutOff`, with long stalls of the serving threads.
     Naps,
     /// Primaries are stopped for about as long as a lease lasts, and disks are slow.
     PrimariesStopped,
-    /// Pods of primaries are deleted by force, and their processes live on.
+    /// Pods of primaries are force-deleted, and their processes keep running.
     PrimariesLeftBehind,
-    /// Handovers, under a slow network.
+    /// Handovers on a slow network.
     Handovers,
     /// Handovers from a primary that has just been stopped or cut off.
     HandoversInTheDark,
     /// Replicas restart, and disks are slow.
     ReplicasRestart,
-    /// Some members hear each other late, while others come and go.
+    /// Packets from a primary to its replica are delayed, while either member restarts, is replaced or hands over.
     SlowReplicas,
-    /// Slots move to and fro, under a slow network.
+    /// Slots migrate back and forth on a slow network.
     SlotsMove,
-    /// Slots move while the primaries of both shards hand over, restart, and lose sight of the others.
+    /// Slots migrate while the primaries of both shards hand over, restart, and are cut off.
     SlotsMoveInStorm,
-    /// Slots move, and a member of either shard hears of it late.
+    /// Slots migrate, and a member of one of the two shards receives the new ring late.
     RingsComeLate,
-    /// Slots move while clients read at replicas, and the replica of the source hears of it late.
+    /// Slots migrate while clients read from replicas, and the source's replica receives the new ring late.
     ReplicasAreRead,
-    /// Slots move, and the proposal to take them is slow, while the move is ended, its stream breaks, or a primary hands over.
+    /// The destination's proposal to take over migrating slots is slow. Meanwhile the migration is aborted, its stream
+    /// breaks, or a primary hands over.
     TakesAreSlow,
-    /// Slots move from a shard without replicas, whose last records before a freeze are slow.
+    /// Slots migrate from a shard without replicas, and its last records before the freeze arrive late.
     TailsComeLate,
-    /// Primaries die when they have just taken slots, and their replicas are behind.
+    /// The destination's primary dies just after it takes over slots, while its replica lags.
     TargetsDie,
-    /// Primaries die while they give slots away, and their replicas are behind.
+    /// The source's primary dies during a slot migration, while its replica lags.
     SourcesDie,
-    /// Slots move away from a shard whose former primary is out of touch and comes back later.
+    /// Slots migrate away from a shard whose former primary is cut off and returns later.
     SourcesComeBack,
-    /// Streams of slots break and begin anew.
+    /// The streams of slot migrations break and restart.
     ImportsBreak,
     /// A majority of the voters is stopped for a minute.
     VotersStopped,
     /// All pods of a shard are cut off and force-deleted, and their processes renew each other's lease.
     ShardLeftBehind,
-    /// All pods end after a SIGTERM, and new ones start on the same disks.
+    /// All pods exit after a SIGTERM, and new ones start on the same disks.
     AllPodsRestart,
 }
 
@@ -87,7 +88,7 @@ impl Plot {
         Self::AllPodsRestart,
     ];
 
-    /// Puts this plot's faults in the place of the drawn ones.
+    /// Replaces the scenario's random faults with the scripted ones.
     pub(crate) fn rewrite(self, scenario: &mut Scenario, random: &mut StdRng) {
         scenario.weather = Weather::Storm;
         if self.is_outage() {
@@ -96,7 +97,7 @@ impl Plot {
         scenario.begins_early = false;
         scenario.lasts_ms = random.gen_range(5_000..9_000);
         scenario.failover_after_ms = 150;
-        // What happens and how long it takes is chosen for this length.
+        // The timing of the faults below is tuned for this lease length.
         scenario.lease_ms = 400;
         scenario.drift_ppm = if self == Self::ClocksApart { 200_000 } else { 1_000 };
         scenario.naps_per_mille = if self == Self::Naps { 100 } else { 0 };
@@ -106,7 +107,7 @@ impl Plot {
             scenario.acks = Acks::InSync;
             scenario.nodes += 2 * scenario.copies;
             scenario.shards = 2;
-            // Without replicas nobody waits for their acknowledgements, and a freeze is short.
+            // Without replicas, the primary waits for no acknowledgements, so a freeze is short.
             scenario.copies = if self == Self::TailsComeLate { 1 } else { 2 };
             scenario.min_in_sync = 1;
         }
@@ -134,7 +135,7 @@ impl Plot {
         }
     }
 
-    /// What happens next, when, and how long it takes until something follows.
+    /// Generates one round of faults, each with its offset in ms, and the time until the next round.
     fn draw(self, random: &mut StdRng, shard: u16) -> (Vec<(u64, Fault)>, u64) {
         let (primary, replica) = (Target::Primary { shard }, Target::Replica { shard });
         let cut_off = |for_ms, from_clients_too| Fault::Isolate { target: primary, for_ms, from_clients_too };

@@ -1,7 +1,8 @@
-//! Machines and the processes on them: a member's process is the production control plane with its replica, its engine
-//! and a serving side, on a runtime of its own.
+//! Simulated machines and their processes. A member's process runs the production control plane, replica core and
+//! engine, and a simplified server, on its own runtime.
 //!
-//! In: what the scenario does to it. Out: what the checks look at. Two processes share nothing but the network.
+//! In: the scenario's actions, such as start, kill and stop. Out: the state that the checks inspect. Processes share
+//! nothing but the network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,21 +35,21 @@ pub(crate) const PEER_PORT: u16 = 7379;
 const HTTP_PORT: u16 = 8379;
 const SECRET: &str = "simulated";
 
-/// The cluster that is simulated.
+/// The UUID of the simulated cluster.
 pub const CLUSTER: ClusterUuid = ClusterUuid(0x51);
 
-/// How every member of a run is made.
+/// Settings shared by all members of a run.
 #[derive(Clone, Debug)]
 pub struct MemberSettings {
     pub raft: RaftTiming,
     pub long_lease: Duration,
     pub log_bytes_max: usize,
     pub sync_bytes_per_second: u64,
-    /// By how much leases allow clocks to run apart, in parts per million.
+    /// The clock drift that leases allow for, in parts per million.
     pub drift_ppm: u32,
-    /// Of 1,000 turns of a serving thread, so many are interrupted for long.
+    /// How many in 1,000 iterations of a serving thread are stalled for a long time.
     pub naps_per_mille: u32,
-    /// Members have buckets, and free flushed keys.
+    /// Whether members set up buckets and free flushed keys.
     pub keeps_house: bool,
 }
 
@@ -59,20 +60,20 @@ pub struct Machine {
     pub member: MemberId,
     pub generation: Generation,
     pub shard: Option<ShardId>,
-    /// Of the version that runs there.
+    /// The feature level that this machine's image supports.
     pub feature_level: FeatureLevel,
     /// UID of the pod.
     pub pod: String,
     pub clock: Clock,
     pub disk: SimDisk,
-    /// None if its data is in memory alone. It ends with the pod.
+    /// `None` if the member keeps its data in memory only. The volume is lost with the pod.
     pub volume: Option<Volume>,
     pub process: Option<Process>,
-    /// The voter whose log is on the disk, once a process told.
+    /// The voter whose Raft log is on the disk. `None` until a process has started.
     pub voter: Option<VoterId>,
-    /// Switched off: it answers nothing.
+    /// Powered off, so it responds to no packets.
     pub is_down: bool,
-    /// Its disk is lost, and it never comes back.
+    /// The disk is lost, and the machine never comes back.
     pub is_lost: bool,
 }
 
@@ -85,7 +86,7 @@ pub struct Process {
     node: Arc<NodeParts>,
 }
 
-/// What a process consists of, once it has begun.
+/// The components of a running process.
 pub(crate) struct NodeParts {
     engine: Arc<Engine>,
     gate: Arc<Gate>,
@@ -100,7 +101,7 @@ impl std::fmt::Debug for Process {
     }
 }
 
-/// What a process is started with.
+/// The arguments of [`Machine::start`].
 #[derive(Clone, Debug)]
 pub struct Start {
     pub net: Net,
@@ -116,7 +117,7 @@ impl Machine {
     /// Starts the member's process.
     ///
     /// # Errors
-    /// The operating system gave no runtime.
+    /// A tokio runtime could not be created.
     pub fn start(&mut self, start: Start) -> std::io::Result<()> {
         let Start { net, directory, time, process, boot, seed, settings } = start;
         self.is_down = false;
@@ -162,7 +163,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The process is killed. Its machine answers that nothing listens there.
+    /// Kills the process. The machine stays up, and refuses connections.
     pub fn kill(&mut self, net: &Net) {
         net.process_died(self.host);
         self.volume.iter().for_each(|volume| volume.files.restart());
@@ -170,7 +171,7 @@ impl Machine {
         self.process = None;
     }
 
-    /// The machine stops, and answers nothing.
+    /// Powers off the machine, so that it responds to no packets.
     pub fn power_off(&mut self, net: &Net) {
         net.host_down(self.host);
         self.volume.iter().for_each(|volume| volume.files.cut_power());
@@ -179,7 +180,7 @@ impl Machine {
         self.is_down = true;
     }
 
-    /// The disk is lost, and the machine with it.
+    /// Destroys the disk, and marks the machine as permanently lost.
     pub fn lose_disk(&mut self) {
         self.disk.lose();
         self.volume = None;
@@ -187,7 +188,7 @@ impl Machine {
         self.is_lost = true;
     }
 
-    /// Whether its process has anything to do.
+    /// Whether the process has work to do.
     #[must_use]
     pub fn is_due(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.turns.is_due())
@@ -202,21 +203,21 @@ impl Machine {
         }
     }
 
-    /// Whether the ring names a process of another pod for its member, and has that process as gone.
+    /// Whether the ring has this member's process in another pod, and has marked that process as gone.
     pub(crate) fn is_displaced(&self, ring: &Ring) -> bool {
         let Some(member) = ring.members.get(&self.member) else { return false };
         let Some(named) = member.present.as_ref().filter(|named| member.gone == Some(named.boot)) else { return false };
         named.pod.as_ref().is_some_and(|pod| *pod != self.pod)
     }
 
-    /// The address that its member announces.
+    /// The address that the member advertises.
     #[must_use]
     pub fn address(&self) -> Address {
         address_of(self.host)
     }
 }
 
-/// Where a member belongs.
+/// A member's identity and its machine's resources, as passed to [`run_member`].
 struct Place {
     generation: Generation,
     shard: Option<ShardId>,
@@ -251,7 +252,7 @@ async fn run_member(
     } = settings;
     let bell = Arc::new(Notify::new());
     let (rung, held_rung) = (Arc::clone(&bell), Arc::clone(&bell));
-    // Weak, or the process would keep itself, with all its data, after its end.
+    // Weak references, so that a reference cycle does not keep a dead process and its data in memory.
     let (dying, held, holding) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
     let replica = shard
         .map(|shard| MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: Held::default() }));
@@ -349,13 +350,13 @@ impl Process {
         self.turns.is_stopped
     }
 
-    /// The control plane, once it has begun.
+    /// The control plane, once it has started.
     #[must_use]
     pub fn control(&self) -> Option<Arc<Control<SimEnv>>> {
         self.node.control.lock().clone()
     }
 
-    /// What it says of itself; none before it has begun.
+    /// The status that the member reports. `None` until it has started.
     #[must_use]
     pub fn status(&self) -> Option<MemberStatus> {
         let control = self.control()?;
@@ -370,7 +371,7 @@ impl Process {
         }
     }
 
-    /// Whether it was asked to end, and nobody needs it any more.
+    /// Whether the process received SIGTERM, and is no longer needed.
     #[must_use]
     pub fn may_end(&self) -> bool {
         let Some(control) = self.control() else { return false };
@@ -392,19 +393,19 @@ impl Process {
         &self.node.gate
     }
 
-    /// Whether it had a turn at this time.
+    /// Whether the process had a turn at this time.
     pub(crate) fn ran_at(&self, true_ms: u64) -> bool {
         self.turns.ran_at(true_ms)
     }
 
-    /// Whether its data has the write with this number.
+    /// Whether the process's data includes the write at this position.
     pub(crate) fn holds(&self, epoch: ShardEpoch, seq: Seq) -> bool {
         let control = self.node.control.lock();
         let of_copy = control.as_ref().and_then(|control| control.driver().inspect(|r| r.history().epoch_at(seq)));
         of_copy.is_some_and(|found| found == Some(epoch)) && self.node.engine.log().end().seq >= seq
     }
 
-    /// The number that its data has under a key; 0 for none.
+    /// Reads a key directly from the engine, as a number. Returns 0 if it is missing.
     pub(crate) fn value_of(&self, key: &str) -> u64 {
         let Some(get) = lookup(b"GET") else { return 0 };
         let context = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
@@ -413,7 +414,7 @@ impl Process {
         String::from_utf8_lossy(reply.as_bytes()).lines().nth(1).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// Why the process could not begin.
+    /// The fatal error that ended the process, if any.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.node.failed.lock().clone()
@@ -425,7 +426,7 @@ impl Process {
         self.node.control.lock().as_ref()?.view().ring()
     }
 
-    /// What its boot clock shows at `now_ms` of true time.
+    /// The boot clock's reading at true time `now_ms`.
     #[must_use]
     pub fn now(&self, now_ms: u64) -> Mono {
         self.clock.mono(now_ms * 1_000_000)

@@ -1,4 +1,5 @@
-//! The end of a run: whether everything is whole again, whether the ledger adds up, and whether copies are equal.
+//! The checks at the end of a run: the cluster is healthy again, the final values match the ledger, and all copies are
+//! equal.
 
 use ringmaster_ring::{Database, Slot, SlotMove};
 
@@ -8,9 +9,9 @@ use crate::process::Process;
 use crate::violation::Promise;
 use crate::world::World;
 
-/// How long the last reads may take.
+/// How long the final reads may take.
 const SETTLE_LIMIT_MS: u64 = 20_000;
-/// How long the ring stays as it is once it has come to rest, and how long that may take.
+/// How long the ring must stay unchanged at the end, and how long to wait for that.
 const QUIET_MS: u64 = 1_000;
 const QUIET_LIMIT_MS: u64 = 20_000;
 /// How long, after the clients have stopped, copies may take to catch up.
@@ -21,7 +22,8 @@ impl World {
         self.why_not_whole().is_empty()
     }
 
-    /// What is missing: every shard served, with all its copies, and nothing under way.
+    /// Describes why the cluster is not healthy. Empty if every shard is served and has all its copies, and no change
+    /// is in progress.
     pub(crate) fn why_not_whole(&self) -> String {
         let Some(ring) = self.checks.newest() else { return "there is no ring".to_owned() };
         let mut missing = Vec::new();
@@ -62,7 +64,7 @@ impl World {
         missing.join("; ")
     }
 
-    /// Clients stop, read everything once, and copies are compared.
+    /// Stops the clients, has them read every key once, and compares the copies.
     pub(crate) fn settle(&mut self) -> std::io::Result<()> {
         let clients = self.scenario.clients;
         self.workload.set_mode(Mode::Wait);
@@ -90,21 +92,22 @@ impl World {
         Ok(())
     }
 
-    /// What a member still has of slots that another shard owns, if there is any.
+    /// Describes data that a member still has for slots that another shard owns, if there is any.
     fn leftovers(&self) -> Option<String> {
         let ring = self.checks.newest().filter(|_| self.scenario.moves_slots)?;
         let in_sync = ring.shards.iter().flat_map(|(id, shard)| shard.in_sync.keys().map(move |member| (*id, *member)));
         for (id, member) in in_sync {
             let process = self.machines.get(&member).and_then(|machine| machine.process.as_ref());
             let Some(engine) = process.map(Process::engine) else { continue };
-            // The operator may have begun a move with its last step. It is kept away now, and the move may wait for a copy.
+            // The operator's last step may have started a migration. The operator is paused now, and the migration may
+            // be waiting for a copy.
             let is_coming = |slot: Slot| ring.moves.iter().any(|moved| moved.to == id && moved.slots.contains(slot));
             let is_elsewhere =
                 |slot: Slot| ring.shard_of_slot(slot).is_some_and(|(owner, _)| owner != id) && !is_coming(slot);
             if let Some(import) = engine.imports().iter().find(|import| is_elsewhere(import.slots.first)) {
                 return Some(format!("member {member} still imports {}, which is not of its shard {id}", import.slots));
             }
-            // To look at each slot takes long, and is only needed where there is something to find.
+            // Checking every slot is slow, so do it only if the engine has more keys than `dbsize` counts.
             if engine.key_count() > DATABASES.into_iter().map(|db| engine.dbsize(Database::from_byte(db))).sum::<u64>()
                 && let Some(slot) = Slot::all().find(|slot| is_elsewhere(*slot) && engine.slot_digest(*slot) != 0)
             {
@@ -114,7 +117,7 @@ impl World {
         None
     }
 
-    /// Two in-sync copies that differ, if there are any.
+    /// Describes an in-sync copy that differs from its primary, if there is one.
     fn unlike_copies(&self) -> Option<String> {
         let ring = self.checks.newest()?;
         let keys = self.workload.ledger.lock().keys();

@@ -1,4 +1,4 @@
-//! What happens in a run: its members, its settings, its clocks, and a list of faults with their times, all drawn from the seed.
+//! A run's scenario, generated from its seed: the cluster's shape, settings and clocks, and a timed list of faults.
 
 mod outages;
 mod storage;
@@ -9,25 +9,25 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use ringmaster_ring::{Acks, LONG_LEASE, OnDataLoss, Settings, SlotRange, SyncMode};
 
-/// Into how many parts of equal size all slots are cut. A part moves as a whole.
+/// The slots are split into this many equal ranges. A range always migrates as a whole.
 pub(crate) const PARTS: u16 = 8;
-/// Of how many rounds of a client [`Scenario::replica_rounds`] speaks.
+/// The denominator of [`Scenario::replica_rounds`].
 pub(crate) const ROUNDS: u64 = 8;
-/// How many shards there may be where slots move.
+/// The maximum number of shards in a run that migrates slots.
 const SHARDS_MAX: u16 = 3;
 
-/// How a run goes wrong.
+/// How severe a run's faults are. `--weather` selects one by its variant's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weather {
-    /// Planned work alone: replacements and handovers, under clients. Nobody may notice.
+    /// Only planned maintenance: replacements and handovers under load. Clients must not notice.
     Planned,
-    /// One fault at a time, each over before the next.
+    /// One fault at a time. Each ends before the next starts.
     Showers,
-    /// Everything at once.
+    /// Faults of all kinds, which may overlap.
     Storm,
 }
 
-/// Which member something happens to, as it is when it happens.
+/// The member that a fault hits. It is resolved when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     Primary {
@@ -39,71 +39,74 @@ pub enum Target {
     RingLeader,
     /// The n-th of all members, modulo their number.
     Any(u32),
-    /// Of the shard that has a part of the slots, the primary or a replica.
+    /// The primary or a replica of the shard that owns this slot range.
     Source {
         part: u16,
         is_replica: bool,
     },
-    /// The same of the shard to which the part moves; of another shard if it does not move.
+    /// The primary or a replica of the shard to which this slot range is migrating, or of any other shard if it is not
+    /// migrating.
     Destination {
         part: u16,
         is_replica: bool,
     },
 }
 
-/// A moment in the course of a move, for what is to happen just then.
+/// A point in a slot migration that later faults can wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// Every shard has all its copies.
     Whole,
-    /// The primary of the destination has asked the ring for the part.
+    /// The destination's primary has proposed to take over the slot range.
     Taking { part: u16 },
-    /// The part has another shard than when the wait began.
+    /// The slot range has changed its shard since the wait started.
     Taken { part: u16 },
-    /// The shard of the part has another primary than when the wait began.
+    /// The slot range has a different primary than when the wait started.
     FailedOver { part: u16 },
-    /// The destination has emptied the part, for an import that begins anew.
+    /// The destination has emptied the slot range, to restart its import.
     Emptied { part: u16 },
 }
 
-/// What a plot requires of the cluster.
+/// An availability requirement that a scripted scenario checks for a period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expectation {
-    /// All the time, every shard whose copies all run acknowledges writes.
+    /// Throughout the period, every shard whose copies are all running acknowledges writes.
     HealthyShardsServe,
-    /// All the time, a primary whose pod was force-deleted serves.
+    /// Throughout the period, a primary whose pod was force-deleted keeps serving.
     ForgottenPrimaryServes,
-    /// Within the time, every shard is served from a pod that exists.
+    /// Before the period ends, every shard is served from a pod that exists.
     AllShardsResume,
 }
 
-/// What a power cut leaves of the disks.
+/// Which disks survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disks {
     Kept,
-    /// One voter's disk is there, and none else. The seed decides which.
+    /// Only the disk of one random voter survives.
     MostLost,
-    /// The one that is there is that of the member that formed the ring: tests ask for this.
+    /// Only the disk of the member that formed the ring survives. Only tests use this.
     FoundersKept,
     AllLost,
 }
 
-/// What happens.
+/// A fault, a planned change, or a wait in a scenario.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// kill -9; the process comes back on its disk, or its pod is deleted by force and there is another one.
+    /// `kill -9`. The process restarts on its disk. With `loses_disk`, its pod is force-deleted and replaced instead.
     Kill { target: Target, back_after_ms: u64, loses_disk: bool },
-    /// The machine stops answering, and comes back, or never: then its pod is known to be gone after a while.
+    /// The machine stops responding, and comes back later. With `loses_disk` it never does, and its pod is removed
+    /// after a while.
     PowerOff { target: Target, back_after_ms: u64, loses_disk: bool },
-    /// Every machine loses its power at once. Those that come back have another address.
+    /// Every machine loses power at once. Those that come back have a new address.
     PowerCut { back_after_ms: u64, disks: Disks },
-    /// After so many calls of its volume, one more than `calls` fail: there is no room, or an I/O error.
+    /// After `after_calls` calls to the member's volume, the next `calls + 1` fail, with a full disk or an I/O error.
     DiskFails { target: Target, after_calls: u64, calls: u64, is_full: bool },
-    /// Every volume loses its power in the middle of one of its next calls, a moment before its machine does.
+    /// Every volume loses power during one of its next calls, just before its machine does.
     DisksEnd { within_calls: u64 },
-    /// The pod is deleted by force while its machine is out of touch: for a while its process lives on beside the one that follows it.
+    /// The pod is force-deleted while its kubelet is unreachable. Its process, now an *orphan*, keeps running for a
+    /// while next to its replacement.
     LeaveBehind { target: Target, for_ms: u64, is_cut_off: bool },
-    /// The same for all pods of one shard, which reach only each other and the clients.
+    /// As `Orphan`, for all pods of one shard. Their processes can reach only each other and the clients.
     LeaveShardBehind { for_ms: u64 },
     /// SIGTERM for every process.
     TerminateAll,
@@ -111,50 +114,50 @@ pub enum Fault {
     RecreatePods,
     /// SIGSTOP, then SIGCONT, for a majority of the voters.
     StopVoters { for_ms: u64 },
-    /// What follows is put off while this is checked.
+    /// Checks an expectation for up to `ms`. Later faults are postponed meanwhile.
     Expect { what: Expectation, ms: u64 },
     /// SIGSTOP, then SIGCONT.
     Stop { target: Target, for_ms: u64 },
-    /// No other member hears this one, nor does it hear them; clients may reach it or not.
+    /// Cuts the member off from all other members in both directions, and optionally from clients.
     Isolate { target: Target, for_ms: u64, from_clients_too: bool },
-    /// Members hear those of their own side alone. Each has its side from one bit of `sides`, in the order of the members.
+    /// A network partition. Bit n of `sides` gives the side of the n-th member.
     Split { sides: u64, for_ms: u64 },
-    /// What one member sends does not reach another.
+    /// Blocks packets from one member to another.
     CutOneWay { from: Target, to: Target, for_ms: u64 },
-    /// What one member sends reaches another late.
+    /// Delays packets from one member to another.
     Delay { from: Target, to: Target, ms: u64, for_ms: u64 },
-    /// Every connection between two members breaks, as if a machine between them had forgotten them.
+    /// Resets every connection between two members, as if a NAT between them had lost its state.
     BreakConnections { one: Target, other: Target },
-    /// A member can open no connections to others, while they can still open some to it.
+    /// The member cannot open connections, but still accepts them.
     ShutIn { target: Target, for_ms: u64 },
-    /// A member drops the records that it keeps for others, as a burst of writes would have it do.
+    /// The member drops its replication backlog, as it would after a burst of writes.
     ForgetLog { target: Target },
     /// The operator does nothing for a while.
     OperatorPauses { for_ms: u64 },
-    /// Whatever was cut or slow is so no more.
+    /// Removes all cuts and delays.
     LinksHeal,
-    /// What follows is put off until this moment, by `for_ms` at most.
+    /// Postpones later faults until the milestone is reached, for at most `for_ms`.
     Await { moment: Moment, for_ms: u64 },
     /// The member's node is cordoned.
     Cordon { target: Target },
-    /// The node that was cordoned first takes pods again.
+    /// Uncordons the node that was cordoned first.
     Uncordon,
     /// `kubectl delete pod`, within its grace period.
     DeletePod { target: Target },
-    /// The specification names another image, perhaps one that it named before. The image 0 is the version that knows the first feature
-    /// level alone: nobody goes back to it once the ring is of a later one.
+    /// Changes the spec's image, possibly back to an earlier one. Image 0 supports only the first feature level, and is
+    /// skipped once the ring has a higher level.
     Roll { image: u32 },
-    /// Somebody asks a primary to hand over to a replica.
+    /// Proposes a handover from a primary to a replica.
     Handover { from: Target },
-    /// Somebody has a part of the slots move to another shard. Where it moves already, that is asked for again.
+    /// Proposes to migrate a slot range to another shard. If the range is already migrating, repeats that proposal.
     MoveSlots { part: u16 },
-    /// Somebody ends the move of a part of the slots.
+    /// Aborts the migration of a slot range.
     AbortMove { part: u16 },
-    /// The specification asks for so many shards.
+    /// Changes the number of shards in the spec.
     Scale { shards: u16 },
 }
 
-/// One run's course.
+/// The configuration and the faults of one run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub weather: Weather,
@@ -163,46 +166,48 @@ pub struct Scenario {
     pub acks: Acks,
     pub min_in_sync: u16,
     pub on_data_loss: OnDataLoss,
-    /// None if data is in memory alone.
+    /// `None` if members keep their data in memory only.
     pub sync: Option<SyncMode>,
-    /// The first members are of a version that knows the first feature level alone. They are rolled to the present one.
+    /// The first members run a version that supports only the first feature level. A rolling update brings them to the
+    /// current version.
     pub starts_old: bool,
     /// Slots move between the shards.
     pub moves_slots: bool,
-    /// What goes wrong begins while the first votes still move.
+    /// Faults start while the initial voters are still being added.
     pub begins_early: bool,
     pub clients: u32,
-    /// One more client uses tags, refill tokens and buckets.
+    /// Whether an extra client uses tags, refill tokens and buckets.
     pub has_cache_client: bool,
-    /// Of eight rounds of a client, so many are a read at any member, which may be a replica.
+    /// How many of every eight client rounds are a read from a random member, which may be a replica.
     pub replica_rounds: u64,
-    /// How many requests a client may have under way on one connection.
+    /// How many requests a client may have in flight on one connection.
     pub pipeline_max: u64,
     pub nodes: u16,
-    /// How many replacements of a roll may be under way.
+    /// How many replacements may be in progress during a rolling update.
     pub surge: u16,
-    /// When what happens, in ms after the ring serves.
+    /// The faults, each with its time in ms after the ring starts serving.
     pub faults: Vec<(u64, Fault)>,
-    /// When the weather clears.
+    /// When all faults end, in ms after the ring starts serving.
     pub lasts_ms: u64,
     pub log_bytes_max: usize,
     pub slow_syncs_per_mille: u32,
     pub slow_packets_per_mille: u32,
-    /// How long a primary may be silent. The product waits for longer than a lease lasts, and need not: the protocol bears both.
+    /// How long a primary may be silent before a failover. In production this is longer than a lease, but the protocol
+    /// is safe either way.
     pub failover_after_ms: u32,
     /// A ring that an older version formed has longer leases.
     pub lease_ms: u32,
     pub long_lease: Duration,
-    /// Traffic is measured, and the operator creates all members at once.
+    /// Whether this is a large-cluster run, in which traffic is measured and the operator creates all members at once.
     pub is_large: bool,
-    /// By how much leases allow clocks to run apart, in parts per million. Clocks do run apart by as much.
+    /// The clock drift that leases allow for, in parts per million. The simulated clocks really drift that much.
     pub drift_ppm: u32,
-    /// Of 1,000 turns of a thread that serves clients, so many are interrupted after it read the clock.
+    /// How many in 1,000 iterations of a serving thread are stalled after it reads the clock.
     pub naps_per_mille: u32,
 }
 
 impl Scenario {
-    /// Draws a scenario.
+    /// Generates a random scenario.
     #[must_use]
     pub fn draw(random: &mut StdRng) -> Self {
         let weather = match random.gen_range(0..10) {
@@ -216,7 +221,7 @@ impl Scenario {
             4 => (2, 2),
             _ => (2, 3),
         };
-        // Where there is one shard, slots move once the specification asks for more.
+        // With one shard, slots migrate only after the spec asks for more shards.
         let moves_slots = random.gen_bool(if shards > 1 { 0.75 } else { 0.15 });
         let lasts_ms = random.gen_range(2_000..3_600);
         let mut faults = Vec::new();
@@ -226,7 +231,7 @@ impl Scenario {
             faults.push((at_ms, Fault::Scale { shards: random.gen_range(2..=SHARDS_MAX) }));
         }
         while at_ms < lasts_ms {
-            // In a storm everything else goes wrong in the middle of a move.
+            // In a storm, other faults are timed to hit during a slot migration.
             let moves_now = moves_slots && random.gen_bool(if is_storm { 0.7 } else { 0.5 });
             if moves_now {
                 faults.extend(draw_moves(random).into_iter().map(|(after_ms, fault)| (at_ms + after_ms, fault)));
@@ -279,7 +284,7 @@ impl Scenario {
         }
     }
 
-    /// Makes this a cluster of the present version with default timing, on good machines.
+    /// Resets the scenario to the current version, default timing and reliable machines.
     pub(crate) fn calm(&mut self, shards: u16) {
         let Settings { lease_ms, failover_after_ms, .. } = Settings::default();
         (self.shards, self.nodes) = (shards, shards * self.copies + 3);
@@ -289,7 +294,8 @@ impl Scenario {
         (self.on_data_loss, self.log_bytes_max, self.clients) = (OnDataLoss::StartEmpty, 1 << 20, 2);
     }
 
-    /// Whether somebody has slots move between shards that are there from the start, and of the present version.
+    /// Whether the scenario migrates slots explicitly, between shards that exist from the start and run the current
+    /// version.
     pub(crate) fn is_about_moves(&self) -> bool {
         let asks = self.faults.iter().any(|(_, fault)| matches!(fault, Fault::MoveSlots { .. }));
         asks && self.shards > 1 && !self.starts_old
@@ -358,7 +364,8 @@ fn draw_fault(random: &mut StdRng, weather: Weather, shards: u16) -> Fault {
     }
 }
 
-/// Somebody rolls to the present version, and may go back half way. The last step follows when the weather clears.
+/// Adds a rolling update to the current version, and sometimes a rollback partway through. The final update starts when
+/// all faults end.
 fn draw_upgrade(random: &mut StdRng, lasts_ms: u64, faults: &mut Vec<(u64, Fault)>) {
     let at_ms = random.gen_range(0..lasts_ms / 2);
     faults.push((at_ms, Fault::Roll { image: 1 }));
@@ -367,7 +374,7 @@ fn draw_upgrade(random: &mut StdRng, lasts_ms: u64, faults: &mut Vec<(u64, Fault
     }
 }
 
-/// What people do to a cluster that is well.
+/// A random planned change, of the kind that administrators make to a healthy cluster.
 fn draw_work(random: &mut StdRng, target: Target, shards: u16) -> Fault {
     match random.gen_range(0..20) {
         0..6 => Fault::Cordon { target },
@@ -378,7 +385,7 @@ fn draw_work(random: &mut StdRng, target: Target, shards: u16) -> Fault {
     }
 }
 
-/// What people do to slots, and when. They may think better of it in the middle.
+/// Random slot migrations or rescalings, each with its offset in ms. Some are aborted or overridden midway.
 pub(crate) fn draw_moves(random: &mut StdRng) -> Vec<(u64, Fault)> {
     let part = draw_part(random);
     let begins = Fault::MoveSlots { part };
@@ -408,7 +415,7 @@ pub(crate) fn draw_part(random: &mut StdRng) -> u16 {
     random.gen_range(0..PARTS)
 }
 
-/// The slots of every part.
+/// All slot ranges. A `range` in a fault or a target is an index into this list.
 pub(crate) fn parts() -> Vec<SlotRange> {
     SlotRange::split(PARTS)
 }
@@ -430,7 +437,7 @@ fn draw_disks(random: &mut StdRng) -> Disks {
     }
 }
 
-/// Moments, around the lease and the elections, and long.
+/// A random fault duration: very short, close to the lease and election timeouts, or long.
 fn draw_duration(random: &mut StdRng) -> u64 {
     match random.gen_range(0..3) {
         0 => random.gen_range(1..100),

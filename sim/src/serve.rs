@@ -1,8 +1,8 @@
-//! A member's serving side: it does what the production loop does, with frames instead of RESP on the wire.
+//! A member's client-facing server. It follows the production event loop, but uses serialized frames instead of RESP.
 //!
-//! A connection's requests are executed in order and answered in order. The gate is asked twice: during the execution, whether the
-//! request may run, and when its answer leaves, whether it may leave. A thread may be interrupted between any two instructions, so the time that
-//! the first question names may be long past.
+//! A connection's requests are executed and answered in order. The gate is checked twice: whether a request may
+//! execute, and later whether its reply may be sent. A thread may be preempted between any two instructions, so the
+//! clock reading used for the first check may be long out of date.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -28,40 +28,41 @@ use crate::process::NodeParts;
 
 /// The port on which members serve clients.
 pub(crate) const CLIENT_PORT: u16 = 6379;
-/// How often a process that does not know the ring yet looks whether it does.
+/// How often a starting process checks whether it has received the ring.
 const LOOKS_FOR_RING: Duration = Duration::from_millis(5);
-/// How long a thread may be interrupted, in ms.
+/// How long a thread may be stalled, in ms.
 const NAP_MS: std::ops::Range<u64> = 1..1_000;
-/// Any member has all shards flush the tag that follows.
+/// Flushes a tag in all shards. Any member accepts this command.
 pub(crate) const FLUSH_EVERYWHERE: &str = "FLUSHTAG";
-/// The primary of a key's slot flushes the tag that is the key's name: its part in a FLUSHTAG, but exactly once.
+/// Flushes the tag that equals a key's name, on the primary of that key's slot. This is one shard's share of a
+/// FLUSHTAG, but executed exactly once.
 pub(crate) const FLUSH_HERE: &str = "FLUSHTAG.HERE";
 
-/// A command from a client. Its first argument is its name, its second its key.
+/// A command from a client. The first argument is the command's name, and the second is its key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Ask {
     pub(crate) args: Vec<Vec<u8>>,
     pub(crate) db: u8,
-    /// It is a read, and a replica may answer it.
+    /// The command is a read that a replica may answer.
     pub(crate) at_replica: bool,
 }
 
-/// What a client is told.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Told {
-    /// It was executed, and this is its reply.
+    /// The command was executed, with this reply.
     Reply(Executing),
     /// Another member serves this key. Nothing was executed.
     Moved { host: String },
-    /// Nobody is known to serve this key. Nothing was executed.
+    /// No member is known to serve this key. Nothing was executed.
     Down,
     /// Too few copies are in sync. Nothing was executed.
     Refused,
-    /// Whether a tag was flushed in all shards. If not, it may be in some.
+    /// Whether a tag was flushed in all shards. If not, it may still have been flushed in some.
     Flushed(bool),
 }
 
-/// An executed command, with what the ledger wants to know of it.
+/// An executed command's reply, with the details that the ledger checks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Executing {
     pub(crate) bytes: Vec<u8>,
@@ -72,7 +73,7 @@ pub(crate) struct Executing {
     pub(crate) wrote: bool,
 }
 
-/// What the serving side shares with the rest of its process.
+/// The server's handles on the rest of its process.
 pub(crate) struct Serving {
     pub(crate) env: SimEnv,
     pub(crate) holder: Holder,
@@ -81,19 +82,19 @@ pub(crate) struct Serving {
     pub(crate) gate: Arc<Gate>,
     pub(crate) ring: Box<dyn Fn() -> Option<Arc<Ring>> + Send + Sync>,
     pub(crate) control: Arc<Control<SimEnv>>,
-    /// Rung when the gate was published, or a flush has ended.
+    /// Notified when the gate's state is published, or a tag flush finishes.
     pub(crate) bell: Arc<Notify>,
-    /// Of 1,000 turns, so many are interrupted after the thread read the clock.
+    /// How many in 1,000 loop iterations are stalled after the thread reads the clock.
     pub(crate) naps_per_mille: u32,
     pub(crate) node: Arc<NodeParts>,
 }
 
-/// What is known of the clients of a process.
+/// When clients last used a process, and whether their writes are throttled.
 #[derive(Debug)]
 pub(crate) struct Clients {
     env: SimEnv,
     used_at: Mutex<Option<Mono>>,
-    /// Until when writes wait for a replica that is being filled.
+    /// Writes wait until this time, so that a syncing replica can catch up.
     writes_held_until: Mutex<Mono>,
 }
 
@@ -123,7 +124,7 @@ impl ClientStats for Clients {
 }
 
 impl Serving {
-    /// Serves until the process ends, once it knows the ring: before that it could not tell clients who serves them.
+    /// Serves until the process ends. Waits for the ring first, because it is needed to redirect clients.
     pub(crate) async fn run(self: Arc<Self>) {
         while (self.ring)().is_none() {
             self.env.sleep(LOOKS_FOR_RING).await;
@@ -168,7 +169,7 @@ impl Serving {
         }
     }
 
-    /// The kernel may need the thread's core for something else.
+    /// Sometimes stalls, as if the kernel had preempted the thread.
     async fn nap(&self) {
         if self.naps_per_mille > 0 && self.env.random() % 1_000 < u64::from(self.naps_per_mille) {
             let length_ms = NAP_MS.start + self.env.random() % (NAP_MS.end - NAP_MS.start);
@@ -185,8 +186,8 @@ impl Serving {
         }
     }
 
-    /// Whether a command may run now: the answer holds for as long as the slot's lane is held. The ring gives the slot to this shard already;
-    /// where the slots' states do not, they are about to follow.
+    /// Whether a command may run now. The result holds while the slot's lane is locked. The ring already assigns the
+    /// slot to this shard, so if the engine's slot state disagrees, the command waits for it to catch up.
     fn admission(&self, access: Access, slot: Slot, looked_at: Mono) -> Admission {
         let said = self.gate.may_execute(access, looked_at);
         let waits = admission_to_slot(self.engine.slots(), Some(slot), access) != Admission::Yes;
@@ -205,7 +206,8 @@ impl Serving {
         State::Flushing(awaited)
     }
 
-    /// Runs one command, or says why not. `looked_at` is the time as the thread knows it. None: not now.
+    /// Executes or rejects one command. `cached_now` is the thread's last clock reading. Returns `None` if the command
+    /// must wait.
     fn execute(&self, ask: &Ask, looked_at: Mono) -> Option<State> {
         let Some(ring) = (self.ring)() else { return Some(State::Told(Told::Down)) };
         let key = ask.args.get(1).map(Vec::as_slice).unwrap_or_default();
@@ -245,7 +247,8 @@ impl Serving {
             Some(spec) => self.engine.execute(spec, &args, &context, &mut reply),
             None if name == FLUSH_HERE.as_bytes() => {
                 reply.ok();
-                // The engine refuses slots that are not served before it asks for a permit, and the client has to learn where they are.
+                // The engine rejects unserved slots before it calls `permit`. Call it here first, so that the client
+                // gets a redirect.
                 if permit(ringmaster_engine::Access::Write) {
                     self.engine.flush_tag(&owner.slots, tag_of(key), &context)
                 } else {
@@ -283,25 +286,25 @@ struct Item {
 
 enum State {
     ToRun,
-    /// Executed; the gate says when it may be answered.
+    /// Executed. The gate decides when the reply may be sent.
     Held {
         ticket: Ticket,
         executing: Executing,
     },
-    /// The shards are asked to flush a tag; this is the outcome.
+    /// A tag is being flushed in all shards. The cell receives the outcome.
     Flushing(Arc<OnceLock<bool>>),
-    /// May be answered in its turn.
+    /// The response can be sent once all earlier ones are.
     Told(Told),
 }
 
 impl Item {
-    /// A request before it can only be executed again where it would show this one's effect.
+    /// Whether this request wrote. If so, an earlier request cannot be rerun, because it would see this write.
     fn wrote(&self) -> bool {
         matches!(&self.state, State::Held { executing, .. } if executing.wrote)
     }
 }
 
-/// The connection is over.
+/// The connection must be closed.
 struct Over;
 
 impl Connection {
@@ -345,7 +348,7 @@ impl Connection {
                             if self.queue.iter().any(Item::wrote) {
                                 return Err(Over);
                             }
-                            // The reads behind it, too, or they would show less than it does.
+                            // Rerun the later reads too, or they would return older data than this one.
                             let held = self.queue.iter_mut().filter(|item| matches!(item.state, State::Held { .. }));
                             held.for_each(|item| item.state = State::ToRun);
                             self.execute_what_may_run(self.node.env.now());

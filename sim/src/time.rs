@@ -1,7 +1,7 @@
-//! True time, and the tasks that wait for it.
+//! The simulation's true time, and the timers that wait for it.
 //!
-//! In: the time, from the world. Out: woken tasks. Each process has timers of its own: a process that is stopped wakes nobody, and one that
-//! has ended takes its timers with it. The world asks them whether the process has anything to do.
+//! In: the time, which `World` advances. Out: woken tasks. Each process has its own timers, so a stopped process wakes
+//! no task, and a dead process's timers are dropped. `World` also checks the timers to see whether a process has work.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The true time of a run, in ms since it began. Clones show the same.
+/// The true time of a run, in ms since its start. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub struct TrueTime(Arc<AtomicU64>);
 
@@ -27,7 +27,7 @@ impl TrueTime {
     }
 }
 
-/// The timers of one process. Clones are handles on the same ones.
+/// The timers of one process. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Timers {
     time: TrueTime,
@@ -36,7 +36,7 @@ pub struct Timers {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// By the time at which they are due, in ms, and then in the order in which they began to wait.
+    /// Ordered by due time in ms, and then by when they started to wait.
     tasks: BTreeMap<(u64, u64), Waker>,
     next: u64,
 }
@@ -52,7 +52,7 @@ impl Timers {
         &self.time
     }
 
-    /// Completes once `duration` has passed. A part of a millisecond counts as a whole one.
+    /// Completes once `duration` has passed, rounded up to whole milliseconds.
     pub fn sleep(&self, duration: Duration) -> Sleep {
         let ms = u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         Sleep { due_ms: self.time.ms().saturating_add(ms), timers: self.clone(), number: None }
@@ -63,7 +63,7 @@ impl Timers {
         waiting.tasks.first_key_value().is_some_and(|((due_ms, _), _)| *due_ms <= self.time.ms())
     }
 
-    /// Wakes the tasks whose time has come.
+    /// Wakes the tasks that are due.
     pub(crate) fn wake(&self) {
         while let Some(waker) = self.next_due() {
             waker.wake();
@@ -77,12 +77,12 @@ impl Timers {
     }
 }
 
-/// A wait for a moment of true time.
+/// A future that completes at a given true time.
 #[derive(Debug)]
 pub struct Sleep {
     timers: Timers,
     due_ms: u64,
-    /// Among the tasks that wait, if it was polled before.
+    /// The timer's number in the queue, assigned at the first poll.
     number: Option<u64>,
 }
 

@@ -1,8 +1,8 @@
-//! What happened, as one number and, where somebody wants to read it, as lines.
+//! Records a run as a hash and, on request, as a log that people can read.
 //!
-//! In: every packet that a process sends, with its time, and lines about all that happens. Out: a hash that is equal for two runs exactly if they
-//! went the same way, bit for bit, and the lines on standard output. Whatever happens shows in the packets, so the lines are no part of the
-//! hash, and are not even written if nobody reads them.
+//! In: every packet that a process sends, with its time, and a log line for each event. Out: a hash that is equal for
+//! two runs only if they were identical bit for bit, and the lines on standard output. Every event shows up in the
+//! packets, so the lines are not hashed, and are not even formatted unless they are printed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,20 +24,20 @@ struct Shared {
 }
 
 impl Trace {
-    /// With `prints`, every line goes to standard output at once.
+    /// With `is_verbose`, every line goes to standard output at once.
     #[must_use]
     pub fn new(time: TrueTime, prints: bool) -> Self {
         Self { shared: Arc::new(Shared { hash: AtomicU64::new(0), time, prints }) }
     }
 
-    /// Something worth a line.
+    /// Prints a log line, if the trace is verbose.
     pub fn line(&self, line: fmt::Arguments<'_>) {
         if self.shared.prints {
             println!("{:>7} ms  {line}", self.shared.time.ms());
         }
     }
 
-    /// A packet that was sent. Not worth a line: there are thousands a second.
+    /// Adds a sent packet to the hash. Packets are not logged, since there are thousands per second.
     pub(crate) fn packet(&self, connection: u64, kind: u8, bytes: &[u8]) {
         self.mix(self.shared.time.ms());
         self.mix(connection);
@@ -48,13 +48,13 @@ impl Trace {
         rest.iter().for_each(|byte| self.mix(u64::from(*byte)));
     }
 
-    /// Whether lines are printed.
+    /// Whether log lines are printed.
     #[must_use]
     pub fn prints(&self) -> bool {
         self.shared.prints
     }
 
-    /// The hash of all that happened so far.
+    /// The hash of all packets so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.shared.hash.load(Ordering::Relaxed)

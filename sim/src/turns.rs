@@ -1,6 +1,6 @@
-//! The runtime of one process, which runs only when it is given a turn.
+//! The tokio runtime of one simulated process, which runs only when it is given a turn.
 //!
-//! In: the true time. Out: everything that the process does at that time, until it waits for the network or for another time.
+//! In: the true time. Out: all the work that the process does at that time, until it waits for the network or a timer.
 
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -11,8 +11,8 @@ use tokio::runtime::Runtime;
 
 use crate::time::{Timers, TrueTime};
 
-/// How often a process gets a turn although nothing has woken it, in ms: Raft has timers in the runtime, which nobody sees from outside. They
-/// are late by at most as much.
+/// How often a process gets a turn even if nothing woke it, in ms. Raft uses tokio's own timers, which the simulation
+/// cannot see. They fire at most this late.
 const RUNTIME_TIMERS_MS: u64 = 8;
 
 #[derive(Debug)]
@@ -20,21 +20,21 @@ pub(crate) struct Turns {
     runtime: Runtime,
     idle: Arc<Idle>,
     timers: Timers,
-    /// The true time of its last turn, in ms.
+    /// The true time of the last turn, in ms.
     last_ms: u64,
-    /// The true time up to which the runtime's own clock has come.
+    /// The true time to which tokio's own clock has been advanced.
     runtime_ms: u64,
     pub(crate) is_stopped: bool,
 }
 
-/// Tells the turn under way that no task has anything more to do.
+/// Signals to the current turn that all tasks are waiting.
 #[derive(Debug, Default)]
 struct Idle {
     turn: Mutex<Option<Waker>>,
 }
 
 impl Idle {
-    /// The runtime is about to wait.
+    /// Called when the runtime is about to park.
     fn note(&self) {
         if let Some(turn) = self.turn.lock().take() {
             turn.wake();
@@ -67,12 +67,12 @@ impl Turns {
         Ok(Self { runtime, idle, timers, last_ms: now_ms, runtime_ms: now_ms, is_stopped: false })
     }
 
-    /// The timers of the tasks that run here.
+    /// The timers of this runtime's tasks.
     pub(crate) fn timers(&self) -> &Timers {
         &self.timers
     }
 
-    /// Whether there is anything to do.
+    /// Whether the process has work to do.
     pub(crate) fn is_due(&self) -> bool {
         let now_ms = self.timers.time().ms();
         !self.is_stopped
@@ -81,8 +81,8 @@ impl Turns {
                 || self.timers.is_due())
     }
 
-    /// Runs every task until all of them wait. A process that was stopped finds its clock ahead, as it does after SIGCONT: everything that was
-    /// due meanwhile is late.
+    /// Runs all tasks until each is waiting. A process that was stopped finds that its clock has jumped, as after
+    /// SIGCONT, and all timers that expired meanwhile fire late.
     pub(crate) fn take(&mut self) {
         let now_ms = self.timers.time().ms();
         self.last_ms = now_ms;
@@ -109,7 +109,7 @@ impl Turns {
         within()
     }
 
-    /// Whether it had a turn at this time.
+    /// Whether the process had a turn at this time.
     pub(crate) fn ran_at(&self, true_ms: u64) -> bool {
         self.last_ms == true_ms
     }

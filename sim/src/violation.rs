@@ -1,27 +1,29 @@
-//! What went against the system's promises.
+//! The invariants that the simulation checks, and their violations.
 
 use std::fmt;
 
-/// What is promised, whatever happens.
+/// A guarantee that must hold under all faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Promise {
     /// At most one member serves a slot, and only one that the ring names.
     OneServes,
-    /// One history explains all that clients were told.
+    /// The replies to all clients form a linearizable history.
     OneHistory,
-    /// Flushed keys stay away and others stay, void refills are refused, and databases are apart.
+    /// Flushed keys stay deleted and other keys survive, refills with invalid tokens are refused, and databases are
+    /// isolated.
     NothingStale,
-    /// All members know the same ring, and one that can come to be.
+    /// All members have the same ring for an epoch, and that ring is valid.
     OneRing,
-    /// Data is given up only once no copy of it lives, and copies in sync are equal.
+    /// Data is declared lost only when no copy of it is alive, and in-sync copies are equal.
     KeepsData,
-    /// Slots that moved leave no data at their former shard.
+    /// Migrated slots leave no data in their former shard.
     LeavesNothing,
-    /// Planned work keeps every copy, and no client notices it.
+    /// Planned maintenance keeps every copy, and no client notices it.
     PlannedIsUnnoticed,
-    /// Once nothing goes wrong any more, everything is whole again.
+    /// Once all faults have ended, the cluster becomes healthy again.
     Recovers,
-    /// A healthy shard serves without the ring, and no shard waits longer for a lease than the rules require.
+    /// A healthy shard keeps serving while the ring has no quorum, and no shard waits longer for a lease than the rules
+    /// require.
     ServesThroughOutages,
     /// The traffic between members grows about linearly with their number.
     GrowsLinearly,
@@ -29,7 +31,7 @@ pub enum Promise {
     NoPanic,
 }
 
-/// A promise that was broken, and how that showed.
+/// A violated invariant, with a description of the evidence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub promise: Promise,

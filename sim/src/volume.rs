@@ -1,7 +1,7 @@
-//! A machine's volume for data: the production store on files in memory, and a task that keeps it a copy of the shard.
+//! A machine's data volume: the production store on in-memory files, and a task that persists the shard to it.
 //!
-//! The task stands in for the node's storage thread, which has a second thread for snapshots. It follows the same contract with the replica core.
-//! Each fsync takes time, in which the process may die with pages that are not durable.
+//! The task stands in for the node's storage thread and snapshot thread, and follows the same contract with the replica
+//! core. Each fsync takes time, during which the process may die with pages that are not yet durable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,38 +22,38 @@ use ringmaster_store::{
 use crate::env::SimEnv;
 use crate::time::TrueTime;
 
-/// As in the node.
+/// The fsync interval, as in the real node.
 const SYNC_AFTER: Duration = Duration::from_millis(900);
-/// How often the task looks for records, if somebody waits for them and if not.
+/// How often the task polls for new records: while a write waits for an fsync, and otherwise.
 const LOOKS_WHEN_URGENT: Duration = Duration::from_millis(1);
 const LOOKS_EVERY: Duration = Duration::from_millis(5);
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
-/// Small, so that a run has several files of the log, and snapshots.
+/// Small, so that a run produces several log files and snapshots.
 const LOG_FILE_BYTES: u64 = 16 << 10;
 const REPLAY_BYTES_MAX: u64 = 24 << 10;
 const CHUNK_BYTES: usize = 256;
 
-/// What outlives the processes of a machine.
+/// A data volume, which outlives its machine's processes.
 #[derive(Clone, Debug)]
 pub struct Volume {
     pub sync: SyncMode,
     pub files: MemoryDisk,
-    /// What its present process does with it.
+    /// The storage state of the current process.
     state: Arc<Mutex<StorageState>>,
-    /// For the checks: until when each process kept the files up, in true time. None if they have failed it.
+    /// For the checks: the true time until which each process kept the files up to date. `None` after an I/O failure.
     kept_until_ms: Arc<Mutex<BTreeMap<BootId, Option<u64>>>>,
 }
 
-/// Which acknowledged writes a volume has to have, if the in-sync set names one of its processes.
+/// Which acknowledged writes a volume must have, if one of its processes is in the in-sync set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MustSurvive {
-    /// Those from before this time.
+    /// All writes acknowledged before this time.
     pub(crate) before_ms: u64,
     pub(crate) has_failed: bool,
 }
 
 impl Volume {
-    /// How much `everySecond` may lose.
+    /// How many ms of writes `everySecond` may lose.
     const TAIL_MS: u64 = 2_000;
 
     #[must_use]
@@ -61,12 +61,12 @@ impl Volume {
         Self { sync, files: MemoryDisk::new(seed), state: Arc::default(), kept_until_ms: Arc::default() }
     }
 
-    /// As much as the planner needs.
+    /// The storage status, with only the fields that the planner needs.
     pub(crate) fn status(&self) -> StorageStatus {
         StorageStatus { sync: self.sync, state: *self.state.lock(), ..StorageStatus::default() }
     }
 
-    /// None if that process did not run on this volume.
+    /// The writes that the process `boot` must have persisted. `None` if it did not run on this volume.
     pub(crate) fn owed_by(&self, boot: BootId) -> Option<MustSurvive> {
         let until_ms = *self.kept_until_ms.lock().get(&boot)?;
         let before_ms = match self.sync {
@@ -76,10 +76,10 @@ impl Volume {
         Some(MustSurvive { before_ms, has_failed: until_ms.is_none() })
     }
 
-    /// Loads the files, and keeps them for as long as the process lives.
+    /// Loads the files, and keeps them up to date until the process ends.
     ///
     /// # Errors
-    /// The files are damaged, which no fault of the simulation may bring about.
+    /// The files are corrupt, which no simulated fault may cause.
     pub(crate) async fn keep(
         self,
         driver: Arc<Driver<SimEnv>>,
@@ -93,7 +93,7 @@ impl Volume {
         let found = loop {
             match self.load(&driver, origin) {
                 Ok(found) => break found,
-                // The node ends its process, and the next one tries again.
+                // A real node would exit, and its next process would try again.
                 Err(error) if error.io_kind().is_some() => env.sleep(AGAIN_AFTER).await,
                 Err(error) => return Err(error),
             }
@@ -147,7 +147,7 @@ impl Volume {
 
 struct Keeper {
     driver: Arc<Driver<SimEnv>>,
-    /// Of the data that the files follow. None while they wait for whole data.
+    /// The lineage of the data in the files. `None` while they wait for a complete copy.
     lineage: Option<u64>,
     is_complete: bool,
     snapshot: Option<(SnapshotWalk, NewSnapshot)>,
@@ -203,7 +203,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// One chunk of the snapshot that is due, if one is.
+    /// Writes one chunk of a snapshot, if one is due or in progress.
     fn write_snapshot(&mut self, store: &mut Store) -> Result<(), StoreError> {
         let engine = self.driver.engine();
         let (mut walk, mut new) = match self.snapshot.take() {
@@ -226,7 +226,8 @@ impl Keeper {
         Ok(())
     }
 
-    /// None if the core has not heard of that record yet.
+    /// The closing metadata for a snapshot that ends at `position`. `None` if the replica core does not know that
+    /// record yet.
     fn end_at(&self, position: Position) -> Option<SnapshotEnd> {
         let (_, held) = self.driver.inspect(MemberCore::whole)??;
         let (keys, wall_ms) = (self.driver.engine().key_count(), self.driver.env().wall_ms());

@@ -1,4 +1,5 @@
-//! One run: machines, network, clients, operator, faults and checks, moved on together a millisecond at a time.
+//! One simulation run. Advances the machines, network, clients, operator, faults and checks together, one millisecond
+//! at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,44 +34,44 @@ use crate::violation::{Promise, Violation};
 use crate::volume::Volume;
 
 pub(crate) const CLIENTS_HOST: HostId = HostId(60_000);
-/// How long a ring may take to form and to serve.
+/// How long a ring may take to form and start serving.
 const FORM_LIMIT_MS: u64 = 10_000;
-/// How long everything may take to be whole again once the weather has cleared.
+/// How long the cluster may take to become healthy after all faults have ended.
 pub(crate) const HEAL_LIMIT_MS: u64 = 30_000;
-/// When the one fault happens that a run is asked for.
+/// When [`Options::fault`] is injected.
 const ONLY_FAULT_AT_MS: u64 = 500;
-/// How soon a process that ended itself is started again.
+/// The delay before a process that exited with an error is restarted.
 const RESTART_MS: u64 = 200;
-/// One of so many ordinary seeds has the cache's client.
+/// Without other options, one seed in this many runs the cache client.
 const CACHE_EVERY: u64 = 4;
 
-/// How often scheduler, controllers and kubelets look at the pods.
+/// How often the scheduler, the controllers and the kubelets reconcile the pods.
 const PODS_EVERY_MS: u64 = 4;
 
-/// What a run is asked to do.
+/// The options of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub seed: u64,
-    /// Print what happens.
+    /// Print the trace.
     pub prints: bool,
-    /// The rules to do without.
+    /// The protocol rules to disable.
     pub mutations: Mutations,
-    /// Draw this weather rather than the seed's.
+    /// Use this fault profile instead of a random one.
     pub weather: Option<Weather>,
-    /// Let only this happen, soon after the ring serves, rather than the seed's faults.
+    /// Inject only this fault, soon after the ring starts serving, instead of random faults.
     pub fault: Option<Fault>,
-    /// Let this happen rather than the seed's faults.
+    /// Run this scripted scenario instead of random faults.
     pub plot: Option<Plot>,
-    /// Give members volumes, and cut the power of all beside the other faults.
+    /// Give members volumes, and add cluster-wide power cuts to the other faults.
     pub storage: Option<SyncMode>,
-    /// Have slots move, under the cache's client, and in a storm unless another weather is asked for.
+    /// Migrate slots while the cache client runs. The fault profile defaults to `Storm`.
     pub moves: bool,
-    /// Have so many shards, and measure their traffic under a fixed list of faults.
+    /// Run this many shards, and measure their traffic under a fixed list of faults.
     pub shards: Option<u16>,
 }
 
 impl Options {
-    /// A run under every rule.
+    /// The default options for a seed, with all protocol rules enabled.
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
         Self {
@@ -86,7 +87,7 @@ impl Options {
         }
     }
 
-    /// The seed's scenario, as these options have it.
+    /// Generates the seed's scenario, and applies these options to it.
     fn draw(&self, random: &mut StdRng) -> Scenario {
         let Self { seed, weather, fault, plot, storage, moves, shards, prints: _, mutations: _ } = *self;
         let wanted = weather.or(moves.then_some(Weather::Storm));
@@ -112,48 +113,48 @@ impl Options {
             scenario.fit_long_lease();
         }
         let is_ordinary = weather.is_none() && fault.is_none() && plot.is_none() && shards.is_none();
-        // Tags need the present feature level, and their guarantee needs `acks: inSync`.
+        // Tags need the current feature level, and their guarantee needs `acks: inSync`.
         let may_cache = !scenario.starts_old && scenario.acks == Acks::InSync;
         scenario.has_cache_client = may_cache && (moves || (is_ordinary && seed.is_multiple_of(CACHE_EVERY)));
         scenario
     }
 }
 
-/// How a run went.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub seed: u64,
-    /// Equal for two runs that went the same way.
+    /// Equal for two identical runs.
     pub hash: u64,
-    /// Why the run failed; empty for a good one.
+    /// Why the run failed. Empty if it passed.
     pub violations: Vec<Violation>,
     pub counts: Counts,
     pub cache: CacheCounts,
     pub simulated_ms: u64,
     /// How often a shard was declared lost.
     pub losses: u32,
-    /// How often a shard went on from a disk.
+    /// How many times a shard recovered from a disk.
     pub recoveries: usize,
     /// The ring's last epoch.
     pub ring_epoch: u64,
-    /// Whether the ring rose from the first feature level.
+    /// Whether the ring was upgraded from the first feature level.
     pub rose: bool,
     /// How often a shard changed its primary, by handover or failover.
     pub primaries_changed: u64,
-    /// How many members were made to replace others.
+    /// How many spares were created.
     pub spares: usize,
-    /// How often a part of the slots got another shard.
+    /// How many times a slot range changed its shard.
     pub moved: usize,
-    /// How many of the scenario's faults, and of its planned changes, came to pass.
+    /// How many of the scenario's faults and planned changes were injected.
     pub faults: u64,
     /// Empty without [`Options::shards`].
     pub traffic: Vec<Measurement>,
 }
 
-/// Runs one seed from the birth of the ring to its last read.
+/// Runs one seed, from the ring's bootstrap to the final reads.
 ///
 /// # Errors
-/// The operating system gave no runtime.
+/// A tokio runtime could not be created.
 pub fn run(options: &Options) -> std::io::Result<Report> {
     panics::record();
     options.mutations.during(|| {
@@ -163,16 +164,16 @@ pub fn run(options: &Options) -> std::io::Result<Report> {
     })
 }
 
-/// Who gets a turn.
+/// The process that gets a turn.
 #[derive(Clone, Copy, Debug)]
 enum Turn {
     Clients,
     Member(MemberId),
-    /// One of the machines that Kubernetes has forgotten.
+    /// A machine whose pod was force-deleted, by its index in `World::orphans`.
     LeftBehind(usize),
 }
 
-/// Everything there is in a run.
+/// The entire state of a run.
 pub(crate) struct World {
     pub(crate) now_ms: u64,
     time: TrueTime,
@@ -182,9 +183,9 @@ pub(crate) struct World {
     pub(crate) trace: Trace,
     directory: Directory,
     pub(crate) machines: BTreeMap<MemberId, Machine>,
-    /// Where pods were deleted by force while their processes lived.
+    /// Machines whose pods were force-deleted while their processes kept running.
     pub(crate) left_behind: Vec<Machine>,
-    /// The power of all was cut, which may take the ring's majority.
+    /// Whether all machines have lost power at some point, which may have destroyed the ring's majority.
     pub(crate) was_cut: bool,
     next_host: u32,
     settings: MemberSettings,
@@ -192,18 +193,18 @@ pub(crate) struct World {
     pub(crate) workload: Arc<Workload>,
     pub(crate) checks: Checks,
     pub(crate) kubernetes: Kubernetes,
-    /// One as a rule.
+    /// Usually one. A stalled operator may overlap with its successor.
     pub(crate) operators: Vec<Operator>,
-    /// Until when the owner of the cluster deletes nothing again.
+    /// The administrator does not delete the pods again before this time.
     pub(crate) owner_waits_until_ms: u64,
     /// Why `ringmaster recover` would refuse, while the status recommends it.
     pub(crate) recovery_refusal: Option<String>,
     /// When the newest ring was first seen.
     pub(crate) ring_changed_ms: u64,
-    /// What ends when.
+    /// The scheduled ends of faults, by time and then by scheduling order.
     pub(crate) endings: BTreeMap<(u64, u64), Ending>,
     pub(crate) next_ending: u64,
-    /// How many faults have come to pass.
+    /// How many faults have been injected.
     pub(crate) faults: u64,
     traffic: Vec<Measurement>,
     next_process: u64,
@@ -307,9 +308,10 @@ impl World {
         });
     }
 
-    // ---- birth
+    // ---- bootstrap
 
-    /// There is a resource and nothing else: the operator makes the members, and has one of them form the ring.
+    /// Runs from a bare `CacheCluster` until the operator has created the members and their ring serves. Returns
+    /// whether that succeeded.
     pub(crate) fn form(&mut self) -> std::io::Result<bool> {
         let serves = |world: &mut Self| world.why_not_whole().is_empty();
         if !self.run_until(FORM_LIMIT_MS, true, serves)? {
@@ -334,12 +336,12 @@ impl World {
         self.machines.values().all(|machine| machine.process.as_ref().is_some_and(|process| process.ring().is_some()))
     }
 
-    /// Whether the votes are where the ring wants them.
+    /// Whether the ring has the voters that it should have.
     fn votes_are_settled(&self) -> bool {
         self.checks.newest().is_some_and(|ring| ring.voters == wanted_voters(ring))
     }
 
-    /// Gives a member a machine of its own.
+    /// Creates a machine for a member.
     pub(crate) fn create(&mut self, member: MemberId) {
         let Some((generation, shard, feature_level, pod)) = self.kubernetes.make_of(member) else { return };
         let drift = i64::from(self.scenario.drift_ppm) / 2;
@@ -372,14 +374,14 @@ impl World {
         self.publish_members();
     }
 
-    /// An address that nobody had before.
+    /// Allocates an address that was never used before.
     pub(crate) fn new_host(&mut self) -> HostId {
         let host = HostId(self.next_host);
         self.next_host += 1;
         host
     }
 
-    /// The machine is gone, with everything on it.
+    /// Removes a member's machine, with its process and its disks.
     pub(crate) fn remove_machine(&mut self, member: MemberId) {
         if let Some(mut machine) = self.machines.remove(&member) {
             machine.kill(&self.net);
@@ -415,7 +417,7 @@ impl World {
 
     // ---- time
 
-    /// One millisecond.
+    /// Advances the simulation by one millisecond.
     pub(crate) fn step(&mut self, operator_works: bool) -> std::io::Result<()> {
         self.workload.ledger.lock().set_time(self.now_ms);
         self.net.deliver(self.now_ms);
@@ -460,7 +462,8 @@ impl World {
         Ok(())
     }
 
-    /// Goes on for at most `limit_ms`, until `done` or a violation. Says whether it was done.
+    /// Steps until `done` returns true, a violation occurs, or `limit_ms` has passed. Returns whether `done` returned
+    /// true.
     pub(crate) fn run_until(
         &mut self,
         limit_ms: u64,
@@ -481,8 +484,8 @@ impl World {
         !self.checks.violations().is_empty()
     }
 
-    /// Two processes have a reason to end themselves here: one of an older version that comes when the ring has risen, and one whose place
-    /// a process in a deleted pod has taken.
+    /// Restarts the processes that hit a fatal error. That is a violation, except in two cases: an old version started
+    /// after the ring's feature level was raised, or a process in a deleted pod displaced this one.
     fn bury_the_failed(&mut self) {
         let level = self.checks.newest().map(|ring| ring.feature_level);
         for (member, machine) in &mut self.machines {
@@ -498,14 +501,14 @@ impl World {
         }
     }
 
-    /// The run has come to a stop, unless it has failed already.
+    /// Reports that the cluster is stuck, unless the run has already failed.
     pub(crate) fn fail(&mut self, why: &str) {
         if !self.is_broken() {
             self.checks.report(Promise::Recovers, why.to_owned());
         }
     }
 
-    /// Prints how everybody stands.
+    /// Prints the state of the ring and of every member.
     fn describe(&self) {
         if let Some((one, other)) = self.checks.unlike() {
             self.trace.line(format_args!("one: {one:#?}\nother: {other:#?}"));
@@ -567,7 +570,7 @@ impl World {
     }
 }
 
-/// A ring in one line.
+/// Summarises a ring in one line.
 fn in_short(ring: &Ring) -> String {
     let mut text = format!("ring {} of level {}: votes", ring.epoch, ring.feature_level);
     for voter in &ring.voters {

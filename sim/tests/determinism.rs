@@ -1,4 +1,5 @@
-//! The same seed goes the same way, to the last answer and its millisecond, in this process and in any other.
+//! Checks that a seed always produces the same run, down to each reply and its timing, in this process and in any
+//! other.
 
 use std::process::Command;
 

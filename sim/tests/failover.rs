@@ -1,4 +1,4 @@
-//! How long clients wait after a crash. In simulated time, so that it does not matter how busy the machine is.
+//! Checks how long clients wait after a crash. It uses simulated time, so the load on the test machine does not matter.
 
 use ringmaster_sim::scenario::{Fault, Target, Weather};
 use ringmaster_sim::world::{Options, run};
@@ -15,7 +15,7 @@ fn a_killed_primary_or_leader_holds_clients_up_for_little_longer_than_a_lease() 
         };
         let mut waits: Vec<u64> = (0..15).map(wait).collect();
         waits.sort_unstable();
-        // Some of these rings are old, and have longer leases.
+        // Some of these rings were formed by an older version, and have longer leases.
         let (median, worst) = (waits.get(7).copied(), waits.last().copied());
         assert!(median <= Some(360) && worst <= Some(600), "{target:?}: {waits:?}");
     }

@@ -1,4 +1,5 @@
-//! Every rule of the protocol is needed: something goes wrong without it. The table says for each rule what shows that.
+//! Mutation tests: disabling any rule of the protocol must cause a failure. [`detector`] lists the scenario that
+//! detects each one.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,10 +9,11 @@ use ringmaster_sim::scenario::Weather;
 use ringmaster_sim::violation::{Promise, Violation};
 use ringmaster_sim::world::{Options, run};
 
-/// How many seeds may be needed. One in fifty shows the rarest fault, and any change of the members decides anew which ones do.
+/// How many seeds to try. One seed in fifty triggers the rarest failure, and any change to the members' code changes
+/// which seeds do.
 const SEEDS: u64 = 300;
 
-/// Schedules of single messages, which their own tests play with and without the rule.
+/// The tests that replay fixed message schedules, each with and without a rule.
 const SCRIPTS: &str = concat!(
     include_str!("../../node/replica/tests/protocol/scripted.rs"),
     include_str!("../../node/replica/tests/protocol/moves.rs"),
@@ -19,15 +21,16 @@ const SCRIPTS: &str = concat!(
     include_str!("../../node/replica/tests/protocol/grants.rs")
 );
 
-/// What goes wrong without a rule.
+/// The scenario that fails when a rule is disabled.
 enum Finder {
-    /// A cluster to which this happens.
+    /// A cluster under this scripted scenario.
     Plot(Plot),
-    /// One to which either happens: neither arranges all that is needed.
+    /// A cluster under either of two scripted scenarios, since neither reliably sets up the failure.
     Either(Plot, Plot),
-    /// A cluster in ordinary weather.
+    /// A cluster under random faults of this profile.
     Weather(Weather),
-    /// One or two shards under a schedule that arranges a coincidence of milliseconds: clusters meet it too rarely.
+    /// A fixed message schedule for one or two shards, for a race of milliseconds that simulated clusters hit too
+    /// rarely.
     Script,
 }
 
@@ -90,7 +93,7 @@ fn finder(rule: Rule) -> Finder {
         | Rule::EmptyVoidsDisks
         | Rule::TakeNeedsDisks => Finder::Script,
         Rule::PromotedOutwaitsGrant => Finder::Plot(Plot::PrimariesLeftBehind),
-        // `Plot::ShardLeftBehind` finds these too, but takes seconds for each run.
+        // `ScriptedScenario::ShardLeftBehind` detects these too, but takes seconds per run.
         Rule::LossOutwaitsLongLease | Rule::GrantsNeedLongLease => Finder::Script,
         Rule::AllReplicasGrant | Rule::AdditionMustGrant | Rule::LossOutwaitsLastGrant | Rule::LeavingEndsGrants => {
             Finder::Script
@@ -98,7 +101,7 @@ fn finder(rule: Rule) -> Finder {
     }
 }
 
-/// Runs seeds without the rule until one fails; with the rule that seed must be a good one.
+/// Runs seeds with the rule disabled until one fails. That seed must pass with the rule enabled.
 fn check(rule: Rule) {
     let clusters = match finder(rule) {
         Finder::Plot(plot) => vec![(None, Some(plot))],

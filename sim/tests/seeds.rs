@@ -27,7 +27,7 @@ fn a_hundred_seeds_hold_every_invariant() {
     assert!(moved > 100, "parts of the slots got another shard only {moved} times");
 }
 
-/// They arrange what ordinary weather meets too rarely.
+/// These scenarios set up races that random faults rarely reach.
 #[test]
 fn plots_of_slot_moves_hold_every_invariant() {
     for plot in Plot::ALL.into_iter().filter(|plot| plot.moves_slots()) {
@@ -73,8 +73,8 @@ fn tags_refills_and_buckets_hold_while_slots_move_in_a_storm() {
     assert!([moved as u64, flushed, stored, void].iter().all(|count| *count >= 6), "{moved} {flushed} {stored} {void}");
 }
 
-/// In turn: an import that is given up in a pause, a reply that outlives its shard's log, a lost voter that was heard lately, and a process that
-/// announces itself from a deleted pod.
+/// The seeds cover, in order: an import that is abandoned during a pause, a reply that outlives its shard's log, a lost
+/// voter with a recent heartbeat, and a process that announces itself from a deleted pod.
 #[test]
 fn storms_that_met_rare_orders_of_events_hold_every_invariant() {
     for seed in [4_094, 6_232, 7_758, 8_591] {
@@ -82,9 +82,14 @@ fn storms_that_met_rare_orders_of_events_hold_every_invariant() {
     }
 }
 
-/// In turn: a move that begins with the operator's last step, two founders that were made beside a ring, a leader that restarts among voters that are
-/// gone, a retired leader at an address that the ring does not know, a leader that is elected while its vote moves away, and a burst of records
-/// after which writers are held.
+/// The seeds cover these cases:
+///
+/// - The operator's last step starts a slot migration.
+/// - Two founding members are created while a ring exists.
+/// - A leader restarts while the other voters are gone.
+/// - A retired leader has an address that the ring does not know.
+/// - A leader is elected while its vote is moving to another member.
+/// - A burst of records causes writes to be throttled.
 #[test]
 fn storms_after_which_a_cluster_stayed_stuck_end_well() {
     for seed in [23_255, 23_491, 46_415, 31_290, 37_814, 45_632, 53_000] {
@@ -92,8 +97,8 @@ fn storms_after_which_a_cluster_stayed_stuck_end_well() {
     }
 }
 
-/// In turn: two voters that were left behind at once, one that outlives a power cut, and three times a power cut while a second vote is given, with the
-/// first voter's pod deleted.
+/// The seeds cover, in order: two voters orphaned at once, an orphaned voter that outlives a power cut, and (three
+/// seeds) a power cut while the second voter is added and the first voter's pod is deleted.
 #[test]
 fn storms_at_the_bounds_of_the_fault_model_end_well() {
     for seed in [57_683, 4_076, 65_286, 67_042, 96_148] {
@@ -144,7 +149,7 @@ fn planned_work_is_noticed_by_no_client() {
     );
 }
 
-/// One voter is left, and it formed the ring.
+/// The only surviving voter is the member that formed the ring.
 #[test]
 fn a_lost_ring_is_given_up_although_its_founder_is_left() {
     let fault = Some(Fault::PowerCut { back_after_ms: 500, disks: Disks::FoundersKept });

@@ -1,4 +1,4 @@
-//! The second tier: hundreds of seeds, and the search for a failure without each rule. `just system` runs it.
+//! The slow test tier, which `just system` runs: hundreds of seeds, and the mutation tests.
 
 #![allow(
     clippy::expect_used,

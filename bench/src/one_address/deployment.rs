@@ -1,4 +1,5 @@
-//! The sets of servers that `one-address` compares: how they start, where clients connect, and whose CPU time counts.
+//! The sets of servers that `one-address` compares: how they start, where clients connect, and which processes are
+//! measured.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,24 +50,24 @@ spec: {cluster: bench, memory: 512Mi, placement: OneShard}
 {apiVersion: v1, kind: Secret, metadata: {name: spread}, stringData: {password: bench}}
 ";
 
-/// Every shard has a primary and a replica.
+/// The servers to deploy. Every shard has a primary and a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topology {
     Valkey,
     /// Three shards of Valkey behind one twemproxy.
     Twemproxy,
     OneShard,
-    /// The same with the node of `--before`.
+    /// As `OneShard`, with the node binary given by `--before`.
     OneShardBefore,
     ThreeShards,
 }
 
-/// Running servers. They end when this is dropped.
+/// Running servers. Dropping this stops them.
 #[derive(Default)]
 pub(super) struct Deployment {
     folder: PathBuf,
     processes: Vec<Process>,
-    /// The processes that count. A playground stands in for Kubernetes, and is not one of them.
+    /// The processes whose CPU time is measured. The playground stands in for Kubernetes, and is left out.
     pids: Vec<u32>,
     entries: Vec<(Entry, u16)>,
     /// The ports of the primaries that reply before their replica has a write.
@@ -105,7 +106,7 @@ impl Deployment {
     /// Waits until replicas have applied all writes, so that their work counts for the load that caused it.
     pub(super) fn await_replicas(&self) -> anyhow::Result<()> {
         self.asynchronous.iter().try_for_each(|port| {
-            // WAIT covers the writes of its own connection, and all before them.
+            // WAIT covers only its own connection's writes and all earlier ones, so write a marker first.
             Ok(redis::pipe().set("marker", 1).cmd("WAIT").arg(1).arg(0).exec(&mut connect(*port, None)?)?)
         })
     }
@@ -182,7 +183,7 @@ fn roles(programs: &Programs, folder: &Path, shards: usize) -> anyhow::Result<(u
     let status = String::from_utf8_lossy(&status.stdout);
     let in_sync = |role: &str| -> Vec<u32> {
         let members = status.lines().filter(|line| line.contains(role) && line.contains(" InSync "));
-        // The numbers of a line begin with the shard, the port and the process id.
+        // The first three numbers in a line are the shard, the port and the process id.
         members.filter_map(|line| line.split_whitespace().filter_map(|word| word.parse().ok()).nth(2)).collect()
     };
     let (primaries, replicas) = (in_sync(" Primary "), in_sync(" Copy "));

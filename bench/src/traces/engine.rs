@@ -49,7 +49,7 @@ impl Layout {
         if self == Self::MixedSizes { MIXED_MEMORY_BYTES } else { UNIFORM_MEMORY_BYTES }
     }
 
-    /// What each key of a trace takes in the engine, without the tables of a bucket.
+    /// The engine memory used by each key of a trace, not counting a bucket's tables.
     pub(super) fn entry_bytes(self, requests: &[u64]) -> Vec<u64> {
         let mut replay = Replay::empty(Self::NoTag, Eviction::NoEviction, 0);
         let bytes = |key| {
@@ -98,7 +98,7 @@ impl Replay {
         Self { engine, layout, now: START, reply: ReplyBuf::default() }
     }
 
-    /// Starts full of untagged keys that nobody reads.
+    /// Starts with the cache full of untagged keys that are never read.
     pub(super) fn full(layout: Layout, eviction: Eviction, bytes_max: u64) -> anyhow::Result<Self> {
         let mut replay = Self::empty(layout, eviction, bytes_max);
         for number in (0..).take_while(|number| number * (VALUE_BYTES as u64) < bytes_max) {
@@ -107,7 +107,7 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Returns whether each request was a hit.
+    /// Runs the requests, and returns whether each was a hit.
     pub(super) fn ask(&mut self, requests: &[u64]) -> anyhow::Result<Vec<bool>> {
         let (mut hits, mut totals) = (Vec::with_capacity(requests.len()), Lookups::default());
         for &key in requests {

@@ -1,6 +1,6 @@
 //! Exact models of eviction policies, with real queues and counters that cost no memory.
 //!
-//! Each takes the requests, the bytes of each key and the capacity, and returns whether each request was a hit.
+//! Each model takes the requests, the size of each key and the capacity, and returns whether each request was a hit.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,7 +9,7 @@ type Model = fn(&[u64], &[u64], u64) -> Vec<bool>;
 pub(super) const EXACT_LRU: &str = "exact LRU";
 pub(super) const MODELS: [(&str, Model); 3] = [(EXACT_LRU, lru), ("exact GDSF", gdsf), ("exact W-TinyLFU", tiny_lfu)];
 
-/// Keys in the order of a priority, of which the lowest leaves first.
+/// A priority queue of keys. The key with the lowest priority is evicted first.
 struct Queue<'a> {
     sizes: &'a [u64],
     order: BTreeSet<(u64, u64)>,
@@ -57,7 +57,8 @@ pub(super) fn lru(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
     (0..).zip(requests).map(ask).collect()
 }
 
-/// Greedy-Dual-Size-Frequency (Cherkasova, 1998): a key's priority is the last victim's, plus its uses by its size.
+/// Greedy-Dual-Size-Frequency (Cherkasova, 1998): a key's priority is the last victim's priority, plus the key's use
+/// count divided by its size.
 fn gdsf(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
     let (mut cache, mut uses, mut floor) = (Queue::new(sizes), HashMap::<u64, u64>::new(), 0);
     let ask = |&key: &u64| {

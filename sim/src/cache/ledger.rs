@@ -1,14 +1,18 @@
-//! What the cache's client was told of tags, refills and buckets, and whether the manual allows it.
+//! Records the replies to the cache client, and checks them against the manual's guarantees for tags, refills and
+//! buckets.
 //!
-//! The client has one request under way and its keys to itself, so the ledger knows what each key holds. Each part of the slots has one name,
-//! which is a key in each of the [`DATABASES`]. A name is given up after a write of unknown outcome, which may take effect at any later time,
-//! and when its slot is declared lost. Every value is written once, and names its database.
+//! The client sends one request at a time and shares its keys with no other client, so the ledger knows each key's
+//! value. Each slot range has one key name, which is used in each of the [`DATABASES`]. The name is abandoned after a
+//! write with unknown outcome, which may take effect at any later time, and when its slot is declared lost. Every value
+//! is unique, and includes its database number.
 //!
-//! A key with tags has two. Its *own* tag is its name. The primary of its slot flushes that once, so the key has to stay when it is written
-//! again. The *shared* tag is flushed in all shards, as by FLUSHTAG. That flush may arrive once more after its reply (docs/internals/adr/0015), so the
-//! database takes another shared tag afterwards.
+//! A tagged key has two tags. Its *own* tag is its name. The primary of its slot flushes that tag exactly once, so the
+//! key must survive if it is written again. The *shared* tag is flushed in all shards, as FLUSHTAG does. That flush may
+//! be delivered again after its reply (docs/internals/adr/0015), so the database switches to a new shared tag
+//! afterwards.
 //!
-//! A refill may always be refused: a failover or a move voids its token unseen.
+//! A refill may always be refused, because a failover or a slot migration invalidates its token without the client's
+//! knowledge.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,24 +35,24 @@ pub(crate) enum Deed {
     Delete,
     /// Reads the key, and gets a token if it is absent.
     Fill,
-    /// Sets the key with its last token, and with the tags that it had to have when that was given.
+    /// Sets the key with its last token, and with the tags that were current when that token was issued.
     Refill,
     FlushOwn,
     FlushShared,
 }
 
-/// A request under way.
+/// A request in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
     part: u16,
     db: u8,
     name: String,
     deed: Deed,
-    /// What it writes, if it does.
+    /// The value to store, if the request is a write.
     value: String,
-    /// The number of the shared tag that it names.
+    /// The number of the shared tag that the request uses.
     shared: u64,
-    /// Empty but for a refill.
+    /// Empty except for a refill.
     token: String,
 }
 
@@ -76,14 +80,14 @@ impl fmt::Display for Step {
     }
 }
 
-/// How many requests ended which way.
+/// Counts of the cache client's requests, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheCounts {
     pub answers: u64,
-    /// Keys that an acknowledged flush has ended.
+    /// Keys removed by an acknowledged flush.
     pub flushed: u64,
     pub refills_stored: u64,
-    /// Refills that had to be refused.
+    /// Refills that were refused because their token had been invalidated.
     pub refills_void: u64,
 }
 
@@ -91,7 +95,7 @@ pub struct CacheCounts {
 struct Name {
     text: String,
     slot: Slot,
-    /// By their databases.
+    /// The key with this name in each database.
     keys: BTreeMap<u8, Key>,
 }
 
@@ -104,26 +108,27 @@ struct Key {
 #[derive(Debug)]
 struct Value {
     text: String,
-    /// The number of its shared tag; none if it has no tags.
+    /// The number of the value's shared tag. `None` if it has no tags.
     shared: Option<u64>,
 }
 
 #[derive(Debug)]
 struct Token {
     text: String,
-    /// The number of the shared tag when it was given.
+    /// The number of the shared tag when the token was issued.
     shared: u64,
     is_void: bool,
 }
 
-/// The cache's keys of one run.
+/// The expected state of the cache client's keys in one run.
 #[derive(Debug, Default)]
 pub(crate) struct CacheLedger {
-    /// By their parts of the slots.
+    /// The key name in use in each slot range.
     names: BTreeMap<u16, Name>,
-    /// The number of each database's shared tag. A value that still has an earlier one met a flush of unknown outcome.
+    /// The number of each database's current shared tag. A value that still has an earlier tag was the target of a
+    /// flush with unknown outcome.
     shared: BTreeMap<u8, u64>,
-    /// Makes names and values differ.
+    /// Counts requests, to make names and values unique.
     steps: u64,
     moved_last: Vec<u16>,
     counts: CacheCounts,
@@ -131,7 +136,7 @@ pub(crate) struct CacheLedger {
 }
 
 impl CacheLedger {
-    /// Begins a request. None for a refill without a token.
+    /// Starts a request. Returns `None` for a refill without a token.
     pub(crate) fn begin(&mut self, part: u16, db: u8, deed: Deed) -> Option<Step> {
         self.steps += 1;
         let (number, shared) = (self.steps, self.shared_of(db));
@@ -148,7 +153,7 @@ impl CacheLedger {
         Some(Step { part, db, name: name.text.clone(), deed, value: format!("{number}in{db}"), shared, token })
     }
 
-    /// The request was answered with `reply`, in RESP2.
+    /// Checks the RESP2 `reply` to a request, and updates the expected state.
     pub(crate) fn complete(&mut self, step: &Step, reply: &str) {
         self.counts.answers += 1;
         if step.deed == Deed::FlushShared {
@@ -159,7 +164,7 @@ impl CacheLedger {
             return;
         }
         let shared = self.shared_of(step.db);
-        // Its slot may have been lost meanwhile.
+        // The key's slot may have been declared lost since the request started.
         let name = self.names.get_mut(&step.part).filter(|name| name.text == step.name);
         let Some(key) = name.and_then(|name| name.keys.get_mut(&step.db)) else { return };
         if let Err(wrong) = key.take_reply(step, reply, shared, &mut self.counts) {
@@ -167,7 +172,7 @@ impl CacheLedger {
         }
     }
 
-    /// Nobody will know whether the request took effect, or when it will.
+    /// Records that a request got no reply, so it may take effect at any time, or never.
     pub(crate) fn give_up(&mut self, step: &Step) {
         match step.deed {
             Deed::Get | Deed::Fill => {}
@@ -180,12 +185,12 @@ impl CacheLedger {
         }
     }
 
-    /// These slots lost data, and may.
+    /// Forgets the keys in these slots, after a data loss that is allowed.
     pub(crate) fn lose(&mut self, slots: &[SlotRange]) {
         self.names.retain(|_, name| !slots.iter().any(|range| range.contains(name.slot)));
     }
 
-    /// Takes note of the moves that a ring has.
+    /// Records which slot ranges are migrating in the current ring.
     pub(crate) fn note_moves(&mut self, moves: &[SlotMove]) {
         if !moves.is_empty() {
             let is_moving = |part: &SlotRange| {
@@ -195,7 +200,7 @@ impl CacheLedger {
         }
     }
 
-    /// The parts of the slots that move, or did so last.
+    /// The slot ranges that are migrating, or that migrated most recently.
     pub(crate) fn moved_last(&self) -> &[u16] {
         &self.moved_last
     }
@@ -204,7 +209,7 @@ impl CacheLedger {
         self.names.get(&part).and_then(|name| name.keys.get(&db)).is_some_and(|key| key.token.is_some())
     }
 
-    /// The part and the database of every key, for a last look.
+    /// The slot range and the database of every key, for the final reads.
     pub(crate) fn used(&self) -> Vec<(u16, u8)> {
         self.names.iter().flat_map(|(part, name)| name.keys.keys().map(|db| (*part, *db))).collect()
     }
@@ -217,7 +222,7 @@ impl CacheLedger {
         self.counts
     }
 
-    /// What the manual does not allow, once.
+    /// Returns and clears the violations found so far.
     pub(crate) fn take_violations(&mut self) -> Vec<String> {
         std::mem::take(&mut self.violations)
     }
@@ -238,9 +243,10 @@ impl Name {
 }
 
 impl Key {
-    /// `shared` is the number of the database's present shared tag.
+    /// Checks a reply against this key's state, and updates the state. `shared_tag` is the number of the database's
+    /// current shared tag.
     fn take_reply(&mut self, step: &Step, reply: &str, shared: u64, counts: &mut CacheCounts) -> Result<(), String> {
-        // The lengths of strings say nothing more.
+        // Drop the length prefixes of bulk strings.
         let words: Vec<&str> = reply.lines().filter(|line| *line == "$-1" || !line.starts_with('$')).collect();
         let value = |has_tags: bool| Some(Value { text: step.value.clone(), shared: has_tags.then_some(step.shared) });
         match (step.deed, words.as_slice()) {
@@ -290,7 +296,8 @@ impl Key {
         }
     }
 
-    /// A flush was acknowledged, which hits what has tags and whose shared one is as `is_hit` asks. Returns how many values it has ended.
+    /// Applies an acknowledged flush to the value and the token, if `is_hit` accepts their shared tag. Untagged values
+    /// stay. Returns how many values were removed.
     fn flush(&mut self, is_hit: impl Fn(u64) -> bool) -> u64 {
         if let Some(token) = &mut self.token {
             token.is_void |= is_hit(token.shared);
@@ -309,13 +316,13 @@ mod tests {
     const OK: &str = "+OK\r\n";
     const NULL: &str = "$-1\r\n";
     const TOKEN: &str = "*2\r\n$-1\r\n$2\r\nt1\r\n";
-    /// What the first request writes, in the default database.
+    /// The value that the first request writes in the default database.
     const FIRST: &str = "$4\r\n1in0\r\n";
-    /// No reply came.
+    /// Stands for a request that got no reply.
     const UNKNOWN: &str = "";
     const BUCKET: u8 = DATABASES[1];
 
-    /// Whether the last reply is allowed. All others have to be.
+    /// Whether the ledger accepts the last reply. Asserts that it accepts all earlier ones.
     fn allows(history: &[(u8, Deed, &str)]) -> bool {
         let mut ledger = CacheLedger::default();
         for &(db, deed, reply) in history {

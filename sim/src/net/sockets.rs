@@ -72,7 +72,7 @@ impl ringmaster_runtime::env::Listener for SimListener {
     }
 }
 
-/// A connection that is being made.
+/// A connection attempt in progress.
 pub(crate) struct Connecting {
     stream: Option<SimStream>,
 }
@@ -112,7 +112,7 @@ pub struct SimStream {
 }
 
 impl SimStream {
-    /// Whether the other side is still there, as far as this side heard.
+    /// Whether the connection is open, as far as this side knows.
     #[must_use]
     pub fn is_open(&self) -> bool {
         let mut world = self.net.world.lock();

@@ -1,7 +1,7 @@
-//! What happens to slots that move, for rules that carry weight for some milliseconds only.
+//! Scripted scenarios for slot migration, aimed at rules that matter for only a few milliseconds.
 //!
-//! Each course first waits until every shard is whole, and keeps the operator away: it would end a move that makes the shards unequal. Then it
-//! brings about one coincidence around the move of one part.
+//! Each round waits until every shard has all its copies, and pauses the operator, which would abort a migration that
+//! unbalances the shards. It then sets up one race around the migration of one slot range.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -9,14 +9,14 @@ use rand::rngs::StdRng;
 use super::Plot;
 use crate::scenario::{Fault, Moment, Target, draw_moves, draw_part};
 
-/// For how long a course may wait until everything is whole, and until a move has come to some point.
+/// How long a round waits for all shards to have their copies, and for a migration to reach a milestone.
 const WHOLE_WITHIN_MS: u64 = 4_000;
 const MOVED_WITHIN_MS: u64 = 400;
-/// A primary does not freeze slots while its replicas take longer to acknowledge.
+/// A primary does not freeze slots while its replicas take longer than this to acknowledge.
 const FROZEN_WITHIN_MS: u64 = 20;
 
 impl Plot {
-    /// Whether this is about slots that move.
+    /// Whether this scenario migrates slots.
     #[must_use]
     pub fn moves_slots(self) -> bool {
         matches!(
@@ -34,7 +34,7 @@ impl Plot {
         )
     }
 
-    /// As [`Plot::draw`], for plots of slots that move.
+    /// As [`ScriptedScenario::random_round`], for the scenarios that migrate slots.
     pub(super) fn draw_moves(self, random: &mut StdRng, shard: u16) -> (Vec<(u64, Fault)>, u64) {
         let part = draw_part(random);
         let source = Target::Source { part, is_replica: false };
@@ -63,7 +63,7 @@ impl Plot {
                 course.push((random.gen_range(0..60), then));
                 (course, random.gen_range(200..900))
             }
-            // Some member hears of it only after the slots have moved, or have moved there and back.
+            // One member receives the new ring only after the slots have migrated, or have migrated there and back.
             Self::RingsComeLate => {
                 let mut course = alone(600);
                 let (ms, for_ms) = (random.gen_range(40..150), 500);
@@ -73,14 +73,14 @@ impl Plot {
                     course.extend([(0, taken), (random.gen_range(0..5), begins)]);
                     course.extend([(5, taken), (5, Fault::Handover { from: source })]);
                 } else {
-                    // Whoever knows a newer ring than the source would tell it.
+                    // Delay all other members too, since any with a newer ring would send it to the source.
                     let others = [replica_of_source, destination, replica_of_destination];
                     course.extend([(0, begins), (0, taking), (0, late(Target::RingLeader, source))]);
                     course.extend(others.map(|other| (0, late(other, source))));
                 }
                 (course, 500)
             }
-            // The record that empties the slots reaches the replica before the ring that took them away.
+            // The record that empties the slots reaches the replica before the ring that reassigns them.
             Self::ReplicasAreRead => {
                 let mut course = alone(500);
                 let ms = random.gen_range(100..250);
@@ -88,7 +88,7 @@ impl Plot {
                 course.extend([(0, begins), (0, taking), (0, late)]);
                 (course, 350)
             }
-            // The destination's proposal is under way for long, and something comes in between.
+            // The destination's proposal is delayed, and another event happens meanwhile.
             Self::TakesAreSlow => {
                 let mut course = alone(400);
                 let ms = random.gen_range(25..48);
@@ -103,28 +103,29 @@ impl Plot {
                     _ => Fault::BreakConnections { one: source, other: destination },
                 };
                 course.push((0, between));
-                // The next stream begins with a walk, which is late.
+                // Drop the source's log, so that the next stream starts with a full scan. Then delay that scan.
                 course.extend([3, 6, 9].map(|at_ms| (at_ms, Fault::ForgetLog { target: source })));
                 let emptied = Fault::Await { moment: Moment::Emptied { part }, for_ms: 40 };
                 course.extend([(9, emptied), (9, silence)]);
                 (course, 350)
             }
-            // What the source sends when the destination asks the ring for the slots comes too late.
+            // The records that the source sends while the destination proposes to take over the slots arrive too late.
             Self::TailsComeLate => {
                 let mut course = alone(300);
                 course.extend([(0, begins), (0, taking), (0, silence)]);
                 (course, 250)
             }
-            // The destination loses its primary right after it took the slots, while its replica is behind.
+            // The destination loses its primary right after it takes over the slots, while its replica lags.
             Self::TargetsDie => {
                 let mut course = alone(1_500);
                 let ms = random.gen_range(60..200);
                 let delay = Fault::Delay { from: destination, to: replica_of_destination, ms, for_ms: 1_000 };
-                // Whoever has the part then is the former destination.
+                // By then the range has changed its shard, so `source` resolves to the former destination.
                 course.extend([(0, delay), (0, begins), (0, taken), (0, dies(source))]);
                 (course, 1_200)
             }
-            // The source loses its primary in the middle, with records that the destination has and the next primary has not.
+            // The source loses its primary mid-migration, after it sent the destination records that the next primary
+            // lacks.
             Self::SourcesDie => {
                 let mut course = alone(2_500);
                 let late = Fault::Delay {
@@ -141,18 +142,18 @@ impl Plot {
                 course.push((dies_at + 400, Fault::LinksHeal));
                 (course, dies_at + 500)
             }
-            // A former primary of the source comes back with writes that nobody else has, after the slots have moved. It has answered probes, and so
-            // it is still in the in-sync set.
+            // A former primary of the source returns after the slots have migrated, with writes that no other member
+            // has. It is still in the in-sync set, because it kept answering probes.
             Self::SourcesComeBack => {
                 let mut course = alone(3_500);
                 let cut = Fault::CutOneWay { from: source, to: replica_of_source, for_ms: 3_500 };
                 course.extend([(0, cut), (0, Fault::ShutIn { target: source, for_ms: 3_500 })]);
                 course.push((0, Fault::Await { moment: Moment::FailedOver { part }, for_ms: 2_000 }));
-                // The shard that has lost the part is the other one then.
+                // By then the range has changed its shard, so `destination` resolves to the former source.
                 course.extend([(0, begins), (0, taken), (0, dies(destination)), (0, Fault::LinksHeal)]);
                 (course, 1_500)
             }
-            // The connection between both breaks, and the next stream begins with a walk.
+            // The connection between source and destination breaks, and the next stream starts with a full scan.
             Self::ImportsBreak => {
                 let mut course = alone(600);
                 let slow = Fault::Delay {

@@ -1,4 +1,5 @@
-//! Plots about leases from replicas. Each is one outage of a calm cluster, with the long lease at its real length.
+//! Scripted scenarios for leases granted by replicas. Each is one outage of an otherwise healthy cluster, with the long
+//! lease at its production length.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -8,7 +9,7 @@ use super::Plot;
 use crate::scenario::{Disks, Expectation, Fault, Scenario};
 
 impl Plot {
-    /// Whether this is about an outage of the ring, of a whole shard or of all pods.
+    /// Whether this scenario is an outage of the ring, of a whole shard or of all pods.
     #[must_use]
     pub fn is_outage(self) -> bool {
         matches!(self, Self::VotersStopped | Self::ShardLeftBehind | Self::AllPodsRestart)
@@ -16,7 +17,7 @@ impl Plot {
 
     pub(super) fn arrange_outage(self, scenario: &mut Scenario, random: &mut StdRng) {
         scenario.calm(2);
-        // Anywhere between two renewals of the long lease.
+        // Start the outage anywhere between two renewals of the long lease.
         let at_ms = random.gen_range(500..10_500);
         let expect = |what, ms| Fault::Expect { what, ms };
         let faults = match self {
@@ -32,7 +33,8 @@ impl Plot {
                 scenario.sync = random.gen_bool(0.7).then_some(SyncMode::EverySecond);
                 scenario.acks = Acks::InSync;
                 vec![
-                    // It would replace the members, and does not know that their disks outlive their pods here.
+                    // The operator would replace the members, since it does not know that their disks outlive their
+                    // pods here.
                     (0, Fault::OperatorPauses { for_ms: 31_000 }),
                     (0, Fault::TerminateAll),
                     (500, Fault::PowerCut { back_after_ms: 200, disks: Disks::Kept }),

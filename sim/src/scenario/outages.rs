@@ -1,4 +1,4 @@
-//! Outages among a seed's own faults, and the length of the long lease.
+//! Adds outages to a random scenario, and chooses the length of the long lease.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 
 use super::{Disks, Fault, Scenario, Weather};
 
-/// A little less than the operator's wait for a long lease, by its fast clock.
+/// A little less than the operator's wait for a long lease, given that the operator's clock runs faster.
 const SHORTENED_LEASE_MS: u64 = 4_000;
 
 impl Scenario {
@@ -32,15 +32,15 @@ impl Scenario {
         self.faults.sort_by_key(|(at_ms, _)| *at_ms);
     }
 
-    /// Shortens the long lease if a shard may have to outwait it, to keep the run cheap. In all other runs it exceeds
-    /// the time allowed for healing, so that a needless wait fails the run.
+    /// Shortens the long lease if a shard may have to wait for it to expire, to keep the run cheap. In all other runs
+    /// it exceeds the recovery timeout, so that a needless wait fails the run.
     pub(crate) fn fit_long_lease(&mut self) {
         let may_lack_copies = self.weather == Weather::Storm || self.moves_slots || self.sync.is_some();
         let may_lose_shard = |(_, fault): &(u64, Fault)| match *fault {
             Fault::LeaveShardBehind { .. } => true,
             Fault::PowerCut { disks, .. } => disks != Disks::Kept || self.starts_old,
             Fault::Kill { loses_disk, .. } | Fault::PowerOff { loses_disk, .. } => {
-                // Below the feature level, the ring does not record that a restart proved a process dead.
+                // At the old version's feature level, the ring does not record that a restart proved a process dead.
                 may_lack_copies && (loses_disk || self.starts_old)
             }
             Fault::LeaveBehind { .. } | Fault::DeletePod { .. } => may_lack_copies,

@@ -1,4 +1,4 @@
-//! Members with volumes: the seed's own faults, and power cuts and failing disks beside them.
+//! Extends a random scenario with volumes, power cuts and disk failures.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -6,7 +6,7 @@ use ringmaster_ring::{Acks, SyncMode};
 
 use super::{Disks, Fault, Moment, Scenario, Weather, draw_part, draw_target};
 
-/// Long enough for writes that `everySecond` has to keep.
+/// A fault-free period at the start, long enough that `everySecond` must keep some of its writes.
 const CALM_MS: u64 = 2_500;
 
 impl Scenario {
@@ -15,14 +15,14 @@ impl Scenario {
         (self.sync, self.starts_old) = (Some(sync), false);
         self.faults.retain(|(_, fault)| !matches!(fault, Fault::Roll { image: 0 }));
         self.acks = Acks::InSync;
-        // With less the disk would lose touch with the log all the time.
+        // With a smaller backlog, the disk would constantly fall behind the log.
         self.log_bytes_max = self.log_bytes_max.max(32 << 10);
         if self.weather == Weather::Planned {
             return;
         }
         for (at_ms, fault) in &mut self.faults {
             *at_ms += CALM_MS;
-            // A ring whose voters have lost their disks needs a person.
+            // A ring whose voters have lost their disks needs manual recovery.
             if let Fault::PowerCut { disks, .. } = fault {
                 *disks = Disks::Kept;
             }
@@ -46,7 +46,7 @@ impl Scenario {
             }
             let back_after_ms = random.gen_range(1..300);
             self.faults.push((at_ms, Fault::PowerCut { back_after_ms, disks: Disks::Kept }));
-            // The next one comes while disks are read, or while the ring or a shard comes back.
+            // The next power cut hits while disks are loading, or while the ring or a shard is recovering.
             at_ms += back_after_ms
                 + if random.gen_bool(0.2) { random.gen_range(1..50) } else { random.gen_range(300..2_500) };
         }
