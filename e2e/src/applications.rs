@@ -1,5 +1,6 @@
-//! Applications whose libraries have their defaults (`../frameworks/timed`). In: an address. Out: how long each went without an answer, and which
-//! errors it saw.
+//! Runs applications that use client libraries with default settings (`../frameworks/timed`).
+//!
+//! In: an address. Out: each application's longest gap between replies, and its errors.
 
 use std::fmt;
 use std::fs::File;
@@ -14,17 +15,17 @@ use tokio::process::{Child, Command};
 use crate::settings::Settings;
 use crate::tools::until;
 
-/// No member runs on this node, and no claim takes it away.
+/// No member runs on this node, and no test stops it.
 pub const CONTROL_PLANE: &str = "ringmaster-control-plane";
-/// After so many answers an application has its connections.
+/// After this many replies, an application has opened all its connections.
 const WARM: usize = 20;
 
-/// Where an application runs.
+/// The network in which an application runs.
 #[derive(Clone, Copy, Debug)]
 pub enum Network {
-    /// In that of a node, which leads to pods and Services.
+    /// The network of a node, from which pods and Services are reachable.
     Cluster,
-    /// In that of the tests, which leads to the nodes' ports and the API server.
+    /// The network of the test process, from which node ports and the API server are reachable.
     Outside,
 }
 
@@ -35,12 +36,12 @@ pub struct Application {
     tally: Arc<Mutex<Tally>>,
 }
 
-/// What an application has seen since it was asked last.
+/// An application's replies and errors since the last call of [`Application::take_tally`].
 #[derive(Debug)]
 pub struct Tally {
     pub errors: Vec<String>,
     answers_ms: Vec<f64>,
-    /// How many answers had come before the last error.
+    /// How many replies had arrived before the last error.
     answers_before_error: usize,
     answered_at: Instant,
     pub longest_silence: Duration,
@@ -71,7 +72,8 @@ impl Application {
         Ok(Self { name, process, tally })
     }
 
-    /// Waits until it has got some more answers in a row. Keys take turns, so these are answers of all shards.
+    /// Waits until the application gets `WARMUP_REPLIES` more replies without an error. It cycles through its keys, so
+    /// these cover all shards.
     pub async fn works(&self) -> Result<()> {
         self.works_within(Duration::from_secs(90)).await
     }
@@ -86,7 +88,7 @@ impl Application {
         .await
     }
 
-    /// A request that still waits counts with the time that it has waited so far.
+    /// Returns and resets the tally. A pending request counts with the time that it has waited so far.
     pub fn take_tally(&mut self) -> Result<Tally> {
         ensure!(self.process.try_wait()?.is_none(), "{} has ended", self.name);
         let mut tally = std::mem::replace(&mut *lock(&self.tally), Tally::new());

@@ -1,6 +1,8 @@
-//! What every claim stands on: the chart installed, ledger pods on every worker, and one preloaded cluster at rest that
-//! the claims share. A claim that left something odd behind costs the next one time, not its truth: what cannot be brought
-//! to rest is made anew.
+//! The fixture that every test starts from: the installed chart, a ledger pod on every worker, and one preloaded,
+//! settled cluster that the tests share.
+//!
+//! If a test leaves the shared cluster in a bad state, the next test is slower but still valid: a cluster that does not
+//! settle is recreated.
 
 use std::time::{Duration, Instant};
 
@@ -18,15 +20,15 @@ use crate::tools::{kubectl, node_tool, run, run_with_input, until};
 /// Shards and copies of the shared cluster.
 pub const SHARDS: u16 = 3;
 pub const COPIES: usize = 2;
-/// How long retired members redirect: longer than the ledger in Go holds a topology, which it reads again every 10 s.
+/// How long retired members redirect. This exceeds the 10 s for which the Go ledger caches the topology.
 pub const LINGER_S: u32 = 15;
-/// How long the replacement of all its members may take on a busy machine.
+/// How long a rolling update of all members may take on a busy machine.
 pub const ROLLS: Duration = Duration::from_secs(600);
 
-/// An annotation on the shared cluster: it holds the preloaded keys.
+/// An annotation on the shared cluster, with the number of preloaded keys.
 const PRELOADED: &str = "e2e.ringmaster.dev/preloaded";
 
-/// The ground under a claim.
+/// The environment in which a test runs.
 #[derive(Clone, Debug)]
 pub struct Bed {
     pub settings: Settings,
@@ -36,14 +38,14 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// Connects, and changes nothing.
+    /// Connects to Kubernetes without changing anything.
     pub async fn connect() -> Result<Self> {
         let kubernetes = Kubernetes::connect().await?;
         let cache = Cache::new(&kubernetes, "sessions");
         Ok(Self { settings: Settings::from_env(), kubernetes, cache })
     }
 
-    /// The chart is installed and its operator runs.
+    /// Ensures that the chart is installed and the operator is running.
     pub async fn with_operator(&self) -> Result<()> {
         self.revive_nodes().await?;
         self.make_namespace().await?;
@@ -81,7 +83,8 @@ impl Bed {
         Ok(())
     }
 
-    /// Nothing of Ringmaster is left, neither clusters nor their definition. Refuses where that would take away what the tests did not make.
+    /// Removes all of Ringmaster, including its clusters and CRDs. Fails if there are clusters outside the tests'
+    /// namespace.
     pub async fn uninstall(&self) -> Result<()> {
         let crd = "cacheclusters.cache.ringmaster.dev";
         if !kubectl(&["get", "crd", crd, "--ignore-not-found", "-o", "name"]).await?.is_empty() {
@@ -109,14 +112,15 @@ impl Bed {
         Ok(())
     }
 
-    /// Ledgers stand by; nothing else is there.
+    /// Ensures that the ledger pods are running. Does not install Ringmaster.
     pub async fn with_ledgers(&self) -> Result<()> {
         self.revive_nodes().await?;
         self.make_namespace().await?;
         self.make_ledger_pods().await
     }
 
-    /// The shared cluster is whole, at rest and filled; ledgers stand by. `copies` of each of its shards are in sync.
+    /// Ensures that the ledger pods are running, and that the shared cluster is settled and preloaded, with all copies
+    /// in sync.
     pub async fn preloaded(&self) -> Result<()> {
         self.with_operator().await?;
         self.make_ledger_pods().await?;
@@ -147,8 +151,8 @@ impl Bed {
         Ok(())
     }
 
-    /// Whether the shared cluster was left with other shards, or was made for another speed of syncs, which its members keep for life. To make it anew
-    /// is quicker than to move its slots back.
+    /// Whether the shared cluster was left with another number of shards, or was created with another sync rate, which
+    /// a member cannot change. Recreating the cluster is faster than migrating its slots back.
     fn has_another_shape(&self, object: &Value) -> bool {
         let (spec, status) = (&object["spec"], &object["status"]);
         let speed = &spec["maintenance"]["syncBytesPerSecond"];
@@ -159,7 +163,8 @@ impl Bed {
             || (is_limited && *speed != self.spec()["maintenance"]["syncBytesPerSecond"])
     }
 
-    /// The operator runs, and the tests have no clusters but these: what another claim has left takes the processor, and has a past.
+    /// Ensures that the operator is running, and deletes all test clusters except `kept`. Clusters left by other tests
+    /// would use CPU and carry old state.
     pub async fn with_no_clusters_but(&self, kept: &[&str]) -> Result<()> {
         self.with_operator().await?;
         let names =
@@ -170,7 +175,7 @@ impl Bed {
         Ok(())
     }
 
-    /// What the shared cluster is made from.
+    /// The spec of the shared cluster.
     #[must_use]
     pub fn spec(&self) -> Value {
         json!({
@@ -186,17 +191,17 @@ impl Bed {
         })
     }
 
-    /// Fills the shared cluster, or ("check") compares every key of it with what was written.
+    /// With the action "load", fills the shared cluster. With "check", verifies every preloaded key.
     pub async fn preload(&self, what: &str) -> Result<()> {
         self.preload_other(&self.cache, self.settings.keys, what).await
     }
 
-    /// The same with so many keys in another cluster.
+    /// Like [`Self::preload`], for another cluster and number of keys.
     pub async fn preload_other(&self, cache: &Cache, keys: u64, what: &str) -> Result<()> {
         self.preload_host(&cache.name, keys, what).await
     }
 
-    /// The same, whoever runs the cluster behind this Service.
+    /// Like [`Self::preload`], for any Redis-compatible cluster behind the Service `host`.
     pub async fn preload_host(&self, host: &str, keys: u64, what: &str) -> Result<()> {
         let (keys, bytes) = (keys.to_string(), self.settings.value_bytes.to_string());
         let pod = self.ledger_pod(&[]).await?;
@@ -223,19 +228,19 @@ impl Bed {
         note(&self.settings, "preload", what, output.trim())
     }
 
-    /// A pod that ledgers can run in, on a worker that is none of these.
+    /// Returns a ready ledger pod that is not on one of `avoided_nodes`.
     pub async fn ledger_pod(&self, avoided_nodes: &[&str]) -> Result<String> {
         self.ledger_pods_but_on(avoided_nodes).await?.into_iter().next().context("no ledger pod runs on any other node")
     }
 
-    /// All such pods.
+    /// Returns all ready ledger pods that are not on one of `avoided_nodes`.
     pub(crate) async fn ledger_pods_but_on(&self, avoided_nodes: &[&str]) -> Result<Vec<String>> {
         let is_usable = |pod: &Pod| is_ready(pod) && node_of(pod).is_some_and(|node| !avoided_nodes.contains(&node));
         Ok(self.ledger_pods().await?.into_iter().filter(is_usable).filter_map(|pod| pod.metadata.name).collect())
     }
 
-    /// Starts and ends pods that have nothing to do with the cache, one on each of two nodes at a time: what their
-    /// starting alone does to the requests of others on this machine.
+    /// Starts and deletes an unrelated pod on each of two nodes, one after the other. This measures how much starting a
+    /// pod alone slows down requests on this machine.
     pub async fn start_and_end_other_pods(&self) -> Result<()> {
         for node in self.kubernetes.workers().await?.iter().take(2) {
             let name = format!("other-on-{node}");
@@ -258,7 +263,7 @@ impl Bed {
         Ok(self.kubernetes.pods().list(&ListParams::default().labels("app=ledger")).await?.items)
     }
 
-    /// Nodes that a claim killed, froze or cordoned are back.
+    /// Restarts and uncordons the nodes that a test has killed, frozen or cordoned.
     async fn revive_nodes(&self) -> Result<()> {
         let text = kubectl(&["get", "nodes", "-o", "json"]).await?;
         let nodes: Value = serde_json::from_str(&text)?;
@@ -285,7 +290,7 @@ impl Bed {
         Ok(())
     }
 
-    /// One pod a worker, of a DaemonSet: a drain leaves those where they are.
+    /// Runs one ledger pod per worker. They belong to a DaemonSet, so a drain does not evict them.
     async fn make_ledger_pods(&self) -> Result<()> {
         let manifest = json!({
             "apiVersion": "apps/v1", "kind": "DaemonSet",
@@ -307,8 +312,8 @@ impl Bed {
         .await
     }
 
-    /// The specification of a pod of the ledgers' image, as the namespace demands it. Without a share of the CPU it would
-    /// measure how it is starved itself.
+    /// A pod spec with the ledger image that meets the namespace's restricted Pod Security level. Without its CPU
+    /// request, the pod would measure its own starvation.
     #[must_use]
     pub fn restricted_pod(&self, container: &str) -> Value {
         json!({
@@ -327,7 +332,7 @@ impl Bed {
         })
     }
 
-    /// What a person would want to see of a claim that failed. Written to a file, its end also to the terminal.
+    /// Writes diagnostics for a failed test to a file, and prints their first lines.
     pub async fn describe_failure(&self, claim: &str) -> Result<()> {
         let mut report = String::new();
         let namespaced: [&[&str]; 6] = [
@@ -358,7 +363,8 @@ impl Bed {
         Ok(())
     }
 
-    /// Skips a claim that needs what only clusters of e2e/cluster offer.
+    /// Skips the test unless `e2e/cluster` created the Kubernetes cluster, which gives access to the nodes and the
+    /// audit log.
     pub fn needs_nodes_at_hand(&self) -> Result<()> {
         if self.settings.audit_log.is_none() {
             bail!("{SKIPPED}: only on a cluster that e2e/cluster made");
@@ -367,5 +373,5 @@ impl Bed {
     }
 }
 
-/// How an error that is no failure begins.
+/// The prefix of an error that means that a test was skipped, not that it failed.
 pub const SKIPPED: &str = "skipped";

@@ -1,6 +1,7 @@
-//! One CacheCluster as its user sees it: applied by kubectl, read by its status and its ring.
+//! Manages one CacheCluster as a user would: applies it with kubectl, and reads its status and its ring.
 //!
-//! Claims read while they measure, and several times a second. So reading starts no kubectl, which would take the processor from the members.
+//! Tests read several times per second while they measure. Reads therefore use the API directly, because starting
+//! kubectl would take CPU time from the members.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,10 +19,10 @@ use crate::kubernetes::{Kubernetes, is_ready};
 use crate::settings::NAMESPACE;
 use crate::tools::{kubectl, plugin, run, run_with_input, try_run, until};
 
-/// A frozen member never answers; another one is asked then.
+/// A frozen member never replies. After this timeout, the next member is asked.
 const MEMBER_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A cluster by its name.
+/// A handle to the CacheCluster with this name.
 #[derive(Clone, Debug)]
 pub struct Cache {
     pub name: String,
@@ -34,7 +35,7 @@ impl Cache {
         Self { name: name.to_owned(), kubernetes: kubernetes.clone() }
     }
 
-    /// Applies a manifest of it.
+    /// Creates or updates the cluster with this spec.
     pub async fn apply(&self, spec: &Value) -> Result<()> {
         let manifest = serde_json::json!({
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
@@ -46,26 +47,27 @@ impl Cache {
         Ok(())
     }
 
-    /// Applies a manifest of it as a file holds it, and gives what kubectl says: created, configured or unchanged.
+    /// Applies a manifest file, and returns kubectl's output: created, configured or unchanged.
     pub async fn apply_file(&self, file: &Path) -> Result<String> {
         kubectl(&["-n", NAMESPACE, "apply", "-f", &file.to_string_lossy()]).await
     }
 
-    /// Changes its spec by a merge patch.
+    /// Changes the spec with a merge patch.
     pub async fn patch(&self, spec: &Value) -> Result<()> {
         let patch = serde_json::json!({ "spec": spec }).to_string();
         kubectl(&["-n", NAMESPACE, "patch", "cachecluster", &self.name, "--type=merge", "-p", &patch]).await?;
         Ok(())
     }
 
-    /// Asks for another number of shards, as a person or an autoscaler does.
+    /// Sets the number of shards with `kubectl scale`, as a user or an autoscaler would.
     pub async fn scale(&self, shards: u16) -> Result<()> {
         let replicas = format!("--replicas={shards}");
         kubectl(&["-n", NAMESPACE, "scale", "cachecluster", &self.name, &replicas]).await?;
         Ok(())
     }
 
-    /// Waits until there are so many shards, no slots are on their way between them, and all else is as it should be.
+    /// Waits until the slots are spread evenly over `shards` shards, no slot migration is in progress, and the cluster
+    /// has settled.
     pub async fn resized(&self, shards: u16, patience: Duration) -> Result<()> {
         until(&format!("{shards} shards of {}", self.name), patience, || async {
             let ring = self.ring().await?;
@@ -90,7 +92,7 @@ impl Cache {
         run(plugin()?, &["check", "-n", NAMESPACE, &self.name]).await.map(drop)
     }
 
-    /// Makes a replica the primary of its shard, as a person does.
+    /// Makes a replica the primary of its shard with `kubectl ringmaster promote`.
     pub async fn promote(&self, member: MemberId) -> Result<()> {
         let program = plugin()?;
         let name = format!("{}-{member}", self.name);
@@ -110,7 +112,7 @@ impl Cache {
         .await
     }
 
-    /// The whole object, or null.
+    /// The CacheCluster as JSON, or null if it does not exist.
     pub async fn object(&self) -> Result<Value> {
         let clusters =
             Request::new(format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters"));
@@ -124,8 +126,8 @@ impl Cache {
         self.kubernetes.members(&self.name).await
     }
 
-    /// Waits until all that was asked for is there: spec observed, every shard at its copies, nothing being replaced, no
-    /// pod but those of members.
+    /// Waits until the cluster matches its spec: the spec is observed, every shard has all its copies, no member is
+    /// being replaced, and every pod is a ready member.
     pub async fn settled(&self, patience: Duration) -> Result<()> {
         until(&format!("{} to settle", self.name), patience, || async {
             let object = self.object().await?;
@@ -143,7 +145,7 @@ impl Cache {
         .await
     }
 
-    /// Waits until a condition has a status, and gives its reason and message.
+    /// Waits until a condition has the given status, and returns its reason and message.
     pub async fn condition(&self, kind: &str, status: &str, patience: Duration) -> Result<(String, String)> {
         until(&format!("condition {kind}={status} of {}", self.name), patience, || async {
             let object = self.object().await?;
@@ -157,7 +159,7 @@ impl Cache {
         .await
     }
 
-    /// The ring as the first member that answers knows it.
+    /// The ring, from the first member that replies.
     pub async fn ring(&self) -> Result<Ring> {
         let mut last = anyhow::anyhow!("{} has no pods", self.name);
         for pod in self.pods().await?.keys() {
@@ -169,7 +171,7 @@ impl Cache {
         Err(last)
     }
 
-    /// Waits until clients are told of addresses that stay for so many shards.
+    /// Waits until the ring advertises stable addresses for `shards` shards.
     pub async fn names_addresses_of(&self, shards: usize) -> Result<()> {
         until("the ring to name the addresses", Duration::from_secs(60), || async {
             let named = self.ring().await?.places.addresses.hosts.len();
@@ -182,7 +184,7 @@ impl Cache {
         serde_json::from_str(&self.ask(pod, "v1/status").await?).context("a status cannot be read")
     }
 
-    /// What a member answers to plain HTTP, without the ring's token.
+    /// Sends a GET request to a member's HTTP port, without the ring's token, and returns the body.
     pub async fn ask(&self, pod: &str, path: &str) -> Result<String> {
         let proxy = Request::new(format!("/api/v1/namespaces/{NAMESPACE}/pods/{pod}:8379/proxy"));
         let answer = self.kubernetes.client.request_text(proxy.get(path, &GetParams::default())?);
@@ -207,7 +209,7 @@ impl Cache {
         self.kubernetes.pods().get(&name).await.with_context(|| format!("pod {name}"))
     }
 
-    /// The member that leads the ring, as its members say.
+    /// The ring's leader, as reported by the first member that knows one.
     pub async fn ring_leader(&self) -> Result<MemberId> {
         for pod in self.pods().await?.keys() {
             if let Ok(status) = self.status_of(pod).await
@@ -230,7 +232,7 @@ impl Cache {
     }
 }
 
-/// What is still missing, by the status alone.
+/// Why the cluster has not settled, judging by its status alone. `None` if it has.
 fn unsettled(object: &Value) -> Option<String> {
     let status = &object["status"];
     if status["observedGeneration"] != object["metadata"]["generation"] {

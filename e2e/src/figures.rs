@@ -1,5 +1,6 @@
-//! The figures that a suite leaves behind: one line of JSON each as they come, and a table of all at the end (`run` prints
-//! it). In: a claim's name, what was measured, the value with its unit.
+//! Records the measurements of a test suite, as one JSON line each. The script `run` prints them as a table at the end.
+//!
+//! In: a test's name, the name of the measurement, and the value with its unit.
 
 use std::fmt;
 use std::fs::{self, OpenOptions};
@@ -10,7 +11,7 @@ use serde_json::json;
 
 use crate::settings::Settings;
 
-/// Notes one figure.
+/// Prints a measurement and appends it to `figures.jsonl`.
 pub fn note(settings: &Settings, test: &str, what: &str, value: impl fmt::Display) -> Result<()> {
     let value = value.to_string();
     eprintln!("    {test}: {what}: {value}");
@@ -20,7 +21,7 @@ pub fn note(settings: &Settings, test: &str, what: &str, value: impl fmt::Displa
     Ok(())
 }
 
-/// What several measurements of one thing have given.
+/// The median and the worst of several measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Spread {
     count: usize,
@@ -29,7 +30,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// None without any measurement.
+    /// `None` if there are no measurements.
     pub fn of(measured_ms: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = measured_ms.into_iter().collect();
         sorted.sort_by(f64::total_cmp);

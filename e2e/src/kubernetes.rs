@@ -1,4 +1,4 @@
-//! The cluster's nodes, pods and processes: what is where, and what happens to it.
+//! Lists and manipulates the nodes, pods and processes of the Kubernetes cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::tools::{kubectl, node_tool, until};
 
 const WORKERS: &str = "!node-role.kubernetes.io/control-plane";
 
-/// The way to the API server. Nothing is retried behind the tests' backs.
+/// A client of the API server. It never retries, so that tests see every error.
 #[derive(Clone)]
 pub struct Kubernetes {
     pub client: Client,
@@ -43,7 +43,7 @@ impl Kubernetes {
         Ok(nodes.into_iter().filter_map(|node| node.metadata.name).collect())
     }
 
-    /// The members' pods of a cluster, by name, as far as they are not on their way out.
+    /// The member pods of a cluster, by name.
     pub async fn members(&self, cluster: &str) -> Result<BTreeMap<String, Pod>> {
         let selector = format!("app.kubernetes.io/component=cache,app.kubernetes.io/instance={cluster}");
         let pods = self.pods().list(&ListParams::default().labels(&selector)).await?;
@@ -61,14 +61,14 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// As a person drains a node.
+    /// Runs `kubectl drain`.
     pub async fn drain(&self, node: &str, timeout_s: u64) -> Result<()> {
         let timeout = format!("--timeout={timeout_s}s");
         kubectl(&["drain", node, "--ignore-daemonsets", "--delete-emptydir-data", &timeout]).await?;
         Ok(())
     }
 
-    /// One eviction, not repeated: whether it was granted, or what refused it.
+    /// Tries once to evict a pod. The inner error is the API server's reason for refusing.
     pub async fn evict(&self, pod: &str) -> Result<std::result::Result<(), String>> {
         match self.pods().evict(pod, &EvictParams::default()).await {
             Ok(_) => Ok(Ok(())),
@@ -83,7 +83,7 @@ impl Kubernetes {
         Ok(pods.list(&ListParams::default().labels(selector)).await?.items)
     }
 
-    /// Waits until the operator runs and is Ready.
+    /// Waits until an operator pod is Ready.
     pub async fn operator_ready(&self) -> Result<()> {
         until("the operator", Duration::from_secs(120), || async {
             let pods = self.operator_pods().await?;
@@ -93,7 +93,8 @@ impl Kubernetes {
         .await
     }
 
-    /// Sends a signal to the first process of a pod's container, as nobody inside could.
+    /// Sends a signal to PID 1 of a pod's container. It is sent from the node, because PID 1 ignores SIGKILL and
+    /// SIGSTOP from inside its container.
     pub async fn signal(&self, settings: &Settings, pod: &Pod, signal: &str) -> Result<()> {
         let node = node_of(pod).context("the pod has no node")?;
         let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -130,7 +131,7 @@ pub fn restarts_of(pod: &Pod) -> i32 {
     containers.map_or(0, |all| all.iter().map(|container| container.restart_count).sum())
 }
 
-/// Which processes run: pod UIDs with their restarts. Equal before and after means that nothing was touched.
+/// The UID and restart count of each pod. If the set is unchanged, no process was restarted or replaced.
 #[must_use]
 pub fn processes(pods: &BTreeMap<String, Pod>) -> BTreeSet<(String, i32)> {
     pods.values().map(|pod| (pod.metadata.uid.clone().unwrap_or_default(), restarts_of(pod))).collect()

@@ -1,6 +1,7 @@
-//! Ledgers at work: clients in three languages that write to a cluster, whoever runs it, remember what was acknowledged, and read all of it back.
+//! Runs the ledgers: clients in three languages that write to any Redis-compatible cluster, remember which writes were
+//! acknowledged, and read them all back.
 //!
-//! In: a pod to run in, and the cluster's name there. Out: what each of them saw, by phase.
+//! In: a pod to run in, and the cluster's host name. Out: each ledger's results, by phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,28 +24,28 @@ use crate::figures::note;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::until;
 
-/// A ledger: its name, its command, its share of the writes in percent, its workers.
+/// A ledger's name, command, percentage of the write rate, and number of workers.
 pub(crate) type Writer<'a> = (&'static str, &'a [&'a str], u64, &'static str);
 
-/// Clients that speak cluster. go-redis does the bulk.
+/// Cluster clients. go-redis sends most of the writes.
 pub(crate) const WRITERS: [Writer<'static>; 3] = [
     ("go", &["/clients/bin/ledger"], 85, "40"),
     ("node", &["node", "/clients/node/ledger.mjs"], 10, "8"),
     ("python", &["python3", "/clients/python/ledger.py"], 5, "4"),
 ];
-/// Those of them that are not in Go.
+/// The cluster clients other than go-redis.
 pub(crate) const SMALL_WRITERS: [Writer<'static>; 2] = [WRITERS[1], WRITERS[2]];
-/// The bulk in two parts: a sixth of all writes goes to one slot. A worker waits for each answer, so it takes many to keep the rate on a
-/// machine that starts pods and moves slots meanwhile.
+/// go-redis's share, split over two ledgers so that a sixth of all writes goes to one slot. Each worker waits for its
+/// reply, so many workers are needed to sustain the rate while the machine starts pods and migrates slots.
 const ON_ALL_SLOTS: Writer<'static> = ("go", &["/clients/bin/ledger"], 68, "96");
 const ON_ONE_SLOT: Writer<'static> = ("go-on-one-slot", &["/clients/bin/ledger"], 17, "24");
-/// The ledger that takes the least of the processor for a write.
+/// The ledger that uses the least CPU per write.
 pub(crate) const LIGHT_WRITERS: [Writer<'static>; 1] = [("go", &["/clients/bin/ledger"], 100, "40")];
 /// The client of a cluster with `clusterMode: false`.
 pub(crate) const PLAIN_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain"], 5, "4")];
 
-/// The client of the Service by which all shards have one address.
+/// The client of the proxy port, whose Service gives all shards one address.
 pub(crate) const OUTSIDE_WRITERS: [Writer<'static>; 1] =
     [("python", &["python3", "/clients/python/ledger.py", "--plain", "--port", "6378"], 5, "4")];
 
@@ -60,7 +61,8 @@ impl Ledgers {
         Ok(Self(chosen.iter().map(start).collect::<Result<_>>()?))
     }
 
-    /// Adds the bulk to `SMALL_WRITERS`: in one pod a ledger on all slots, and in the other a ledger whose keys all have this slot.
+    /// Adds go-redis's share to `SMALL_WRITERS`: a ledger that writes to all slots in the first pod, and one that
+    /// writes only to `slot` in the second.
     pub(crate) fn add_bulk(
         &mut self,
         slot: Slot,
@@ -70,7 +72,7 @@ impl Ledgers {
         pods: [&str; 2],
     ) -> Result<()> {
         let tag = (0..u32::MAX).find(|tag| Slot::of_key(tag.to_string().as_bytes()) == slot).context("no tag")?;
-        // The first tag of a key counts.
+        // Only the first hash tag of a key determines its slot.
         let prefixes = [prefix_of(run), format!("{{{tag}}}{}", prefix_of(run))];
         for ((writer, pod), prefix) in [ON_ALL_SLOTS, ON_ONE_SLOT].into_iter().zip(pods).zip(prefixes) {
             self.0.insert(writer.0, start_writer(settings, run, (pod, host), writer, &prefix)?);
@@ -85,7 +87,7 @@ impl Ledgers {
         Ok(())
     }
 
-    /// Waits until every writer had something acknowledged, from now on.
+    /// Waits until every writer has a new write acknowledged.
     pub(crate) async fn writing(&self) -> Result<()> {
         let seconds = |writer: &Program| writer.lines_of("second").len();
         let before: Vec<usize> = self.0.values().map(seconds).collect();
@@ -95,7 +97,7 @@ impl Ledgers {
                     return Ok(Ok(Err(anyhow::anyhow!("the ledger {name} ended: {failure}"))));
                 }
                 let news = writer.lines_of("second");
-                // The first of them began before.
+                // Skip the first new report, whose second started before this call.
                 if !news.iter().skip(*before + 1).any(|second| second["writes"].as_u64() > Some(0)) {
                     return Ok(Err(format!("{name} does not")));
                 }
@@ -123,7 +125,7 @@ impl Ledgers {
     }
 }
 
-/// How the keys of a run begin.
+/// The prefix of a run's keys.
 fn prefix_of(run: &str) -> String {
     format!("{run}-{}", std::process::id())
 }
@@ -142,7 +144,7 @@ fn start_writer(
     Program::start(settings, run, name, pod, &words)
 }
 
-/// Ledgers without the sampler, which has neither TLS nor passwords.
+/// Ledgers that run without the sampler, because the sampler supports neither TLS nor passwords.
 #[derive(Debug)]
 pub struct UnsampledLedgers {
     name: &'static str,
@@ -151,7 +153,7 @@ pub struct UnsampledLedgers {
 }
 
 impl UnsampledLedgers {
-    /// Starts one of each language with these flags, and waits until they write.
+    /// Starts one ledger per language with these flags, and waits until they write.
     pub async fn start(bed: &Bed, name: &'static str, host: &str, flags: &[&str]) -> Result<Self> {
         let commands = WRITERS.map(|(_, command, ..)| [command, flags].concat());
         let writers = WRITERS.iter().zip(&commands);
@@ -159,7 +161,7 @@ impl UnsampledLedgers {
         Self::start_writers(bed, name, host, &writers.collect::<Vec<_>>()).await
     }
 
-    /// The same for one that writes to the shared cluster over TLS. It trusts `certificates`, which are PEM.
+    /// Starts one ledger that writes to the shared cluster over TLS, and trusts the PEM `certificates`.
     pub async fn over_tls(bed: &Bed, certificates: &str) -> Result<Self> {
         let command = ["python3", "/clients/python/ledger.py", &format!("--trust={certificates}")];
         Self::start_writers(bed, "over-tls", &bed.cache.name, &[("python", &command[..], 15, "4")]).await
@@ -171,7 +173,8 @@ impl UnsampledLedgers {
         Ok(Self { name, ledgers, settings: bed.settings.clone() })
     }
 
-    /// Moves them to another address. Meanwhile they write at both addresses, and read each other's writes.
+    /// Moves the ledgers to another address, one at a time. Meanwhile they write to both addresses, and read each
+    /// other's writes.
     pub async fn move_one_by_one(&mut self, host: &str, port: &str) -> Result<()> {
         for name in self.ledgers.0.keys().copied().collect::<Vec<_>>() {
             let ledger = self.ledgers.0.get_mut(name).context("no such ledger")?;
@@ -196,7 +199,7 @@ impl UnsampledLedgers {
         self.ledgers.phase(name).await
     }
 
-    /// Stops the load and reads everything back. Fails if a write was lost, or the client has noticed anything.
+    /// Stops the load and reads everything back. Fails if a write was lost or duplicated, or if a client saw an error.
     pub async fn finish_flawless(self) -> Result<()> {
         self.ledgers.writing().await?;
         for (writer, summary) in self.ledgers.finish().await? {
@@ -217,16 +220,16 @@ pub struct WriterSummary {
     pub unknown: u64,
     pub lost: u64,
     pub doubled: u64,
-    /// Effects that came twice because the client had sent the request again by itself, after its connection had broken.
+    /// Writes that took effect twice because the client library resent the request after its connection broke.
     pub repeated: u64,
-    /// What became of the attempts at the first such requests, if the ledger can tell.
+    /// What happened to each attempt of the first few such requests, if the ledger knows.
     #[serde(default)]
     pub sent_again: String,
     pub verified: u64,
     pub unverified: u64,
     pub error_texts: BTreeMap<String, u64>,
     pub phases: Vec<PhaseFigures>,
-    /// How many writes that is: each read of a lost one finds it again.
+    /// The number of distinct lost writes. `lost` counts a write again each time it is read.
     #[serde(skip)]
     pub writes_lost: usize,
 }
@@ -265,11 +268,11 @@ pub struct PhaseFigures {
     pub gap_ms: f64,
 }
 
-/// Of the answers that were wrong.
+/// Counts the distinct lost writes among a ledger's reports of wrong replies.
 fn writes_lost(lines: &[Value]) -> usize {
     let text = |value: &Value| value.as_str().unwrap_or_default().trim().to_owned();
     let lost = lines.iter().filter(|line| line["kind"] == "wrong" && line["what"] == "lost");
-    // A key is read before it is deleted, so most deletions that find nothing were told before.
+    // A key is read before it is deleted, so a read has already reported most keys that a DEL finds missing.
     let (deletions, reads): (Vec<&Value>, Vec<&Value>) = lost.partition(|line| line["op"] == "DEL");
     let writes: BTreeSet<(String, String)> =
         reads.iter().map(|line| (text(&line["key"]), text(&line["expected"]))).collect();
@@ -278,13 +281,14 @@ fn writes_lost(lines: &[Value]) -> usize {
     writes.len() + untold.count()
 }
 
-/// A program in a ledger pod, its standard input, and the lines that it printed so far (also kept in a file).
+/// A program that runs in a ledger pod, with its standard input and the JSON lines that it has printed. The output is
+/// also saved to a file.
 #[derive(Debug)]
 pub(crate) struct Program {
     child: Child,
     stdin: Option<ChildStdin>,
     lines: Arc<Mutex<Vec<Value>>>,
-    /// The file with its error output.
+    /// The file with the program's standard error.
     errors: PathBuf,
     reading: JoinHandle<()>,
 }
@@ -295,7 +299,8 @@ impl Program {
         let errors = settings.out.join(format!("{run}-{name}.err"));
         let mut kept = File::create(settings.out.join(format!("{run}-{name}.jsonl")))?;
         let mut child = Command::new("kubectl")
-            // Its WebSockets give a stream up that has no pong for a minute, which a starved machine may owe it.
+            // With WebSockets, kubectl closes a stream after a minute without a pong, which can happen on an overloaded
+            // machine.
             .env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false")
             .args(["-n", NAMESPACE, "exec", "-i", pod, "--"])
             .args(command)
@@ -334,14 +339,14 @@ impl Program {
         lines.iter().filter(|line| line["kind"] == kind).cloned().collect()
     }
 
-    /// What it said last, if it ended by itself.
+    /// If the program has exited, its standard error or its last line.
     fn failure(&self) -> Option<String> {
         let last = || self.lines.lock().unwrap_or_else(PoisonError::into_inner).last().map(ToString::to_string);
         let errors = || std::fs::read_to_string(&self.errors).ok().filter(|text| !text.is_empty());
         self.reading.is_finished().then(|| errors().or_else(last).unwrap_or_else(|| "it said nothing".to_owned()))
     }
 
-    /// Ends its input, waits for its end, gives its summary.
+    /// Closes the program's input, waits for it to exit, and returns its summary.
     pub(crate) async fn finish(mut self) -> Result<Value> {
         drop(self.stdin.take());
         let ended = tokio::time::timeout(Duration::from_secs(180), self.child.wait()).await;

@@ -1,10 +1,13 @@
 //! End-to-end tests on a real Kubernetes.
 //!
-//! In: a KUBECONFIG with the chart's images where its nodes find them (`run` sees to both). Out: claims that hold, and a
-//! table of figures. `sampler` watches copies from inside the cluster, `../clients` are the ledgers that write there; the
-//! rest is the language in which `../tests` tell what happens: a bed (chart, cluster, clients), runs under load, figures.
+//! In: a KUBECONFIG for a cluster whose nodes have the chart's images. The script `run` sets up both. Out: test
+//! results, and a table of measurements.
+//!
+//! `sampler` monitors the copies from inside the cluster, and `../clients` holds the ledgers that write there. The
+//! other modules are the building blocks of `../tests`: a fixture (chart, cluster, clients), runs under load, and
+//! measurements.
 
-// `value["field"]` of a JSON value gives null where there is none; nothing else is indexed here.
+// Indexing a JSON value returns null for a missing field. Nothing else is indexed here.
 #![allow(clippy::indexing_slicing)]
 
 pub mod applications;

@@ -1,6 +1,8 @@
-//! A Prometheus beside the tests, with the chart's alerts. It reads pods through `kubectl proxy`, since their addresses cannot be reached from here.
+//! Runs a Prometheus with the chart's alerts on the test machine. It scrapes pods through `kubectl proxy`, because pod
+//! addresses are not reachable from here.
 //!
-//! In: how long the alerts wait. Out: which of them fire. Both programs end with this.
+//! In: how long alerts stay pending. Out: which alerts fire. Dropping [`Prometheus`] stops both Prometheus and the
+//! proxy.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,18 +18,18 @@ use tokio::task::JoinSet;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::{run, until};
 
-/// What has no series as long as nothing goes wrong.
+/// Metrics that have no series until something goes wrong.
 const ONLY_IN_TROUBLE: [&str; 2] = ["ringmaster_connections_refused_total", "ringmaster_command_failures_total"];
 
-/// Whose pods have metrics.
+/// The components whose pods export metrics.
 const COMPONENTS: [&str; 2] = ["operator", "cache"];
 
-/// How long alerts wait.
+/// How long alerts stay pending before they fire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Times {
-    /// As the chart says.
+    /// The chart's own `for` durations.
     Real,
-    /// 15 s each: what brings an alert about is tested, and not its time.
+    /// 15 s for every alert, which tests its condition but not its duration.
     Short,
 }
 
@@ -46,11 +48,11 @@ impl Prometheus {
         std::fs::create_dir_all(&folder)?;
         let (proxy, api) = proxy().await?;
         std::fs::write(folder.join("rules.yaml"), rules(&settings.root, times)?)?;
-        // What is JSON is YAML.
+        // JSON is valid YAML.
         std::fs::write(folder.join("prometheus.yml"), configuration().to_string())?;
         let mut discovery = JoinSet::new();
         discovery.spawn(tell_of_pods(api, folder.clone()));
-        // The one before may still be ending.
+        // Use a new port, because the previous Prometheus may still be shutting down.
         let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
         let server = Command::new("prometheus")
             .arg(format!("--config.file={}", folder.join("prometheus.yml").display()))
@@ -68,7 +70,7 @@ impl Prometheus {
         Ok(prometheus)
     }
 
-    /// The labels of each series that answers.
+    /// Returns the labels of each series in the query's result.
     pub async fn query(&self, expression: &str) -> Result<Vec<Value>> {
         let (url, query) = (format!("http://{}/api/v1/query", self.address), format!("query={expression}"));
         let answer = run("curl", &["-sS", "--max-time", "10", "--data-urlencode", &query, &url]).await?;
@@ -77,7 +79,7 @@ impl Prometheus {
         Ok(answer["data"]["result"].as_array().into_iter().flatten().map(|found| found["metric"].clone()).collect())
     }
 
-    /// The dashboard's queries that answer nothing for a cluster, by panel and legend.
+    /// The dashboard's queries that return nothing for a cluster, by panel and legend.
     pub async fn empty_panels(&self, root: &Path, cluster: &str) -> Result<Vec<String>> {
         let dashboard = std::fs::read_to_string(root.join("charts/ringmaster/files/dashboard.json"))?;
         let dashboard: Value = serde_json::from_str(&dashboard)?;
@@ -95,16 +97,16 @@ impl Prometheus {
         Ok(empty)
     }
 
-    /// The alerts that fire for a cluster, or for none, as that of a missing operator.
+    /// The alerts that fire for a cluster, and those without a cluster label, such as the alert for a missing operator.
     pub async fn firing(&self, cluster: &str) -> Result<BTreeSet<String>> {
         let of_cluster = format!(r#"ALERTS{{alertstate="firing", cachecluster=~"|{cluster}"}}"#);
         let found = self.query(&of_cluster).await?;
         Ok(found.iter().filter_map(|labels| Some(labels["alertname"].as_str()?.to_owned())).collect())
     }
 
-    /// Waits until a cluster's members were read, and no alert fires for it or is about to.
+    /// Waits until a cluster's members have been scraped, and no alert for it is firing or pending.
     pub async fn is_quiet(&self, cluster: &str) -> Result<()> {
-        // Between two scrapes the rules are evaluated.
+        // Wait for two scrapes, because the rules are evaluated between them.
         let read = format!(r#"sum_over_time(up{{cachecluster="{cluster}"}}[1m]) >= 2"#);
         let alerts = format!(r#"ALERTS{{cachecluster=~"|{cluster}"}}"#);
         until(&format!("no alert for {cluster}"), Duration::from_secs(60), || async {
@@ -127,7 +129,7 @@ impl Prometheus {
     }
 }
 
-/// The API server without a password, and where.
+/// Starts `kubectl proxy`, which serves the API without authentication. Returns the process and its address.
 async fn proxy() -> Result<(Child, String)> {
     let mut proxy = Command::new("kubectl")
         .args(["proxy", "--port=0"])
@@ -138,7 +140,7 @@ async fn proxy() -> Result<(Child, String)> {
         .context("kubectl")?;
     let output = proxy.stdout.take().context("kubectl has no output")?;
     let line = BufReader::new(output).lines().next_line().await?.unwrap_or_default();
-    // Starting to serve on 127.0.0.1:41031
+    // kubectl prints: `Starting to serve on 127.0.0.1:41031`
     let address =
         line.rsplit(' ').next().filter(|word| word.contains(':')).with_context(|| format!("kubectl: {line}"))?;
     Ok((proxy, address.to_owned()))
@@ -154,7 +156,7 @@ fn rules(root: &Path, times: Times) -> Result<String> {
     Ok(rules.lines().map(shorter).collect())
 }
 
-/// Debian's Prometheus knows no Kubernetes, so it finds its targets in files.
+/// Debian's Prometheus lacks Kubernetes service discovery, so it reads its targets from files.
 fn configuration() -> Value {
     let job = |component: &str| {
         let files = json!([{ "files": [targets_of(component)] }]);
@@ -171,11 +173,11 @@ fn targets_of(component: &str) -> String {
     format!("{component}.json")
 }
 
-/// Names the pods that are there, again and again.
+/// Keeps the target files up to date with the current pods.
 async fn tell_of_pods(api: String, folder: PathBuf) {
     loop {
         for component in COMPONENTS {
-            // The API server may be away for a moment.
+            // The API server may be briefly unavailable.
             if let Err(error) = tell_of(component, &api, &folder).await {
                 eprintln!("    Prometheus is not told of pods: {error:#}");
             }
@@ -192,13 +194,13 @@ async fn tell_of(component: &str, api: &str, folder: &Path) -> Result<()> {
     let targets: Vec<Value> =
         pods["items"].as_array().into_iter().flatten().filter_map(|pod| target(pod, api)).collect();
     let file = folder.join(targets_of(component));
-    // Prometheus never reads half of it.
+    // Write and rename, so that Prometheus never reads a partial file.
     let written = file.with_extension("new");
     std::fs::write(&written, json!(targets).to_string())?;
     Ok(std::fs::rename(written, file)?)
 }
 
-/// The labels are those that the chart's monitors give.
+/// A pod's scrape target, with the labels that the chart's monitors would add.
 fn target(pod: &Value, api: &str) -> Option<Value> {
     let (metadata, containers) = (&pod["metadata"], pod["spec"]["containers"].as_array()?);
     let ports = containers.iter().filter_map(|container| container["ports"].as_array()).flatten();

@@ -1,6 +1,6 @@
-//! Changes of the ring as the operator asks for them: with one request to a member.
+//! Proposes changes to the ring as the operator does: with one request to a member.
 //!
-//! The connection is made beforehand, so no program starts while a claim measures what the change costs.
+//! The connection is opened in advance, so that no process starts while a test measures the cost of a change.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// A connection to one member of the shared cluster.
 pub struct Proposer {
     client: Client,
-    /// The API server's proxy would not pass the ring's token on.
+    /// `kubectl port-forward`. The API server's proxy would not forward the ring's token.
     forward: Child,
 }
 
@@ -39,7 +39,7 @@ impl Proposer {
         kubectl.args(["-n", NAMESPACE, "port-forward", &bed.cache.pod_name(member), ":8379"]);
         let mut forward = kubectl.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let mut lines = BufReader::new(forward.stdout.as_mut().context("kubectl has no output")?).lines();
-        // `Forwarding from 127.0.0.1:41031 -> 8379`
+        // kubectl prints: `Forwarding from 127.0.0.1:41031 -> 8379`
         let first = timeout(PATIENCE, lines.next_line()).await??.context("kubectl forwards nothing")?;
         let address = first.split(' ').nth(2).with_context(|| format!("no address in `{first}`"))?;
         let mut config = Config::new(format!("http://{address}").parse()?);
@@ -53,7 +53,7 @@ impl Proposer {
         Ok(self.client.request(Request::new("/v1").get("ring", &GetParams::default())?).await?)
     }
 
-    /// Returns once the ring has applied it.
+    /// Returns once the ring has applied the command.
     pub async fn propose(&self, command: &Command) -> Result<()> {
         let request = Request::new("/v1/propose").create(&PostParams::default(), serde_json::to_vec(command)?)?;
         self.client.request_text(request).await.with_context(|| format!("{command:?}"))?;
@@ -61,7 +61,7 @@ impl Proposer {
     }
 }
 
-/// That of the newest generation.
+/// The token of the ring's newest generation.
 async fn token(bed: &Bed) -> Result<String> {
     let secrets = Api::<Secret>::namespaced(bed.kubernetes.client.clone(), NAMESPACE);
     let (all, prefix) = (secrets.list(&ListParams::default()).await?, format!("{}-ring-", bed.cache.name));

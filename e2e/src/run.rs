@@ -1,5 +1,7 @@
-//! A run: ledgers write and the sampler watches while something happens to the cluster, in named phases; afterwards
-//! everything is read back and compared. In: a bed. Out: an `RunOutcome`, which claims judge.
+//! A run under load: the ledgers write and the sampler monitors the cluster while a test acts on it, in named phases.
+//! Afterwards all data is read back and compared.
+//!
+//! In: a fixture. Out: a `RunOutcome`, which the test checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::sampler;
 use crate::settings::{NAMESPACE, Settings};
 use crate::tools::run;
 
-/// Ledgers and sampler at work.
+/// The running ledgers and sampler.
 #[derive(Debug)]
 pub struct Run {
     name: String,
@@ -30,30 +32,31 @@ pub struct Run {
     sampler: Program,
 }
 
-/// What came of it.
+/// The results of a run.
 #[derive(Debug)]
 pub struct RunOutcome {
     pub name: String,
     pub writers: BTreeMap<String, WriterSummary>,
     pub sampled: sampler::Summary,
-    /// (slot, copy) pairs whose contents were equal to the primary's at rest.
+    /// The number of (slot, replica) pairs whose data equalled the primary's after the load had stopped.
     pub equal_pairs: u64,
     settings: Settings,
 }
 
 impl Run {
-    /// Starts all writers and the sampler on a node that is none of `avoided_nodes`, and waits until every writer writes.
+    /// Starts all writers and the sampler on a node outside `avoided_nodes`, and waits until every writer has a write
+    /// acknowledged.
     pub async fn start(bed: &Bed, cache: &Cache, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
         Self::start_writers(bed, (cache, &cache.name), name, avoided_nodes, &WRITERS).await
     }
 
-    /// The same with half of the writes on slots that move when three shards become five. Those are two fifths of all slots, and one more ledger writes to
-    /// one of them alone.
+    /// Like [`Self::start`], but half of the writes go to slots that migrate when three shards become five. Those are
+    /// two fifths of all slots, and an extra ledger writes to just one of them.
     pub async fn start_on_moving_slots(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
         let ring = cache.ring().await?;
         let slot = ring.shards.values().find_map(sampler::first_to_move).context("no shard has slots")?;
         let mut run = Self::start_writers(bed, (cache, &cache.name), name, &[], &SMALL_WRITERS).await?;
-        // The nodes of kind share a busy machine in equal parts, and one part is too little for all ledgers.
+        // kind's nodes get equal shares of a busy machine's CPU, and one share is too little for all ledgers.
         let pods = bed.ledger_pods_but_on(&[]).await?;
         let others = [1, 2].map(|place| pods.get(place).unwrap_or(&run.pod).as_str());
         run.ledgers.add_bulk(slot, &run.settings, name, &cache.name, others)?;
@@ -61,17 +64,18 @@ impl Run {
         Ok(run)
     }
 
-    /// The same with one ledger that takes little of the processor: for figures that are to be the members' own.
+    /// Like [`Self::start`], with one ledger that uses little CPU, so that measurements reflect the members rather than
+    /// the clients.
     pub async fn start_light(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
         Self::start_writers(bed, (cache, &cache.name), name, &[], &LIGHT_WRITERS).await
     }
 
-    /// The same for a cluster with `clusterMode: false`.
+    /// Like [`Self::start`], for a cluster with `clusterMode: false`.
     pub async fn start_plain(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
         Self::start_writers(bed, (cache, &cache.name), name, &[], &PLAIN_WRITERS).await
     }
 
-    /// The same with clients that use the Service which `expose` makes.
+    /// Like [`Self::start`], with a client of the proxy port, through the Service that `expose` creates.
     pub async fn start_outside(bed: &Bed, cache: &Cache, name: &str) -> Result<Self> {
         let host = format!("{}-outside", cache.name);
         Self::start_writers(bed, (cache, &host), name, &[], &OUTSIDE_WRITERS).await
@@ -95,33 +99,33 @@ impl Run {
         Ok(started)
     }
 
-    /// Begins a phase with figures of its own.
+    /// Starts a new phase, which is measured separately.
     pub async fn phase(&mut self, name: &str) -> Result<()> {
         eprintln!("    {}: {name}", self.name);
         self.ledgers.phase(name).await?;
         self.sampler.say(&format!("phase {name}\n")).await
     }
 
-    /// A phase in which nothing happens: what stalls are compared with.
+    /// Runs a control phase without events, as a baseline for stalls.
     pub async fn control(&mut self) -> Result<()> {
         self.phase("control").await?;
         tokio::time::sleep(Duration::from_secs(self.settings.control_s)).await;
         Ok(())
     }
 
-    /// Waits until every writer had something acknowledged, from now on.
+    /// Waits until every writer has a new write acknowledged.
     pub async fn writing(&self) -> Result<()> {
         self.ledgers.writing().await
     }
 
-    /// Stops the load, reads everything back, compares the copies.
+    /// Stops the load, reads everything back, and compares the copies.
     pub async fn finish(self) -> Result<RunOutcome> {
         let outcome = self.finish_briefly().await?;
         outcome.note_phases()?;
         Ok(outcome)
     }
 
-    /// The same without a line of figures for each phase.
+    /// Like [`Self::finish`], but does not record measurements for each phase.
     pub async fn finish_briefly(self) -> Result<RunOutcome> {
         let writers = self.ledgers.finish().await?;
         let sampled = serde_json::from_value(self.sampler.finish().await.context("the sampler")?)?;
@@ -137,13 +141,14 @@ impl Run {
 }
 
 impl RunOutcome {
-    /// Nothing that a client could notice, never a copy too few, never two writers.
+    /// Checks [`Self::check_safety`], and also that no client saw an error and that no shard ever had fewer than
+    /// `copies` copies.
     pub fn must_be_flawless(&self, copies: usize) -> Result<()> {
         self.must_have_kept_all()?;
         for (writer, summary) in &self.writers {
             summary.must_have_noticed_nothing(writer)?;
         }
-        // Before the first phase the sampler may not have looked yet.
+        // Skip the time before the first named phase, when the sampler may not have polled yet.
         for phase in self.sampled.phases.iter().skip(1) {
             ensure!(phase.statuses > 0, "phase {}: no member gave its status", phase.name);
             let (Some(in_sync), Some(present)) = (phase.fewest_in_sync, phase.fewest_present) else {
@@ -160,7 +165,8 @@ impl RunOutcome {
         Ok(())
     }
 
-    /// Whatever happened: no acknowledged write is lost, never two writers, each slot has one owner, and the copies are equal at rest.
+    /// Checks the guarantees that hold under any fault: no acknowledged write is lost, no shard has two primaries, each
+    /// slot has one owner, and the copies end up equal.
     pub fn must_have_kept_all(&self) -> Result<()> {
         for (writer, summary) in &self.writers {
             summary.must_have_kept_all(writer)?;
@@ -175,13 +181,13 @@ impl RunOutcome {
         ensure!(self.sampled.phases.iter().any(|phase| phase.pulses > 0), "the sampler could not write");
         let unread: u64 = self.sampled.phases.iter().map(|phase| phase.unread).sum();
         ensure!(unread == 0, "{unread} answers of members could not be read: {:?}", self.sampled.findings);
-        // Single copies have nothing to be compared with.
+        // With one copy per shard there is nothing to compare.
         let copied = self.sampled.phases.iter().any(|phase| phase.fewest_in_sync > Some(1));
         ensure!(self.equal_pairs > 0 || !copied, "no contents were compared");
         Ok(())
     }
 
-    /// The longest that one request took in a phase, over all writers.
+    /// The highest latency of any writer's request in a phase.
     #[must_use]
     pub fn longest_stall_ms(&self, phase: &str) -> f64 {
         self.phases(phase).map(|(_, figures)| figures.max_ms).fold(0.0, f64::max)
@@ -203,13 +209,13 @@ impl RunOutcome {
         self.sampled.phases.iter().find(|sampled| sampled.name == phase).with_context(|| format!("no phase {phase}"))
     }
 
-    /// The longest that a shard took no write in a phase.
+    /// The longest time in a phase for which a shard acknowledged no probe write.
     pub fn longest_pulse_ms(&self, phase: &str, shard: ShardId) -> Result<f64> {
         let longest = self.sampled_in(phase)?.longest_pulses_ms.get(&shard);
         longest.copied().with_context(|| format!("phase {phase}: shard {shard} took no write"))
     }
 
-    /// How often a shard took no writes in a phase while another one took many.
+    /// How often in a phase one shard accepted no writes while another accepted many.
     #[must_use]
     pub fn stops(&self, phase: &str) -> u64 {
         self.sampled.phases.iter().filter(|sampled| sampled.name == phase).map(|sampled| sampled.stops).sum()

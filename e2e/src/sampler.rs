@@ -1,7 +1,7 @@
-//! The sampler: watches a ring from outside through a whole run, and says afterwards whether any shard was ever short of
-//! copies or had two primaries. It trusts the ring for who is in sync, and its own eyes for whether that process is there.
+//! The sampler monitors a ring from outside during a run, and reports whether any shard ever had too few copies or two
+//! primaries. It takes the in-sync sets from the ring, and polls each member to check that its process is alive.
 //!
-//! In: a name under which some member answers, phases on standard input. Out: lines of JSON, and a summary.
+//! In: a host name that resolves to members, and phase names on standard input. Out: JSON lines, and a summary.
 
 mod digests;
 mod http;
@@ -22,12 +22,12 @@ pub use http::{Http, Missed};
 pub use judge::{Judge, PhaseSummary, Summary};
 pub(crate) use pulse::first_to_move;
 
-/// How long an answer may take before the member counts as silent.
+/// How long a member may take to reply before it counts as unresponsive.
 const PATIENCE: Duration = Duration::from_millis(1_000);
-/// How long the rings of one voter are waited for: the others have the same.
+/// How long to wait for one voter's list of rings. It can be short, because the other voters have the same list.
 const RINGS_PATIENCE: Duration = Duration::from_millis(300);
 
-/// Watches until `stopped` resolves; `judge` holds what was seen.
+/// Monitors the ring until `stopped` resolves, and passes every observation to `checker`.
 pub async fn watch(
     seed: &str,
     period: Duration,
@@ -49,7 +49,7 @@ pub async fn watch(
     Ok(())
 }
 
-/// The ring as any member behind `seed` knows it.
+/// Fetches the ring from any member behind `seed`.
 pub async fn find_ring(seed: &str) -> Result<Ring> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
@@ -78,15 +78,14 @@ async fn ask_seed(seed: &str) -> Result<Ring> {
 struct Watched {
     judge: Arc<Mutex<Judge>>,
     period: Duration,
-    /// The members under watch, by the address at which they are watched.
+    /// The polling task of each member, with the address that it polls.
     members: BTreeMap<MemberId, (Address, tokio::task::AbortHandle)>,
-    /// The newest ring, for the pulses.
+    /// The newest ring, for the write probes.
     rings: watch::Sender<Ring>,
 }
 
 impl Watched {
-    /// Asks all voters for the rings that were committed since the last question: none of them is missed, however short it
-    /// lasted.
+    /// Polls all voters for the rings committed since the last poll, so that even a short-lived ring is seen.
     async fn follow_rings(&mut self, first: Ring) {
         let mut askers: BTreeMap<Address, Http> = BTreeMap::new();
         let mut newest = first;
@@ -124,7 +123,7 @@ impl Watched {
         }
     }
 
-    /// Watches exactly the members of this ring, each at its newest address.
+    /// Starts and stops tasks so that exactly the members of this ring are polled, each at its newest address.
     fn follow(&mut self, ring: &Ring) {
         let addresses: BTreeMap<MemberId, Address> = ring
             .members
@@ -168,7 +167,7 @@ async fn follow_member(id: MemberId, address: Address, period: Duration, judge: 
     }
 }
 
-/// A judge is whole even if a task died while it held the lock: each note is one step.
+/// Ignores poisoning: each observation is recorded in one step, so the checker stays consistent if a task panics.
 pub fn lock(judge: &Mutex<Judge>) -> std::sync::MutexGuard<'_, Judge> {
     judge.lock().unwrap_or_else(PoisonError::into_inner)
 }

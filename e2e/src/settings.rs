@@ -1,51 +1,52 @@
-//! What the environment says about how much is to be tested, and with which images. `../run` sets all of it.
+//! Reads the size of the tests and the images to use from environment variables, which `../run` sets.
 
 use std::env;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The namespace of everything that the tests make; the chart has one of its own.
+/// The namespace of everything that the tests create. The chart has its own.
 pub const NAMESPACE: &str = "ringmaster-e2e";
 /// The chart's release and its namespace.
 pub const RELEASE: &str = "ringmaster";
 pub const OPERATOR_NAMESPACE: &str = "ringmaster-system";
 
-/// How much, how long and with what.
+/// The load, durations and images of the tests.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Keys that the shared cluster is filled with, and their values' size.
+    /// The number of keys preloaded into the shared cluster, and the size of their values.
     pub keys: u64,
     pub value_bytes: u64,
-    /// Acknowledged writes per second that the ledgers aim at, together.
+    /// The target rate of acknowledged writes for all ledgers together.
     pub writes_per_s: u64,
     /// How long a control phase without any event lasts.
     pub control_s: u64,
-    /// How long a quiet cluster is watched.
+    /// How long an idle cluster is monitored.
     pub quiet_s: u64,
-    /// How long the sync of one shard of the shared cluster takes at least.
+    /// The minimum duration of a full sync of one shard of the shared cluster.
     pub sync_s: u64,
-    /// Whether the ledgers' clients have the settings by which a request outlasts a crash.
+    /// Whether the ledgers' client libraries are configured to retry for long enough to ride out a crash.
     pub is_patient: bool,
     pub operator_image: String,
     pub node_image: String,
     pub ledger_image: String,
-    /// SeaweedFS' program as `/weed`.
+    /// An image with the SeaweedFS binary at `/weed`.
     pub s3_image: String,
-    /// What `e2e/released` built of these releases, if the nodes have their images.
+    /// The releases that `e2e/released` has built, if the nodes have their images.
     pub newest_release: Option<Release>,
     pub first_release: Option<Release>,
-    /// The repository.
+    /// The root of the repository.
     pub root: PathBuf,
-    /// Where figures and logs of failures go.
+    /// The directory for measurements and failure logs.
     pub out: PathBuf,
-    /// The API server's audit log, where the cluster's maker offers one.
+    /// The API server's audit log, if the tool that created the cluster provides one.
     pub audit_log: Option<PathBuf>,
 }
 
 impl Settings {
     #[must_use]
     pub fn from_env() -> Self {
-        // Where the tests were compiled may not be where they run: builds of several clones share one target folder.
+        // The tests may run in another clone than the one they were compiled in, because clones share one target
+        // folder.
         let compiled_in = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
         let root = PathBuf::from(text("E2E_ROOT", compiled_in));
         Self {
@@ -78,7 +79,7 @@ impl Settings {
         }
     }
 
-    /// So slow that the sync of one of `shards` takes at least `sync_s`.
+    /// A sync rate at which copying one of `shards` shards takes at least `sync_s`.
     #[must_use]
     pub fn sync_bytes_per_s(&self, shards: u64) -> u64 {
         (self.keys * self.value_bytes / shards / self.sync_s).max(64 << 10)
@@ -93,16 +94,17 @@ pub struct Chart {
     pub node_image: String,
 }
 
-/// A released commit, as its users have it.
+/// The artifacts of a released commit.
 #[derive(Clone, Debug)]
 pub struct Release {
-    /// Holds its chart, its CRDs and its examples.
+    /// Holds the release's chart, CRDs and examples.
     pub folder: PathBuf,
     pub chart: Chart,
 }
 
 impl Release {
-    /// `variable` names the folder, and begins the names of the variables for the images. `tag` is the default tag of those.
+    /// The environment variable `variable` holds the folder, and is the prefix of the variables for the images. `tag`
+    /// is the images' default tag.
     fn from_env(variable: &str, tag: &str) -> Option<Self> {
         let folder = PathBuf::from(env::var_os(variable)?);
         let chart = Chart {
@@ -113,7 +115,7 @@ impl Release {
         Some(Self { folder, chart })
     }
 
-    /// The release's own `values.yaml`, for `helm -f`: every value that it had is then set explicitly.
+    /// The release's own `values.yaml`. Passing it to `helm -f` sets every value of that release explicitly.
     #[must_use]
     pub fn values(&self) -> String {
         self.chart.folder.join("values.yaml").to_string_lossy().into_owned()

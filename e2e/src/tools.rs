@@ -1,4 +1,4 @@
-//! Commands as a person types them (kubectl, helm, e2e/cluster's own), and waiting for what they bring about.
+//! Runs command-line tools (kubectl, helm, the scripts of `e2e/cluster`), and polls for their effects.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -7,7 +7,8 @@ use anyhow::{Context, Result, bail};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// No command takes longer: the longest is a client that writes through a whole roll, which has a shorter limit of its own.
+/// The timeout of every command. The slowest is a client that writes during a whole rolling update, which has a shorter
+/// timeout of its own.
 const COMMAND_LIMIT: Duration = Duration::from_secs(900);
 
 /// The path of `kubectl ringmaster`.
@@ -15,12 +16,12 @@ pub fn plugin() -> Result<String> {
     Ok(format!("{}/ringmaster", std::env::var("E2E_PROGRAMS").context("E2E_PROGRAMS")?))
 }
 
-/// Runs a command to its end and gives its output; fails with all that it said.
+/// Runs a command and returns its standard output. If it fails, the error contains all its output.
 pub async fn run(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Result<String> {
     run_with_input(program, arguments, "").await
 }
 
-/// The same with something on its standard input.
+/// Like [`run`], with `input` on the command's standard input.
 pub async fn run_with_input(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str], input: &str) -> Result<String> {
     let (code, out, err) = try_run(&program, arguments, input).await?;
     if code != 0 {
@@ -29,7 +30,7 @@ pub async fn run_with_input(program: impl AsRef<std::ffi::OsStr>, arguments: &[&
     Ok(out)
 }
 
-/// Runs a command that may fail: exit code, output, error output.
+/// Runs a command that may fail. Returns its exit code, standard output and standard error.
 pub async fn try_run(
     program: impl AsRef<std::ffi::OsStr>,
     arguments: &[&str],
@@ -62,12 +63,13 @@ pub async fn kubectl(arguments: &[&str]) -> Result<String> {
     run("kubectl", arguments).await
 }
 
-/// `e2e/cluster/node`: what happens to whole nodes. Only on clusters that e2e/cluster made.
+/// Runs `e2e/cluster/node`, which acts on whole nodes. Works only on clusters that `e2e/cluster` created.
 pub async fn node_tool(root: &Path, arguments: &[&str]) -> Result<String> {
     run(root.join("e2e/cluster/node"), arguments).await
 }
 
-/// Asks until there is an answer. `Ok(Err(why))` means "not yet"; the last reason stands in the failure.
+/// Polls until `poll` returns a value. `Ok(Err(reason))` means "not yet", and the timeout error contains the last
+/// reason.
 pub async fn until<T, F>(what: &str, patience: Duration, mut ask: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<std::result::Result<T, String>>>,
@@ -78,7 +80,7 @@ where
         let waiting = match ask().await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(waiting)) => waiting,
-            // The API server may be away for a moment, too; it is waited for like everything else.
+            // The API server may be briefly unavailable, so errors are retried too.
             Err(error) => format!("{error:#}"),
         };
         if began.elapsed() > patience {

@@ -1,5 +1,7 @@
-//! A trial: ledgers write to any cluster and an observer watches it from outside while something happens, whoever runs it. Unlike a `Run` it asks
-//! for nothing that only Ringmaster has. In: a cluster's Service. Out: a `Score`.
+//! A trial measures any Redis-compatible cluster: the ledgers write to it, and an observer monitors it from outside
+//! while a test acts on it. Unlike a `Run`, a trial needs no feature of Ringmaster.
+//!
+//! In: a cluster's Service. Out: a `Score`.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use crate::bed::Bed;
 use crate::ledgers::{Ledgers, Program, WRITERS};
 use crate::settings::Settings;
 
-/// Ledgers and observer at work.
+/// The running ledgers and observer.
 #[derive(Debug)]
 pub struct Trial {
     name: String,
@@ -20,31 +22,32 @@ pub struct Trial {
     observer: Program,
 }
 
-/// What people would ask of each phase after the first.
+/// The results of a trial.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Score {
     pub acknowledged: u64,
     pub lost: usize,
     pub failed: u64,
-    /// Acknowledged writes that could not be read back: nobody knows whether they are lost.
+    /// Acknowledged writes that could not be read back, so they may or may not be lost.
     pub unverified: u64,
-    /// Why not every writer wrote again at the end.
+    /// The error, if a writer did not resume writing by the end.
     pub silence: Option<String>,
-    /// By phase, as they came.
+    /// The observations of each phase, in order.
     pub phases: Vec<Observed>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]
 pub struct Observed {
     pub name: String,
-    /// Of the shard that had the fewest.
+    /// The fewest copies that any shard had.
     pub fewest_copies: Option<usize>,
-    /// The longest that a shard took no write.
+    /// The longest time for which a shard accepted no write.
     pub longest_stall_ms: f64,
 }
 
 impl Trial {
-    /// Begins on a node that is none of `avoided_nodes`, and waits until every writer writes.
+    /// Starts the ledgers and the observer on a node outside `avoided_nodes`, and waits until every writer has a write
+    /// acknowledged.
     pub async fn start(bed: &Bed, host: &str, name: &str, avoided_nodes: &[&str]) -> Result<Self> {
         let settings = bed.settings.clone();
         let pod = bed.ledger_pod(avoided_nodes).await?;
@@ -61,7 +64,7 @@ impl Trial {
         self.observer.say(&format!("phase {name}\n")).await
     }
 
-    /// A phase in which nothing happens: what stalls are compared with.
+    /// Runs a control phase without events, as a baseline for stalls.
     pub async fn control(&mut self) -> Result<()> {
         self.phase("control").await?;
         tokio::time::sleep(Duration::from_secs(self.settings.control_s)).await;
@@ -101,7 +104,7 @@ impl fmt::Display for Score {
         if let Some(silence) = &self.silence {
             write!(f, "; {silence}")?;
         }
-        // Before the first phase the writers were starting.
+        // Skip the time before the first named phase, when the writers were still starting.
         for phase in self.phases.iter().skip(1) {
             let copies = phase.fewest_copies.map_or_else(|| "?".to_owned(), |copies| copies.to_string());
             write!(f, "; {}: longest stall {:.0} ms, fewest copies {copies}", phase.name, phase.longest_stall_ms)?;

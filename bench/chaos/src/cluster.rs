@@ -17,7 +17,7 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::scenario::Scenario;
 
-/// A request or a state that takes longer has hung. No fault of a round lasts a tenth as long.
+/// A request or a wait that takes longer than this has hung. No fault of a round lasts a tenth as long.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const TLS_NAME: &str = "localhost";
@@ -95,7 +95,7 @@ impl Cluster {
         self.topology().ring.has(Feature::CopyChecks)
     }
 
-    /// Has the members compare all their data. Fails unless they find it equal.
+    /// Asks the members to compare their copies of all data. Fails unless the copies are equal.
     pub fn check_copies(&self) -> anyhow::Result<()> {
         if self.has_copy_checks() { self.playground.run("check --timeout-seconds 60").map(drop) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! Does a round's maintenance and faults to the cluster, and waits for it to settle.
+//! Applies a round's maintenance and faults to the cluster, and waits for the cluster to settle.
 //!
 //! No event waits for earlier maintenance to finish, so faults hit full syncs, handovers and slot migrations.
 
@@ -14,7 +14,7 @@ use crate::history::History;
 use crate::monitor::Monitor;
 use crate::scenario::NAME;
 
-/// `target` picks among the members that run at the time.
+/// A maintenance step or a fault. `target` selects one of the members that are running at the time.
 #[derive(Clone, Copy, Debug)]
 pub enum Event {
     /// Cordons a member's node, and uncordons the previous one.
@@ -128,7 +128,7 @@ impl<'a> EventRunner<'a> {
     }
 }
 
-/// Whether the data of a member's shard survives that member.
+/// Whether the shard of `victim` keeps its data if `victim` is killed.
 fn has_other_copy(topology: &Topology, victim: &Process) -> bool {
     topology.ring.shard_of_member(victim.member).is_none_or(|(_, shard)| {
         let mut others = shard.in_sync.keys().filter(|member| **member != victim.member);

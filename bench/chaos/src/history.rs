@@ -1,4 +1,4 @@
-//! A file with what one client sent and received, or with a round's events, timed like the members' logs.
+//! A log of one client's requests and replies, or of a round's events, with timestamps like those in the members' logs.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -9,7 +9,7 @@ use ringmaster_differential::reply::Reply;
 use ringmaster_plan::Timestamp;
 
 const TAIL_LINES: usize = 30;
-/// Longer values and aggregates are cut.
+/// Longer values and aggregates are truncated.
 const VALUE_BYTES_MAX: usize = 48;
 const ELEMENTS_MAX: usize = 16;
 

@@ -1,7 +1,8 @@
 //! The chaos test: runs the real programs with many features at once, under maintenance and faults.
 //!
-//! In: seeds. Each draws a spec, clients and events for one round on a playground. Out: a summary of each round or,
-//! with exit code 1, its findings, its seed and its history. Timing is not seeded, so a finding may need several runs.
+//! In: seeds. Each seed determines the spec, clients and events of one round on a playground. Out: a summary of each
+//! round or, with exit code 1, its findings, its seed and its history. Timing is not seeded, so reproducing a finding
+//! may take several runs.
 //!
 //! ```text
 //! scenario ─ round ─┬─ workloads ─ session ─┬─ cluster ─ playground

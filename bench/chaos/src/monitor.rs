@@ -1,4 +1,4 @@
-//! Watches the members' processes for unplanned exits and for their memory, and saves their logs.
+//! Monitors the members' processes for unplanned exits and memory use, and saves their logs.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashSet};

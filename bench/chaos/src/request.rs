@@ -1,4 +1,4 @@
-//! Requests, and what their replies say about whether they were executed.
+//! Requests, and how to tell from a reply whether its request was executed.
 
 use std::fmt;
 

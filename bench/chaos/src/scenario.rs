@@ -1,4 +1,4 @@
-//! Draws a round's spec and events from its seed, and derives what the spec allows a client to see.
+//! Generates a round's spec and events from its seed, and derives which evictions and errors clients may observe.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,13 +37,13 @@ pub struct Scenario {
     pub shards: usize,
     pub copies: usize,
     pub has_tls: bool,
-    /// Whether [`ALTERED_KEY`] gets another value at one copy.
+    /// Whether the round corrupts the value of [`ALTERED_KEY`] on one copy.
     pub alters_a_copy: bool,
-    /// The shards of a second cluster, which follows this one during the round and takes over at its end.
+    /// The shard count of a second cluster, which follows this one during the round and takes over at its end.
     pub successor_shards: Option<usize>,
     /// The ordinary databases first, then the buckets.
     pub tenants: Vec<Tenant>,
-    /// Each with the pause before it.
+    /// Each event with the pause that precedes it.
     pub events: Vec<(Duration, Event)>,
     threads: usize,
     policy: &'static str,
@@ -146,7 +146,7 @@ impl Scenario {
         }
     }
 
-    /// Draws only events that the spec promises to survive with every acknowledged write.
+    /// Generates only events that the spec guarantees to survive without losing an acknowledged write.
     fn draw_events(&mut self, rng: &mut StdRng) {
         let mut shards = self.shards;
         while self.events.len() < EVENTS {

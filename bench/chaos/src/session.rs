@@ -27,9 +27,9 @@ pub enum Route {
     ClientPort,
     /// The proxy port of any copy.
     ProxyPort,
-    /// The address of the Service, which the Sentinel port names.
+    /// The Service's address, as returned by the Sentinel port.
     Sentinel,
-    /// The same as `ClientPort`, but in cluster mode it leads to replicas, after `READONLY`.
+    /// Like `ClientPort`, but in cluster mode the session connects to replicas and sends `READONLY`.
     Replica,
 }
 
@@ -37,12 +37,12 @@ pub struct Session<'a> {
     client: &'a Client<'a>,
     route: Route,
     pub protocol: Protocol,
-    /// Like a client library, a session refreshes it only after an error.
+    /// As in a client library, the topology is refreshed only after an error.
     topology: Arc<Topology>,
     connections: BTreeMap<u16, Connection>,
     /// The requests that await replies, each with the ports that it was sent to. `None` stands for a failed connect.
     pending: Vec<(Request, Vec<Option<u16>>)>,
-    /// The slot of the last key, where requests without a key go too.
+    /// The slot of the last key. Requests without a key are routed by this slot too.
     slot: Slot,
 }
 
@@ -66,7 +66,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Whether the session has a connection to each shard, so that only the requests of one slot have an order.
+    /// Whether the session has one connection per shard, so that requests are ordered only within a slot.
     pub fn is_cluster_client(&self) -> bool {
         self.client.cluster.scenario.cluster_mode && matches!(self.route, Route::ClientPort | Route::Replica)
     }
@@ -178,7 +178,7 @@ impl<'a> Session<'a> {
         Ok(vec![ring.shard_of_slot(self.slot).and_then(|(_, shard)| port_in(shard))])
     }
 
-    /// The port of a session that sees one server.
+    /// The port to use if the session is not a cluster client.
     fn server_port(&self) -> anyhow::Result<Option<u16>> {
         let cluster = self.client.cluster;
         let ask_sentinel = |port: u16| -> anyhow::Result<Option<u16>> {
@@ -206,7 +206,7 @@ impl<'a> Session<'a> {
         Ok(Some(port))
     }
 
-    /// `None` if the member refuses, as it does until it knows the ring.
+    /// `None` if the member refuses the login, as it does until it has received the ring.
     fn log_in(&self, port: u16) -> anyhow::Result<Option<Connection>> {
         let Client { cluster, tenant, database, history, .. } = self.client;
         let version = if self.protocol == Protocol::Resp3 { 3 } else { 2 };

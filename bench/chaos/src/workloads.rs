@@ -1,4 +1,4 @@
-//! The clients of a round. Each runs one workload, which checks every reply and the data that it leaves.
+//! The clients of a round. Each runs one workload, which checks every reply and the resulting data.
 //!
 //! To add a feature to the chaos test, extend a workload or add one to [`KINDS`].
 
@@ -43,14 +43,14 @@ pub trait Workload {
 type NewWorkload<'a> = anyhow::Result<Box<dyn Workload + 'a>>;
 type Constructor = for<'a> fn(&'a Client<'a>, StdRng) -> NewWorkload<'a>;
 
-/// The tenants that get a client of some kind.
+/// Which tenants get a client for a kind of workload.
 #[derive(Clone, Copy)]
 enum Tenants {
     All,
     /// The user of the ordinary databases, who may administer the cluster.
     Ordinary,
     Random,
-    /// The same random tenant for all such kinds.
+    /// One random tenant, shared by all kinds of workload that use this variant.
     Shared,
 }
 

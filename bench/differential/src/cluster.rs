@@ -1,6 +1,6 @@
-//! A cluster of real processes (`ringmaster playground`), shaped for the route that is compared.
+//! A cluster of real processes (`ringmaster playground`), configured for the route under test.
 //!
-//! Owns the processes and the thread that proposes handovers, as an operator would: over HTTP, with the ring's secret.
+//! Owns the processes, and a thread that proposes handovers as the operator would: over HTTP, with the ring's token.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +19,6 @@ use crate::target::Place;
 const HAND_OVER_EVERY: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 const START_MAX: Duration = Duration::from_secs(60);
-/// How long a handover may take.
 const SETTLE_MAX: Duration = Duration::from_secs(20);
 const SHARD: ShardId = ShardId(0);
 
@@ -42,25 +41,25 @@ pub struct Cluster {
     first_epoch: u64,
 }
 
-/// What is known of handovers while they happen.
+/// State shared with the thread that proposes handovers.
 #[derive(Debug, Default)]
 pub struct Handovers {
-    /// Raised before one is proposed, and once it is over.
+    /// `started` is incremented before a handover is proposed, and `finished` when it is over.
     begun: AtomicU64,
     ended: AtomicU64,
     end: AtomicBool,
-    /// How long each took, from its proposal until the new primary served.
+    /// The duration of each handover, from its proposal until the new primary served.
     took: Mutex<Vec<Duration>>,
     failures: Mutex<Vec<String>>,
 }
 
 impl Handovers {
-    /// To be taken before something that a handover may come into.
+    /// The number of finished handovers. Read it before an operation, and pass it to [`Self::overlapped`] afterwards.
     pub fn ended(&self) -> u64 {
         self.ended.load(Ordering::SeqCst)
     }
 
-    /// Whether one may have come into what began at that mark.
+    /// Whether a handover may have overlapped an operation that started when `finished_before` handovers had finished.
     pub fn came_between(&self, ended_before: u64) -> bool {
         self.begun.load(Ordering::SeqCst) > ended_before
     }
@@ -96,7 +95,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Where a client without cluster support connects: the replica, or the proxy port of the member that the seed picks.
+    /// The endpoint for a client without cluster support: the replica, or the proxy port of the member that `seed`
+    /// selects.
     pub fn place(&self, seed: u64) -> anyhow::Result<Place> {
         let port = if self.route == Route::Proxy {
             let processes = self.playground.processes();
@@ -122,13 +122,14 @@ impl Cluster {
         &self.handovers
     }
 
-    /// The slots in which both copies differ, at rest.
+    /// The slots in which the two copies differ. Nothing may write meanwhile.
     pub fn diverged_slots(&self) -> anyhow::Result<Vec<String>> {
         anyhow::ensure!(self.shard()?.in_sync.len() > 1, "no replica is in sync");
         self.playground.diverged_slots(SHARD)
     }
 
-    /// Ends the handovers, and says how many there were. False if there were none, or if anything else became primary.
+    /// Stops the handovers and prints their statistics. Returns false if there were none, if one failed, or if the
+    /// primary changed for another reason.
     pub fn report(mut self) -> bool {
         self.stop_proposing();
         let took = self.handovers.took.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -162,7 +163,7 @@ impl Cluster {
     fn stop_proposing(&mut self) {
         self.handovers.end.store(true, Ordering::SeqCst);
         if let Some(proposing) = self.proposing.take() {
-            // It ends by itself, and has noted what failed.
+            // The thread exits by itself, and has already recorded its failures.
             let _ = proposing.join();
         }
     }
@@ -196,7 +197,7 @@ fn hand_over_every_second(playground: &Playground, handovers: &Handovers) {
     }
 }
 
-/// Hands the shard to its other copy, and waits until that one serves.
+/// Hands the shard over to its replica, and waits until the new primary serves.
 fn hand_over(playground: &Playground) -> anyhow::Result<()> {
     let ring = playground.ring()?;
     let shard = ring.shards.get(&SHARD).context("no shard")?;

@@ -1,30 +1,35 @@
-//! What it means that two replies are the same.
+//! Decides whether two replies are equivalent.
 //!
-//! Most must be equal to the letter. Some have an order or a choice that no documentation promises, some tell a time; those are compared
-//! by what they do promise. Whatever else may differ stands in [`KNOWN`], with its reason.
+//! Most replies must be identical. Some contain an unspecified order, a random choice or a time, and for these only the
+//! documented properties are compared. Every other allowed difference is listed in [`KNOWN_DIFFERENCES`] with its
+//! reason.
 //!
-//! Not sent at all, because it is meant to differ: what tells of memory or of how a value is stored (MEMORY USAGE,
-//! OBJECT ENCODING); ids that the clock makes (XADD with `*`); and trimming by `~`, which here trims exactly where Valkey keeps
-//! whole nodes. PFCOUNT is sent with two keys, for with one Valkey writes its estimate into the value; here it is a read. Sorted sets are asked
-//! for members in their order only where all have one score, as the documentation wants it. Scripts are not given commands that choose, or
-//! tell a time, or may differ as known: what they make of such a reply could not be compared.
+//! The generator avoids commands that differ by design:
+//!
+//! - Reports about memory or encodings (MEMORY USAGE, OBJECT ENCODING).
+//! - IDs generated from the clock (XADD with `*`).
+//! - Trimming with `~`, which is exact in Ringmaster, while Valkey keeps whole nodes.
+//! - PFCOUNT with one key, because Valkey then caches its estimate in the value, while Ringmaster only reads.
+//! - Lexicographic ranges of sorted sets whose scores differ, which the documentation leaves unspecified.
+//! - In scripts, commands that are random, return a time or have a known difference, because the script's result could
+//!   not be compared.
 
 use crate::generate::is_given_time;
 use crate::reply::Reply;
 use crate::target::Command;
 
-/// How far apart the clocks of the two sides may have been when they executed a command.
+/// The largest allowed difference between the times at which the two servers executed a command.
 const CLOCK_MS_MAX: i64 = 5_000;
 
-/// A difference that is meant.
+/// An intentional difference from Valkey.
 pub struct Known {
     pub reason: &'static str,
-    /// Whether both sides go on with different data.
+    /// Whether the two servers hold different data afterwards.
     diverges: bool,
     holds: fn(&Command, &Reply, &Reply) -> bool,
 }
 
-/// All differences that are meant. Keep the list short.
+/// All intentional differences. Keep the list short.
 pub const KNOWN: &[Known] = &[
     Known {
         diverges: false,
@@ -173,12 +178,13 @@ fn has_zero_byte(reply: &Reply) -> bool {
     reply.bulk().is_some_and(|bytes| bytes.contains(&0)) || reply.elements().iter().any(has_zero_byte)
 }
 
-/// Whether a known difference leaves both sides with different data.
+/// Whether a known difference leaves the two servers with different data.
 pub fn diverges(known: usize) -> bool {
     KNOWN.get(known).is_some_and(|known| known.diverges)
 }
 
-/// `… script: ID, on …` as Valkey 9.1 has it: `… script: on …`. Functions have a name there.
+/// Rewrites `… script: ID, on …` to the form of Valkey 9.1, `… script: on …`. For a function, its name takes the place
+/// of the ID.
 fn without_script_id(error: &str) -> Option<String> {
     let (before, after) = error.rsplit_once(" script: ")?;
     let (id, behind) = after.split_once(", ")?;
@@ -186,7 +192,7 @@ fn without_script_id(error: &str) -> Option<String> {
     (is_id || behind.starts_with("on @user_function:")).then(|| format!("{before} script: {behind}"))
 }
 
-/// Whether two replies are the same but for how their numbers are written.
+/// Whether two replies are equal except for the formatting of their numbers.
 fn same_numbers(a: &Reply, b: &Reply) -> bool {
     let number = |reply: &Reply| -> Option<f64> { std::str::from_utf8(reply.bulk()?).ok()?.parse().ok() };
     match (a, b) {
@@ -196,7 +202,7 @@ fn same_numbers(a: &Reply, b: &Reply) -> bool {
     }
 }
 
-/// How many characters a reply has.
+/// The number of characters in a reply.
 fn length(reply: &Reply) -> usize {
     match reply {
         Reply::Array(of) => of.iter().map(length).sum(),
@@ -205,7 +211,7 @@ fn length(reply: &Reply) -> usize {
     }
 }
 
-/// Whether two replies are the same but for the sign of zeros, which may stand in a text that a script has made.
+/// Whether two replies are equal except for the signs of zeros, including zeros inside a string that a script built.
 fn same_but_zeros_sign(a: &Reply, b: &Reply) -> bool {
     let is_zero = |reply: &Reply| match reply {
         Reply::Double(text) => matches!(text.as_str(), "0" | "-0"),
@@ -233,7 +239,7 @@ fn without_zeros_sign(text: &[u8]) -> Vec<u8> {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Comparison {
     Same,
-    /// Different as that [`Known`] says.
+    /// The replies differ as described by the [`KnownDifference`] with this index.
     Known(usize),
     Different,
 }
@@ -242,7 +248,7 @@ pub fn compare(command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
     compare_within(CLOCK_MS_MAX, command, valkey, ours)
 }
 
-/// Compares the replies of two servers that executed their commands up to `apart_ms` apart.
+/// Compares the replies of two servers that executed the command up to `skew_ms` apart.
 pub fn compare_within(apart_ms: i64, command: &Command, valkey: &Reply, ours: &Reply) -> Comparison {
     let (a, b) = (normal(command, valkey.clone()), normal(command, ours.clone()));
     if a == b || near(apart_ms, command, &a, &b) {
@@ -258,7 +264,8 @@ fn name(command: &Command) -> String {
     String::from_utf8_lossy(command.first().map(Vec::as_slice).unwrap_or_default()).to_ascii_uppercase()
 }
 
-/// Whether a command is on sorted sets, or is a script that calls such a one. Of EVALSHA nothing shows what it calls.
+/// Whether a command operates on sorted sets, or is a script that calls such a command. EVALSHA always counts, since
+/// its body is not visible.
 fn is_on_sorted_sets(command: &Command) -> bool {
     match name(command).as_str() {
         "EVAL" | "EVAL_RO" => {
@@ -270,7 +277,7 @@ fn is_on_sorted_sets(command: &Command) -> bool {
     }
 }
 
-/// A reply without what means nothing in it.
+/// Normalizes a reply: sorts unordered parts, and blanks random or server-specific ones.
 fn normal(command: &Command, reply: Reply) -> Reply {
     let mut reply = reply.sorted();
     match name(command).as_str() {
@@ -278,15 +285,16 @@ fn normal(command: &Command, reply: Reply) -> Reply {
         "HGETALL" => reply.sort_runs(2),
         "FUNCTION" if command.get(1).is_some_and(|word| word == b"DUMP") => reply = shape(&reply),
         "FUNCTION" => reply.sort_all(),
-        // One value has many forms. What a dump is worth is seen when the other side restores it.
+        // One value has many valid encodings. A dump is checked by restoring it on the other server.
         "DUMP" => reply = shape(&reply),
-        // The count is beyond any collection's size, so all of it comes, in any order.
+        // The count exceeds the size of any collection, so the reply holds all elements, in any order.
         "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" if command.get(2).is_some_and(|count| count == b"100000") => {
             let flat = command.len() > 3 && reply.elements().iter().all(|element| element.elements().is_empty());
             reply.sort_runs(if flat { 2 } else { 1 });
         }
         "SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER" | "RANDOMKEY" => reply = shape(&reply),
-        // Elements of the same weight have no order, nor have those of a set that is not sorted.
+        // Elements with equal weights have no defined order, and neither do the members of a set that SORT leaves
+        // unsorted.
         "SORT" | "SORT_RO" if sorts_by_text(command) => reply.sort_all(),
         "SCAN" | "SSCAN" => sort_scanned(&mut reply, 1),
         "HSCAN" | "ZSCAN" => {
@@ -294,13 +302,13 @@ fn normal(command: &Command, reply: Reply) -> Reply {
                 |word: &Vec<u8>| word.eq_ignore_ascii_case(b"NOVALUES") || word.eq_ignore_ascii_case(b"NOSCORES");
             sort_scanned(&mut reply, if command.iter().any(is_option) { 1 } else { 2 });
         }
-        // Each side counts by its own clock.
+        // Each server measures idle time with its own clock.
         "OBJECT" if command.get(1).is_some_and(|word| word == b"IDLETIME") && reply.integer().is_some() => {
             reply = Reply::Integer(0);
         }
         "INFO" if command.get(1).is_some_and(|word| word == b"keyspace") => reply = without_estimates(&reply),
         "EVAL" | "EVAL_RO" if command[1].ends_with(b"any order") => reply.sort_all(),
-        // Who gets a message first means nothing, nor does the order in which subscriptions end.
+        // Neither the order of delivery to subscriptions nor the order in which subscriptions end is specified.
         "MESSAGES" => reply.sort_all(),
         "UNSUBSCRIBE" => {
             let names = |reply: &Reply| Reply::Array(reply.elements().iter().take(2).cloned().collect());
@@ -319,7 +327,7 @@ fn normal(command: &Command, reply: Reply) -> Reply {
         "ACL" if command.get(1).is_some_and(|word| word == b"GENPASS") => reply = shape(&reply),
         "HELLO" => forget_server(&mut reply),
         "XINFO" => forget_times(&mut reply),
-        // How long ago something was delivered.
+        // Blank the time since each entry was delivered.
         "XPENDING" if command.len() > 3 => {
             for at in 0..reply.elements().len() {
                 if let Some(idle) = reply.element_mut(at).and_then(|entry| entry.element_mut(2)) {
@@ -332,14 +340,14 @@ fn normal(command: &Command, reply: Reply) -> Reply {
     reply
 }
 
-/// Whether SORT goes by the text behind a pattern, or by nothing.
+/// Whether SORT compares the strings that a BY pattern refers to, or skips sorting.
 fn sorts_by_text(command: &Command) -> bool {
     let has = |option: &str| command.iter().position(|word| word.eq_ignore_ascii_case(option.as_bytes()));
     let pattern = has("BY").and_then(|at| command.get(at + 1));
     pattern.is_some_and(|pattern| !pattern.contains(&b'*') || has("ALPHA").is_some())
 }
 
-/// The lines of `INFO keyspace` up to the mean time to live, which each side estimates.
+/// The lines of `INFO keyspace` without the average TTL, which is only an estimate.
 fn without_estimates(reply: &Reply) -> Reply {
     let text = String::from_utf8_lossy(reply.text());
     let lines = text.lines().map(|line| line.split_once(",avg_ttl=").map_or(line, |(counts, _)| counts));
@@ -352,8 +360,8 @@ fn sort_scanned(reply: &mut Reply, run: usize) {
     }
 }
 
-/// Blanks what HELLO says of the server's own name, version and number of the connection.
-/// Only members know their zone without a setting, so that is removed.
+/// Blanks the server's name, version, modules and connection ID in a HELLO reply. Also removes the availability zone,
+/// which only Ringmaster reports without being configured to.
 fn forget_server(reply: &mut Reply) {
     if let Some(elements) = reply.elements_mut()
         && let Some(at) = elements.iter().position(|name| matches!(name.bulk(), Some(b"availability_zone")))
@@ -368,12 +376,12 @@ fn forget_server(reply: &mut Reply) {
     }
 }
 
-/// Blanks the times within XINFO, and the size of a radix tree that only Valkey has.
+/// Blanks the times in an XINFO reply, and the size of the radix tree, which only Valkey has.
 fn forget_times(reply: &mut Reply) {
     const TIMES: [&[u8]; 6] =
         [b"idle", b"inactive", b"seen-time", b"active-time", b"radix-tree-keys", b"radix-tree-nodes"];
     let count = reply.elements().len();
-    // Pending entries in full: id, consumer, time, deliveries; or without the consumer.
+    // A pending entry of XINFO FULL: ID, consumer (optional), delivery time and delivery count.
     let is_id = |reply: Option<&Reply>| {
         let text = reply.and_then(Reply::bulk).unwrap_or_default();
         text.first().is_some_and(u8::is_ascii_digit) && text.contains(&b'-')
@@ -388,7 +396,7 @@ fn forget_times(reply: &mut Reply) {
         let is_time = at > 0 && reply.elements()[at - 1].bulk().is_some_and(|name| TIMES.contains(&name));
         if let Some(element) = reply.element_mut(at) {
             match element.integer() {
-                // Never active is no time.
+                // A negative value means "never active", and is compared.
                 Some(time) if is_time && time >= 0 => *element = Reply::Null,
                 _ => forget_times(element),
             }
@@ -396,7 +404,7 @@ fn forget_times(reply: &mut Reply) {
     }
 }
 
-/// Only of what kinds and how many parts a reply is: for commands that choose at random.
+/// Keeps only the types and the structure of a reply, for commands whose result is random.
 fn shape(reply: &Reply) -> Reply {
     match reply {
         Reply::Bulk(_) => Reply::Bulk(Vec::new()),
@@ -406,7 +414,8 @@ fn shape(reply: &Reply) -> Reply {
     }
 }
 
-/// Whether two replies tell about the same time: one that each side reckoned from its own clock, not one that a command named.
+/// Whether two replies hold nearly the same time. Only applies to times that each server computed from its own clock:
+/// an absolute time that a command specified must match exactly.
 fn near(apart_ms: i64, command: &Command, a: &Reply, b: &Reply) -> bool {
     if let (Reply::Array(a), Reply::Array(b)) = (a, b)
         && name(command).starts_with('H')

@@ -1,4 +1,4 @@
-//! Which commands were compared, and whether any that both servers have was left out.
+//! Reports which commands were compared, and whether a command that both servers have was missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,13 +26,13 @@ const LEFT_OUT: [(&str, &str); 14] = [
 const EXPORTS: &str = "only serves to fetch an RDB file here";
 const SAYS_WHY_NOT: &str = "is refused here, as documented";
 
-/// Commands and subcommands that only Valkey has. `docs/reference/compatibility.md` names them.
+/// Commands and subcommands that only Valkey has. `docs/reference/compatibility.md` lists them.
 const NOT_HERE: &str = "BGREWRITEAOF FAILOVER MIGRATE PFDEBUG PFSELFTEST \
     CLIENT|IMPORT-SOURCE CLUSTER|CANCELSLOTMIGRATIONS CLUSTER|FLUSHSLOT CLUSTER|GETSLOTMIGRATIONS CLUSTER|MIGRATESLOTS \
     CLUSTER|SYNCSLOTS SCRIPT|DEBUG";
 
-/// Prints how often each command was compared. Returns those that were not, without those left out: of those that both servers have, and of
-/// those that only Valkey has and that nobody has written down.
+/// Prints how often each command was compared. Returns the gaps: commands of both servers that were never compared and
+/// are not in `EXCLUDED`, and commands that only Valkey has and that are not in `ONLY_IN_VALKEY`.
 pub fn report(
     theirs: &mut dyn Target,
     compared: &BTreeMap<String, u64>,

@@ -1,4 +1,4 @@
-//! What a step does besides replying: the counters of `INFO` that it raises, and its keyspace notifications.
+//! Observes the side effects of a step: the `INFO` counters that it increments, and its keyspace notifications.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,18 @@ use ringmaster_engine::{Flags, Protocol, lookup};
 use crate::generate::has_one_slot;
 use crate::target::{Connection, Place, Step, command};
 
-/// A key in each of three shards. Once their events have arrived, so have those of all earlier commands.
+/// One key in each of three shards. Once the events of these keys have arrived, the events of all earlier commands have
+/// too.
 const MARKERS: [&[u8]; 3] = [b"{a}marker", b"{b}marker", b"{c}marker"];
 
-/// Watches one server.
+/// Collects the counters and notifications of one server.
 pub struct Observer {
     control: Connection,
     listener: Connection,
     counters: BTreeMap<String, i64>,
 }
 
-/// What happened since the observer was last asked.
+/// The side effects since the last call of [`Observer::take`].
 #[derive(Clone, Debug)]
 pub struct Effects {
     /// The counters that changed, and by how much.
@@ -27,7 +28,7 @@ pub struct Effects {
 
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// With its database: `0/name`.
+    /// The key, prefixed with its database: `0/name`.
     pub key: String,
     pub name: String,
 }
@@ -74,7 +75,7 @@ impl Observer {
     }
 }
 
-/// The counters in a reply of `INFO`. The test itself sends `INFO`, and polls with `CLIENT LIST`.
+/// Parses the counters in an `INFO` reply. Skips those of `INFO` and `CLIENT LIST`, which the test itself sends.
 fn counters(info: &str) -> BTreeMap<String, i64> {
     let mut counters = BTreeMap::new();
     for (name, value) in info.lines().filter_map(|line| line.rsplit_once(':')) {
@@ -90,7 +91,7 @@ fn counters(info: &str) -> BTreeMap<String, i64> {
     counters
 }
 
-/// What differs between the effects of a step: the kind of effect, and both sides.
+/// Returns each kind of effect in which a step differs between the servers, with a description of both sides.
 pub fn differences(step: &Step, at_proxy: bool, mut sides: [Effects; 2]) -> Vec<(&'static str, String)> {
     drop_known_differences(step, at_proxy, &mut sides);
     let counters = sides.each_ref().map(|effects| format!("{:?}", effects.counters));
@@ -101,13 +102,14 @@ pub fn differences(step: &Step, at_proxy: bool, mut sides: [Effects; 2]) -> Vec<
     differing.map(|(kind, [valkey, ours])| (kind, format!("\n  Valkey     {valkey}\n  Ringmaster {ours}"))).collect()
 }
 
-/// Removes what may differ. `compatibility.md` and `statistics.md` in `docs/reference` have the reasons.
+/// Removes the effects that are allowed to differ. `compatibility.md` and `statistics.md` in `docs/reference` give the
+/// reasons.
 fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2]) {
     let [valkey, ours] = sides.clone();
     let has_word = |word: &str| step.commands().into_iter().flatten().any(|arg| arg == word.as_bytes());
-    // The counters also tell what scripts have called.
+    // The counters also include commands that scripts have called.
     let ran = |name: &str| valkey.counters.contains_key(&format!("cmdstat_{name}.calls"));
-    // Counters by the start of their names, and events by their names.
+    // Prefixes of counter names, and full event names.
     let mut dropped: Vec<&str> = Vec::new();
     if has_word("RESETSTAT") {
         dropped.extend(["keyspace_", "cmdstat_", "errorstat_"]);
@@ -119,34 +121,34 @@ fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2])
     if ran("sort") || ran("sort_ro") {
         dropped.push("keymiss");
     }
-    // All shards are asked, and those without the script count an error.
+    // The proxy sends the command to all shards, and those without the script count an error.
     if at_proxy && ran("script|show") {
         dropped.extend(["cmdstat_script|show.failed_calls", "errorstat_NOSCRIPT"]);
     }
     if ran("script|flush") || ran("function|flush") || ran("function|restore") {
         dropped.push("cmdstat_config|get");
     }
-    // The replies were the same, so a script that failed only in Valkey has returned an error within an array.
+    // The replies matched, so a script that only Valkey counts as failed must have returned an error inside an array.
     for (name, count) in &valkey.counters {
         let is_script = name.starts_with("cmdstat_eval") || name.starts_with("cmdstat_fcall");
         if is_script && name.ends_with(".failed_calls") && ours.counters.get(name) < Some(count) {
             dropped.extend([name.as_str(), "errorstat_"]);
         }
     }
-    // An unknown subcommand is a refused call of its container here.
+    // Ringmaster counts an unknown subcommand as a rejected call of its container command.
     let is_of_container = |name: &&str| {
         let command = name.strip_prefix("cmdstat_").and_then(|name| name.strip_suffix(".rejected_calls"));
         command.and_then(|name| lookup(name.as_bytes())).is_some_and(|spec| spec.flags.has(Flags::CONTAINER))
     };
     dropped.extend(ours.counters.keys().map(String::as_str).filter(is_of_container));
-    // One server notifies of these commands even if they change nothing, and the other does not.
+    // Only one of the servers sends a notification when these commands change nothing.
     let unchanged = [("ltrim", "ltrim"), ("pfmerge", "pfadd"), ("bitfield", "setbit")];
     dropped.extend(unchanged.into_iter().filter(|(name, _)| ran(name)).map(|(_, event)| event));
     if ran("hsetex") && valkey.events.iter().any(|event| event.name == "hexpired") {
         dropped.extend(["new", "hset", "hexpire", "hexpired", "del"]);
     }
     if at_proxy {
-        // Members send these on new connections to each other.
+        // Members send these commands when they open proxy connections to each other.
         dropped.extend(["cmdstat_hello.", "cmdstat_client|"]);
         dropped.extend(valkey.counters.contains_key("errorstat_EXECABORT.count").then_some("cmdstat_multi."));
     }
@@ -154,7 +156,7 @@ fn drop_known_differences(step: &Step, at_proxy: bool, sides: &mut [Effects; 2])
         counters.retain(|name, _| !dropped.iter().any(|start| name.starts_with(start)));
         events.retain(|event| !dropped.contains(&event.name.as_str()));
         if at_proxy && !step.commands().into_iter().all(has_one_slot) {
-            // Shards do not order their events among each other, and each counts its part of a split request.
+            // Events of different shards have no defined order, and each shard counts its part of a split request.
             events.sort_by(|a, b| a.key.cmp(&b.key));
             counters.iter_mut().filter(|(name, _)| name.contains("stat_")).for_each(|(_, count)| *count = 1);
         }

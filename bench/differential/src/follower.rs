@@ -1,11 +1,13 @@
-//! A client of the cluster: sends everything to the primary that it knows, and follows it.
+//! A cluster client that sends every command to the primary, and follows redirects when the primary changes.
 //!
-//! What was refused it sends again, and nothing else. Refused is what says so: MOVED, and READONLY for what has no key. By the rules of a
-//! handover also: a transaction that ends in EXECABORT, an EXEC behind WATCH that finds its keys changed, and a waiting command that is
-//! told UNBLOCKED, but only where a handover came in between. A connection that is closed is a failure: no crash was ordered.
+//! The client retries only requests that were refused: with MOVED, or with READONLY if they have no key. If a handover
+//! overlapped the request, three more replies count as refusals: EXECABORT for a transaction, a null reply to an EXEC
+//! after WATCH, and UNBLOCKED for a blocking command. A closed connection is a failure, because this test crashes no
+//! member.
 //!
-//! What names no key any member may answer. Copies keep the scripts that they are told for themselves, so whoever means the shard asks its
-//! primary. A former primary forwards questions about keys, but redirects WATCH: so WATCH finds the primary for what is about scripts.
+//! Any member may answer a command without keys, and a replica keeps the scripts that it receives to itself. Script
+//! commands must therefore go to the primary. A former primary forwards commands with keys, but redirects WATCH, so the
+//! client uses WATCH to find the primary.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +18,15 @@ use crate::cluster::Cluster;
 use crate::reply::Reply;
 use crate::target::{Command, Connection, Done, Place, Step, Target, command, watch};
 
-/// How many commands with keys go out together.
+/// The maximum number of commands with keys in one pipeline.
 const PIPELINE_MAX: usize = 10;
-/// A command that is refused so often has found no primary.
+/// After this many refusals in a row, the client concludes that there is no primary.
 const REFUSED_MAX: u32 = 1_000;
 
 pub struct Follower<'a> {
     cluster: &'a Cluster,
     protocol: Protocol,
-    /// Where the primary is, as far as is known.
+    /// The last known address of the primary.
     primary: String,
     /// Two connections to each member.
     open: BTreeMap<String, [Connection; 2]>,
@@ -49,7 +51,7 @@ impl<'a> Follower<'a> {
         self.open.get_mut(&self.primary).context("no connection")
     }
 
-    /// Whether the reply says that another member is to be asked; then that is known from here on.
+    /// If the reply redirects to another member, records that member as the primary and returns true.
     fn follows(&mut self, reply: &Reply) -> anyhow::Result<bool> {
         if let Reply::Error(text) = reply
             && let Some(moved) = text.strip_prefix("MOVED ")
@@ -74,7 +76,7 @@ impl<'a> Follower<'a> {
         Ok(true)
     }
 
-    /// Sends commands until each was executed.
+    /// Sends commands on the connection with the given index, and resends the refused ones until all are executed.
     fn singles(&mut self, which: usize, commands: &[Command]) -> anyhow::Result<Vec<Reply>> {
         let mut replies: Vec<Option<Reply>> = vec![None; commands.len()];
         loop {
@@ -99,7 +101,7 @@ impl<'a> Follower<'a> {
         replies.into_iter().next().context("no reply")
     }
 
-    /// Whether the member that is taken for the primary is it. If not, the next one is taken.
+    /// Whether the presumed primary really is the primary. If not, follows its redirect.
     fn is_at_primary(&mut self) -> anyhow::Result<bool> {
         let [connection, _] = self.connections()?;
         let watching = watch(connection, &[b"{k}".to_vec()])?;
@@ -112,14 +114,15 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Has the primary execute what is about scripts. After a handover just then, nobody knows whether a copy has answered.
+    /// Executes a script command on the primary. If a handover happens at the same time, a replica may have answered
+    /// instead.
     fn about_scripts(&mut self, request: &Command) -> anyhow::Result<Reply> {
         self.find_primary()?;
         let reply = self.single(0, request)?;
         match request.as_slice() {
             _ if self.is_at_primary()? => Ok(reply),
             [name, ..] if name == b"SCRIPT" => self.about_scripts(request),
-            // It may have written, so it is not executed again. The shard is to know it all the same.
+            // The script may have written, so do not run it again. Load it, so that the new primary still has it.
             [name, body, ..] if name == b"EVAL" => {
                 self.about_scripts(&command(&[b"SCRIPT", b"LOAD", body]))?;
                 Ok(reply)
@@ -160,14 +163,14 @@ impl<'a> Follower<'a> {
             }
             let watched_at = self.primary.clone();
             let meanwhile = meanwhile.map(|command| self.single(1, command)).transpose()?;
-            // EXEC belongs where WATCH was.
+            // EXEC must go to the member that received WATCH.
             self.primary = watched_at;
             let (refused, exec) = self.connections()?[0].transaction(commands)?;
             let fails = self.was_refused(mark, &refused, &exec)?
                 || exec.is_null() && self.cluster.handovers().came_between(mark);
             return match meanwhile {
                 None if fails => continue,
-                // The key was changed: refused or not, it must not be executed.
+                // The watched key was changed, so the transaction must not run, whether or not it was refused.
                 Some(meanwhile) if fails => {
                     let exec = if self.protocol == Protocol::Resp3 { Reply::Null } else { Reply::NullArray };
                     Ok(Done::Watched { meanwhile: Some(meanwhile), exec })
@@ -223,7 +226,8 @@ impl Target for Follower<'_> {
     }
 }
 
-/// Whether a command has keys. Others any member may answer, so that they go alone and find what came before done.
+/// Whether a command has keys. Any member may answer a keyless command, so it is sent alone, after all earlier commands
+/// have completed.
 fn has_keys(command: &Command) -> bool {
     let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
     lookup(&command[0])
@@ -232,7 +236,7 @@ fn has_keys(command: &Command) -> bool {
         .is_some()
 }
 
-/// Whether a command changes or asks which scripts are known, without a key that leads to the primary.
+/// Whether a command reads or changes the script cache or the functions, and has no key that routes it to the primary.
 fn is_about_scripts(command: &Command) -> bool {
     lookup(&command[0]).is_some_and(|spec| matches!(spec.name, "script" | "function") || spec.flags.has(Flags::SCRIPT))
         && !has_keys(command)

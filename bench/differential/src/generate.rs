@@ -1,4 +1,5 @@
-//! Command sequences from a seed: rules of a grammar with weights, scripts, and now and then a command that is spoilt.
+//! Generates command sequences from a seed: commands from a weighted grammar, scripts, and occasional malformed
+//! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,45 +12,46 @@ use crate::grammar::{Grammar, Node, Templates};
 use crate::scripts::Scripts;
 use crate::target::{Command, Step};
 
-/// One in so many commands has an argument too few, too many, or a strange one.
+/// One in this many commands is malformed: it has a missing, extra or odd argument.
 const SPOILT_ONE_IN: u32 = 25;
-/// One in so many keys is one of another type.
+/// One in this many keys is drawn from the keys of a random type.
 const STRANGER_ONE_IN: u32 = 30;
-/// One in so many steps is a transaction.
+/// One in this many steps is a transaction.
 const TRANSACTION_ONE_IN: u32 = 40;
-/// The same behind WATCH.
+/// One in this many steps is a transaction with WATCH.
 const WATCHED_ONE_IN: u32 = 200;
-/// One in so many is a command that waits for what another connection brings.
+/// One in this many steps is a blocking command, which a second connection wakes.
 const WAITING_ONE_IN: u32 = 200;
-/// One in so many is a conversation over channels.
+/// One in this many steps uses Pub/Sub.
 const CHANNELS_ONE_IN: u32 = 300;
-/// One in so many commands is about scripts.
+/// One in this many commands runs or manages a script.
 const SCRIPT_ONE_IN: u32 = 10;
-/// Of one in so many commands on keys the servers are asked what it would do to them.
+/// One in this many commands with keys is passed to COMMAND GETKEYSANDFLAGS instead of being executed.
 const DESCRIBED_ONE_IN: u32 = 100;
-/// At the proxy port, one in so many steps has keys in several shards.
+/// At the proxy port, one in this many steps has keys in several shards.
 const SPLIT_ONE_IN: u32 = 15;
 /// In a cluster, every key begins with this.
 pub const HASH_TAG: &str = "{k}";
-/// Some transactions are in another database.
+/// The database that some transactions select.
 pub const OTHER_DATABASE: &[u8] = b"3";
 
-/// Points in time that a command names end like this, in seconds: what tells of one is known by it, and must tell it exactly.
+/// Modulus and remainder, in seconds, of every absolute time that a command specifies. The comparison recognizes such
+/// times by the remainder, and requires them to match exactly.
 const GIVEN_TIME: (u64, u64) = (10_000, 7_777);
 
-/// The next point in time, in seconds, that ends like [`GIVEN_TIME`].
+/// A time after `after_s`, in seconds, with the remainder of [`EXPLICIT_TIME`].
 fn given_time(after_s: u64) -> u64 {
     let (cycle, end) = GIVEN_TIME;
     (after_s / cycle + 1) * cycle + end
 }
 
-/// Whether a point in time, in seconds, was named by a command.
+/// Whether a time, in seconds, was specified by a command rather than computed from a server's clock.
 pub fn is_given_time(s: i64) -> bool {
     u64::try_from(s).is_ok_and(|s| s % GIVEN_TIME.0 == GIVEN_TIME.1)
 }
 
-/// What stands in for an argument of a spoilt command. No small positive numbers: as an expiry they would come true while the two
-/// sides run, at not quite the same time.
+/// Replacement arguments for malformed commands. Small positive numbers are left out: as TTLs they would expire during
+/// the run, at slightly different times on the two servers.
 const STRANGE: [&str; 15] = [
     "",
     "abc",
@@ -79,7 +81,7 @@ pub fn keys_of(command: &Command) -> Vec<&[u8]> {
     lookup(&command[0]).and_then(|spec| spec.keys_of(&args).ok()).into_iter().flatten().collect()
 }
 
-/// What there is to know of the servers that commands are made for.
+/// The properties of the servers under test that limit which commands can be generated.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
     /// In a cluster all keys of a step are in one slot, and there is one database.
@@ -98,11 +100,11 @@ pub struct Generator<'g> {
     pub(crate) rng: StdRng,
     setting: Setting,
     pub(crate) scripts: Scripts,
-    /// How often scripts were given each command to call.
+    /// How often each command was placed in a generated script.
     called: BTreeMap<String, u64>,
-    /// A step that the last one makes necessary.
+    /// A step that must follow the previous one.
     next: Option<Step>,
-    /// How many entries were brought to readers that wait.
+    /// How many stream entries were added to wake blocked readers.
     entries: u64,
 }
 
@@ -128,14 +130,14 @@ impl<'g> Generator<'g> {
             return Step::One(self.split_command());
         }
         let mut step = self.any_step();
-        // One shard executes a transaction, so it cannot hold commands that are about all shards.
+        // A single shard executes a transaction, so keep only the commands whose keys are in one slot.
         if let Step::Transaction(commands) | Step::Watched { commands, .. } = &mut step {
             commands.retain(has_one_slot);
         }
         step
     }
 
-    /// A command with keys all over the cluster.
+    /// A command whose keys are spread over the shards.
     fn split_command(&mut self) -> Command {
         const NAMES: [&str; 7] = ["MSET", "MSET", "MGET", "EXISTS", "TOUCH", "DEL", "UNLINK"];
         let name = NAMES[self.rng.gen_range(0..NAMES.len())];
@@ -154,7 +156,8 @@ impl<'g> Generator<'g> {
         if self.one_in(TRANSACTION_ONE_IN) {
             let count = self.rng.gen_range(1..6);
             let mut commands: Vec<Command> = (0..count).map(|_| self.command()).collect();
-            // What ends the transaction, or the conversation, has steps of its own.
+            // Drop commands that would end the transaction or reset the connection. They are tested in steps of their
+            // own.
             commands.retain(|command| {
                 !matches!(command[0].as_slice(), b"RESET" | b"HELLO" | b"AUTH" | b"EXEC" | b"DISCARD" | b"CLUSTERSCAN")
                     && !changes_users(command)
@@ -181,7 +184,8 @@ impl<'g> Generator<'g> {
                         break command;
                     }
                 },
-                // Where a handover may break the watch, it must be certain that this does.
+                // A handover may also abort the transaction, so use a write that is certain to abort it on both
+                // servers.
                 true => vec![b"SET".to_vec(), keys[0].clone(), self.word("v")],
             });
             let commands = (0..self.rng.gen_range(1..4)).map(|_| self.data_command()).collect();
@@ -195,13 +199,13 @@ impl<'g> Generator<'g> {
         }
         let command = self.command();
         if command[0] == b"RESET" {
-            // It has put the connection back to RESP2.
+            // RESET switches the connection back to RESP2.
             self.next = Some(Step::One(vec![b"HELLO".to_vec(), self.word("protocol")]));
         }
         Step::One(command)
     }
 
-    /// How often scripts were given each command to call.
+    /// How often each command was placed in a generated script.
     pub fn called_in_scripts(&self) -> &BTreeMap<String, u64> {
         &self.called
     }
@@ -214,7 +218,7 @@ impl<'g> Generator<'g> {
         if self.one_in(SCRIPT_ONE_IN) { self.script_command() } else { self.plain_command() }
     }
 
-    /// A command that is about data.
+    /// A command that reads or writes data.
     pub fn data_command(&mut self) -> Command {
         loop {
             let command = self.plain_command();
@@ -224,7 +228,7 @@ impl<'g> Generator<'g> {
         }
     }
 
-    /// A command that waits for data, and one that brings some.
+    /// A blocking command, and a write that wakes it.
     fn waiting(&mut self) -> Step {
         if self.one_in(4) {
             return self.waiting_reader();
@@ -240,7 +244,7 @@ impl<'g> Generator<'g> {
         let (low, pop, push) = (text(&["MIN", "MAX"]), text(&["BLPOP", "BRPOP"]), text(&["LPUSH", "RPUSH"]));
         let take = text(&["BZPOPMIN", "BZPOPMAX"]);
         let word = |text: &str| text.as_bytes().to_vec();
-        // Only one key of those that move something has what it waits for.
+        // BLMOVE and BRPOPLPUSH block only on their source key, so the write must go to that key.
         let (command, key) = match (of_lists, self.rng.gen_range(0..5)) {
             (true, 0) => (vec![word("BLMOVE"), first.clone(), second, left, right, word(timeout)], first),
             (true, 1) => (vec![word("BRPOPLPUSH"), first.clone(), second, word(timeout)], first),
@@ -260,18 +264,19 @@ impl<'g> Generator<'g> {
         if !self.setting.in_cluster {
             return step;
         }
-        // A handover may have it come after what it waits for: the same comes of it if there was nothing before.
+        // After a handover, the blocking command may be retried after the write. Delete the keys first, so that both
+        // orders give the same result.
         self.next = Some(step);
         Step::One([vec![word("DEL")], keys.to_vec()].concat())
     }
 
-    /// A reader of a stream that waits for its next entry. The stream is of its own, so that there is one to come.
+    /// An XREAD that blocks for the next entry. It uses a dedicated stream, so that adding the entry always succeeds.
     fn waiting_reader(&mut self) -> Step {
         let word = |text: &str| text.as_bytes().to_vec();
         let number = self.rng.gen_range(0..2);
         let (key, other) = (self.key("w", number), self.key("w", 9));
         let (block, streams) = (word(if self.setting.in_cluster { "20000" } else { "2000" }), word("STREAMS"));
-        // Ids that only go up. After a handover `$` would mean another end.
+        // IDs only increase. Avoid `$` in a cluster, where a retry after a handover would resolve it to a later ID.
         let end = format!("{}-5", 1_000 + self.entries).into();
         let end = if self.setting.in_cluster || self.one_in(2) { end } else { word("$") };
         self.entries += 1;
@@ -311,7 +316,7 @@ impl<'g> Generator<'g> {
         Step::Channels { subscriptions, meanwhile }
     }
 
-    /// A command that is no script.
+    /// A command from the grammar, as opposed to a generated script.
     pub(crate) fn plain_command(&mut self) -> Command {
         let rules = &self.grammar.rules;
         let rule = rules.pick(self.rng.gen_range(0..rules.total()));
@@ -323,22 +328,23 @@ impl<'g> Generator<'g> {
         if self.one_in(DESCRIBED_ONE_IN) && has_keys(&command) {
             return [vec![b"COMMAND".to_vec(), b"GETKEYSANDFLAGS".to_vec()], command].concat();
         }
-        // Spoilt, a score could get into a set that is to have only one, and a choice become random.
+        // Malforming such a ZADD could add a different score to a set whose scores must be equal, which makes results
+        // unspecified.
         let one_score = command[0] == b"ZADD" && command[1].get(self.key_prefix().len()) == Some(&b'y');
-        // These would change how the connection or the server goes on.
+        // Malforming these commands could change the state of the connection or the server.
         const NEVER: [&[u8]; 12] = [
             b"EXEC", b"COMMAND", b"SPOP", b"PFCOUNT", b"SELECT", b"HELLO", b"CLIENT", b"CONFIG", b"WAIT", b"XREAD",
             b"ROLE", b"SLOWLOG",
         ];
-        // Nor may one wait that would wait for ever.
+        // A malformed blocking command could block forever.
         let waits = lookup(&command[0]).is_some_and(|spec| spec.flags.has(Flags::BLOCKING));
         let lasts = NEVER.contains(&command[0].as_slice()) || changes_users(&command);
         if !one_score && !waits && !lasts && self.one_in(SPOILT_ONE_IN) {
             let whole = command.clone();
             self.spoil(&mut command);
-            // Without its section INFO tells of the process, and so does MEMORY of a key that is there.
+            // Without its section INFO describes the process, and so does MEMORY for an existing key.
             let tells_of_process = matches!(command[0].as_slice(), b"INFO" | b"MEMORY");
-            // A cluster refuses patterns of SORT that may name other slots. The Valkey is a single server.
+            // A cluster refuses SORT patterns that may refer to other slots, while the Valkey is a single server.
             let needs_one_server = command[0].starts_with(b"SORT") || !self.is_in_one_slot(&command);
             if tells_of_process || self.setting.in_cluster && needs_one_server {
                 return whole;
@@ -350,14 +356,16 @@ impl<'g> Generator<'g> {
     fn is_comparable(&self, command: &Command) -> bool {
         match command[0].as_slice() {
             b"WAIT" | b"ROLE" => !self.setting.has_replica,
-            // A step of SCAN ends with its shard. Whole scans are compared with the data.
+            // At the proxy port, a SCAN page ends at a shard boundary. Complete scans are compared in the data check
+            // instead.
             b"SCAN" => !self.setting.at_proxy,
             b"CLIENT" => !self.setting.at_proxy || command.get(1).is_none_or(|word| word != b"UNBLOCK"),
             _ => true,
         }
     }
 
-    /// Whether a script may call it anywhere: in a cluster one that has written does not get at all keys.
+    /// Whether a script may call the command at any point. In a cluster, a script that has written cannot run commands
+    /// that cover the whole keyspace.
     pub(crate) fn may_be_called(&self, command: &Command) -> bool {
         let all_keys =
             lookup(&command[0]).is_some_and(|spec| spec.keys == Keys::None && matches!(spec.handler, Handler::Data(_)));
@@ -375,7 +383,7 @@ impl<'g> Generator<'g> {
     fn is_in_one_slot(&self, command: &Command) -> bool {
         let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
         let keys = lookup(&command[0]).and_then(|spec| spec.keys_of(&args).ok()).map(Iterator::collect::<Vec<_>>);
-        // SORT makes further keys from its patterns.
+        // SORT derives further keys from its patterns.
         let patterns = args.iter().copied().filter(|arg| args[0].starts_with(b"SORT") && arg.contains(&b'*'));
         keys.unwrap_or_default().into_iter().chain(patterns).all(|key| key.starts_with(self.key_prefix().as_bytes()))
     }
@@ -385,12 +393,12 @@ impl<'g> Generator<'g> {
             .is_some_and(|word| matches!(word, [kind, b'0'..=b'9'] if b"shltzxbpygq".contains(kind)))
     }
 
-    /// A key of that kind.
+    /// A key of the given kind, which is a letter as in [`Self::word`].
     pub fn key(&self, kind: &str, number: u32) -> Vec<u8> {
         format!("{}{kind}{number}", self.key_prefix()).into()
     }
 
-    /// Put before every key, so that all are in one slot of a cluster.
+    /// The prefix of every key. In a cluster, it puts all keys in one slot.
     fn key_prefix(&self) -> &'static str {
         if self.setting.in_cluster { HASH_TAG } else { "" }
     }
@@ -427,13 +435,13 @@ impl<'g> Generator<'g> {
         }
     }
 
-    /// What a `$name` of the grammar stands for.
+    /// Generates a value for the grammar's placeholder `$name`.
     pub(crate) fn word(&mut self, name: &str) -> Vec<u8> {
         let prefix = self.key_prefix();
         let Setting { now_ms, protocol, .. } = self.setting;
         let rng = &mut self.rng;
         let text = match name {
-            // Keys: one letter a type, k for any.
+            // Keys: each letter stands for one type, and `k` for any type.
             "s" | "h" | "l" | "t" | "z" | "x" | "b" | "p" | "k" => {
                 let mut kind = name;
                 if kind == "k" || rng.gen_ratio(1, STRANGER_ONE_IN) {
@@ -441,9 +449,9 @@ impl<'g> Generator<'g> {
                 }
                 format!("{prefix}{kind}{}", rng.gen_range(0..5))
             }
-            // Sorted sets of places, and lists of numbers.
+            // Geo sets (`g`), and lists of numbers (`q`).
             "g" | "q" => format!("{prefix}{name}{}", rng.gen_range(0..3)),
-            // Keys that SORT makes from what it sorts.
+            // Patterns from which SORT derives keys.
             "strings" => format!("{prefix}s*"),
             "fields" => format!("{prefix}h*->m{}", rng.gen_range(0..12)),
             "longitude" => {
@@ -478,26 +486,27 @@ impl<'g> Generator<'g> {
             }
             // A key that nothing is ever written to.
             "none" => format!("{prefix}none"),
-            // Sorted sets whose members all have one score, without which a range of members means nothing.
+            // Sorted sets whose members all have the same score, which lexicographic ranges require.
             "y" => format!("{prefix}y{}", rng.gen_range(0..3)),
             "v" => match rng.gen_range(0..12) {
                 0..3 => rng.gen_range(-20i64..20).to_string(),
                 3 => rng.gen_range(i64::MIN..i64::MAX).to_string(),
-                // A fraction that binary has too: others add up to what the machine's long double makes of them.
+                // Fractions that are exact in binary. Valkey's sums of other fractions depend on the machine's long
+                // double.
                 4 => format!("{}.{}", rng.gen_range(-9..9), ["5", "25", "125", "750"][rng.gen_range(0..4)]),
                 5 => String::new(),
                 6 => "x".repeat(rng.gen_range(40..90)),
                 7 => return (0..rng.gen_range(1..12)).map(|_| rng.r#gen()).collect(),
                 _ => format!("value:{}", rng.gen_range(0..50)),
             },
-            // A member, field or element: few, so that they meet again.
+            // A member, field or element. There are few of them, so that they recur.
             "m" => match rng.gen_range(0..10) {
                 0 => rng.gen_range(-5..300).to_string(),
                 1 => format!("member-{}", rng.gen_range(0..300)),
                 2 => "y".repeat(rng.gen_range(60..70)),
                 _ => format!("m{}", rng.gen_range(0..12)),
             },
-            // Many at once, so that collections leave their compact form.
+            // Drawn from a large range, so that collections outgrow their compact encoding.
             "hundred" => return format!("member-{}", rng.gen_range(0..2000)).into_bytes(),
             "i" => match rng.gen_range(0..8) {
                 0 => rng.gen_range(i64::MIN..i64::MAX).to_string(),
@@ -536,7 +545,7 @@ impl<'g> Generator<'g> {
                 2 => format!("(m{}", rng.gen_range(0..12)),
                 _ => format!("[m{}", rng.gen_range(0..12)),
             },
-            // Far enough away, and never twice the same.
+            // Far enough in the future not to expire during the test, and unlikely to repeat.
             "seconds" => rng.gen_range(1_000..1_000_000).to_string(),
             "millis" => rng.gen_range(1_000_000..1_000_000_000).to_string(),
             "unix" => given_time(now_ms / 1000 + rng.gen_range(1_000..1_000_000)).to_string(),
@@ -555,7 +564,7 @@ impl<'g> Generator<'g> {
                 _ => rng.gen_range(0..120).to_string(),
             },
             "element" => format!("e{}", rng.gen_range(0..5000)),
-            // Stream ids that mostly go up, so that additions succeed.
+            // Stream IDs for XADD, which succeeds only with an ID above the stream's last one.
             "id" => match rng.gen_range(0..6) {
                 0 => format!("{}-*", rng.gen_range(1..60)),
                 1 => rng.gen_range(1..60).to_string(),
@@ -590,7 +599,7 @@ fn changes_users(command: &Command) -> bool {
     command[0] == b"ACL" && matches!(command[1].as_slice(), b"SETUSER" | b"DELUSER")
 }
 
-/// Whether a request is well formed as far as its keys go, and has some.
+/// Whether a command has keys, and its arity and subcommand are valid.
 fn has_keys(command: &Command) -> bool {
     let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).filter(|spec| spec.accepts(args.len()) && spec.check_subcommand(&args).is_ok());

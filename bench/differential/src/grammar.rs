@@ -1,21 +1,22 @@
-//! The two texts that commands are made from: rules of commands (`grammar.txt`) and templates of scripts (`scripts.txt`).
+//! Parses the two files from which commands are generated: command rules (`grammar.txt`) and script templates
+//! (`scripts.txt`).
 //!
-//! In `grammar.txt` a line is a rule: `$name` stands for a drawn word, `( a | b | )` for one of several, `< a >` for one to four times
-//! what is within; `\` before a word takes it as it is. In `scripts.txt` a line is a template of Lua, and `$name` stands for a line of the
-//! section of that name, or for a drawn word.
+//! In `grammar.txt`, each line is a rule. `$name` is a random word, `( a | b | )` is a choice, `< a >` repeats its
+//! content one to four times, and `\` escapes a word. In `scripts.txt`, each line is a Lua template, in which `$name`
+//! is a line of the section with that name, or a random word.
 //!
-//! In both `# name` begins a section, `N%` before a line is how often it comes compared with others, 10 unless said; lines with
-//! `@alone` are left out where the server is one of a cluster.
+//! In both files, `# name` starts a section, and `N%` before a line sets its relative weight, which defaults to 10.
+//! Lines marked `@alone` are skipped in cluster mode.
 
 use std::collections::BTreeMap;
 
 pub const RULES: &str = include_str!("grammar.txt");
 pub const TEMPLATES: &str = include_str!("scripts.txt");
 
-/// Lines with how often each comes.
+/// Lines with weights, for random selection.
 #[derive(Debug)]
 pub struct Weighted<T> {
-    /// Where each one's share ends, and the line.
+    /// Each line with the sum of all weights up to and including its own.
     lines: Vec<(u32, T)>,
 }
 
@@ -31,7 +32,7 @@ impl<T> Weighted<T> {
         self.lines.push((before + weight, line));
     }
 
-    /// What [`Self::pick`] is to be given a number below.
+    /// The sum of all weights. The argument of [`Self::pick`] must be less than this.
     pub fn total(&self) -> u32 {
         self.lines.last().map_or(0, |(end, _)| *end)
     }
@@ -49,7 +50,7 @@ impl<T> Weighted<T> {
     }
 }
 
-/// The rules of commands.
+/// The rules from which commands are generated.
 #[derive(Debug)]
 pub struct Grammar {
     pub rules: Weighted<Vec<Node>>,
@@ -64,7 +65,7 @@ pub enum Node {
 }
 
 impl Grammar {
-    /// `only` are the sections to take, separated by commas, beside `keys`.
+    /// `only` is a comma-separated list of the sections to use. The section `keys` is always used.
     pub fn parse(text: &str, only: Option<&str>, in_cluster: bool) -> anyhow::Result<Self> {
         let mut rules = Weighted::default();
         for line in lines(text, in_cluster)? {
@@ -78,7 +79,7 @@ impl Grammar {
     }
 }
 
-/// The templates of scripts, by section.
+/// The script templates, by section.
 #[derive(Debug)]
 pub struct Templates(BTreeMap<String, Weighted<String>>);
 

@@ -1,10 +1,11 @@
-//! Drives Ringmaster and a real Valkey with the same commands, and compares every reply and what is left in the end.
+//! Sends the same commands to Ringmaster and to a real Valkey, and compares every reply and the final data.
 //!
-//! In: seeds, a Valkey (`bench/peers valkey` brings one), and what stands against it: a serving node in this process, a node's address, or
-//! a cluster of processes, by one of three routes. Out: each difference with the seed and the number of the command, so
-//! that the seed replays it; figures; exit code 1 if anything differed or if a command was left out.
+//! In: seeds, a Valkey (`bench/peers valkey` provides one), and the Ringmaster under test: a node in this process, a
+//! node's address, or a cluster of processes reached by one of three routes. Out: statistics, and each difference with
+//! the seed and step number that reproduce it. The exit code is 1 if anything differed or if a command was never
+//! compared.
 //!
-//! A seed is one sequence: it begins with empty databases, RESP2 on even seeds and RESP3 on odd ones.
+//! Each seed is one sequence, which starts with empty databases. Even seeds use RESP2, and odd seeds RESP3.
 //!
 //! ```text
 //! grammar ─┬─ generate ─ sequence ─┬─ Valkey ─────────────────────┬─ compare ─ tally

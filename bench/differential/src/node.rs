@@ -1,6 +1,8 @@
-//! A serving node in this process: the threads, connections and sessions of `ringmaster-node`, without a ring around them.
+//! A node that runs in this process, with the threads, connections and sessions of `ringmaster-node`, but without Raft
+//! or peers.
 //!
-//! Beside it, a copy that applies its log: whatever a command did must have become a record.
+//! A second engine applies the node's log like a replica, which checks that every effect of a command was logged as a
+//! record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +26,12 @@ pub struct Node {
     engine: Arc<Engine>,
     copy: Engine,
     handle: Option<ServeHandle>,
-    /// For as long as it lives the serving side has a ring.
+    /// The server has a ring only while this sender is alive.
     _rings: watch::Sender<Option<Arc<Ring>>>,
 }
 
 impl Node {
-    /// A primary whose lease has no end and whose writes count as kept at once, with cluster mode off.
+    /// Starts a primary with cluster mode off. Its lease never expires, and its writes count as committed immediately.
     pub fn start(seed: u64) -> anyhow::Result<Self> {
         let config = |seed| EngineConfig { hash_seed: [seed, 7], cluster_mode: false, ..EngineConfig::default() };
         let (engine, copy) = (Arc::new(Engine::new(config(seed))), Engine::new(config(!seed)));
@@ -60,7 +62,7 @@ impl Node {
         Place::Tcp(format!("127.0.0.1:{}", self.handle.as_ref().map_or(0, ServeHandle::port)))
     }
 
-    /// Deletes what has expired, as a node's housekeeper does.
+    /// Deletes expired keys, as a real node does in the background.
     pub fn keep_house(&self) {
         self.engine.expire_cycle(wall_clock(), usize::MAX, &|_| true);
     }
@@ -89,7 +91,7 @@ impl Drop for Node {
     }
 }
 
-/// One member, which holds all slots.
+/// A ring of one member, which owns all slots.
 fn ring(port: u16) -> anyhow::Result<Ring> {
     let presence = Presence {
         boot: ME.boot,

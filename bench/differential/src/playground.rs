@@ -22,7 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for a request, and for copies to become equal once nothing is written.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Dropping it stops the playground and deletes its files.
+/// Dropping this value stops the playground and deletes its files.
 pub struct Playground {
     child: Child,
     program: PathBuf,
@@ -74,7 +74,7 @@ impl Playground {
         Ok(playground)
     }
 
-    /// All that the playground has printed.
+    /// Everything that the playground has printed.
     pub fn output(&self) -> String {
         fs::read_to_string(self.directory.join("output")).unwrap_or_default()
     }

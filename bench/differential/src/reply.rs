@@ -1,4 +1,4 @@
-//! Replies as values that can be compared: RESP2 and RESP3 in, a tree out, and a form in which order that means nothing is gone.
+//! Parses RESP2 and RESP3 replies into trees that can be compared, and sorts the parts whose order is unspecified.
 
 use std::fmt;
 use std::io::{self, BufRead};
@@ -33,7 +33,7 @@ impl Reply {
             let text = format!("the connection ended, or a reply has no end: {}", line.escape_ascii());
             bail!(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         };
-        // Each byte as a letter, so that none is lost where it is no UTF-8.
+        // Map each byte to one `char`, so that invalid UTF-8 is preserved.
         let text: String = text.iter().copied().map(char::from).collect();
         let length = || text.parse::<usize>().with_context(|| format!("length {text}"));
         Ok(match kind {
@@ -56,7 +56,7 @@ impl Reply {
         })
     }
 
-    /// The elements of an aggregate, none for anything else.
+    /// The elements of an aggregate. Empty for other replies.
     pub fn elements(&self) -> &[Self] {
         match self {
             Self::Array(of) | Self::Set(of) | Self::Map(of) | Self::Push(of) => of,
@@ -71,7 +71,7 @@ impl Reply {
         }
     }
 
-    /// Sorts sets by member and maps by key, at any depth: RESP3 says that their order means nothing.
+    /// Sorts sets by member and maps by key, at any depth, because RESP3 leaves their order unspecified.
     pub fn sorted(mut self) -> Self {
         if let Some(elements) = self.elements_mut() {
             *elements = std::mem::take(elements).into_iter().map(Self::sorted).collect();
@@ -85,7 +85,7 @@ impl Reply {
         self
     }
 
-    /// Sorts an aggregate whose elements belong together in runs of `run`.
+    /// Sorts an aggregate in chunks of `chunk_len` consecutive elements, such as field-value pairs.
     pub fn sort_runs(&mut self, run: usize) {
         if let Some(elements) = self.elements_mut() {
             let mut runs: Vec<Vec<Self>> = elements.chunks(run).map(<[Self]>::to_vec).collect();
@@ -94,7 +94,6 @@ impl Reply {
         }
     }
 
-    /// The element at `index`, to be changed.
     pub fn element_mut(&mut self, index: usize) -> Option<&mut Self> {
         self.elements_mut()?.get_mut(index)
     }
@@ -106,7 +105,7 @@ impl Reply {
         }
     }
 
-    /// The bytes of anything that is text, none of anything else.
+    /// The bytes of a string or an error. Empty for other replies.
     pub fn text(&self) -> &[u8] {
         match self {
             Self::Simple(text) | Self::Error(text) => text.as_bytes(),

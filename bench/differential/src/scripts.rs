@@ -1,4 +1,4 @@
-//! Scripts from a seed: bodies from templates (`scripts.txt`), and the commands that bring, name and forget them.
+//! Generates scripts from templates (`scripts.txt`), and the commands that load, run and flush them.
 
 use rand::Rng;
 use ringmaster_engine::script_id;
@@ -6,20 +6,20 @@ use ringmaster_engine::script_id;
 use crate::generate::Generator;
 use crate::target::Command;
 
-/// Templates nested deeper take the first line of their section.
+/// Beyond this depth, a nested template always uses the first line of its section.
 const DEPTH_MAX: usize = 5;
-/// How many scripts EVALSHA may name: of those that EVAL brought Valkey keeps 500.
+/// How many scripts the generator remembers for EVALSHA. Valkey caches only 500 of the scripts sent with EVAL.
 const REMEMBERED_MAX: usize = 40;
 const BROUGHT_MAX: usize = 300;
-/// One in so many keys of a script is not declared.
+/// One in this many keys of a script is not declared.
 const UNDECLARED_ONE_IN: u32 = 15;
 
-/// What the servers know of scripts, as far as the generator needs it.
+/// The generator's model of the servers' script caches.
 #[derive(Debug, Default)]
 pub struct Scripts {
-    /// Bodies with the keys and arguments that they were made for, the newest last.
+    /// Script bodies with the keys and arguments that they were generated for, the newest last.
     remembered: Vec<Script>,
-    /// How many were brought since all were forgotten.
+    /// How many scripts were generated since the last SCRIPT FLUSH.
     brought: usize,
 }
 
@@ -31,7 +31,7 @@ struct Script {
 }
 
 impl Generator<'_> {
-    /// A command that runs a script, or is about scripts.
+    /// A command that runs or manages scripts.
     pub(crate) fn script_command(&mut self) -> Command {
         if self.scripts.brought > BROUGHT_MAX || self.one_in(200) {
             self.scripts = Scripts::default();
@@ -46,7 +46,7 @@ impl Generator<'_> {
                 let script = self.remember();
                 [words(&["SCRIPT", "LOAD"]), vec![script.body.into()]].concat()
             }
-            // At the proxy port a script exists only if all shards have it, and EVAL brings it to one.
+            // At the proxy port a script exists only if all shards have it, and EVAL loads it on only one.
             1 if !self.is_at_proxy() => {
                 let ids = (0..self.rng.gen_range(1..4)).map(|_| {
                     let script = self.remembered();
@@ -69,11 +69,13 @@ impl Generator<'_> {
             },
             3..10 => {
                 let name = if self.one_in(6) { "EVALSHA_RO" } else { "EVALSHA" };
-                // With its own arguments: another's could be an expiry that comes true at once, or scores for a set that is to have one.
+                // Reuse the script's own arguments. Others could be a TTL that expires at once, or scores for a set
+                // whose scores must be equal.
                 let script = self.remembered();
                 let id = self.id(script.as_ref());
                 let script = script.unwrap_or_default();
-                // Ranges by name mean something only where all members have one score: in the sets that the script was made for.
+                // Lexicographic ranges are defined only if all scores are equal, so such scripts must keep their
+                // original keys.
                 let by_name = |text: &[u8]| String::from_utf8_lossy(text).to_ascii_uppercase().contains("LEX");
                 let keeps_keys = by_name(script.body.as_bytes()) || script.args.iter().any(|arg| by_name(arg));
                 let keys = script.keys.iter();
@@ -101,14 +103,14 @@ impl Generator<'_> {
             0 => "-1".to_owned(),
             1 => "many".to_owned(),
             2 => (keys.len() + args.len() + 1).to_string(),
-            // An argument more is a key, or a key is an argument.
+            // Declare the arguments as keys too.
             3 if !self.is_in_cluster() => (keys.len() + args.len()).to_string(),
             _ => keys.len().to_string(),
         };
         [vec![name.into(), script, count.into()], keys, args].concat()
     }
 
-    /// The name of a script, or now and then one that nobody knows.
+    /// The SHA-1 of a script, or occasionally an unknown or malformed one.
     fn id(&mut self, script: Option<&Script>) -> Vec<u8> {
         let Some(script) = script.filter(|_| !self.one_in(12)) else {
             return match self.rng.gen_range(0..3) {
@@ -128,8 +130,8 @@ impl Generator<'_> {
 
     fn remember(&mut self) -> Script {
         let script = self.script();
-        // What comes in any order is compared by what its body says, and EVALSHA has none.
-        // One that promises to write nothing is known only where it ran.
+        // The comparison recognizes unordered results by a marker in the body, which EVALSHA does not send. In a
+        // cluster, a `no-writes` script is cached only on the member that ran it.
         let stays_behind = self.is_in_cluster() && script.body.contains("no-writes");
         if !script.body.contains("any order") && !stays_behind {
             self.scripts.remembered.push(script.clone());
@@ -146,12 +148,13 @@ impl Generator<'_> {
             let mut script = Script::default();
             let body = self.template("body", 0, &mut script).unwrap_or_default();
             script.body = body.replace(" @n ", "\n");
-            // In which order a table's fields come is Lua's own business, and in a text it cannot be told from what is meant.
+            // Lua leaves the order of a table's fields unspecified, and the comparison cannot sort them inside a
+            // serialized string.
             let has_order = ["cjson.encode", "cmsgpack.pack"].iter().any(|text| script.body.contains(text));
             if has_order && script.body.contains("{format = ") {
                 continue;
             }
-            // The same of streams in a map that a client of RESP2 gets as a list.
+            // The same applies to a map of streams that a RESP2 client receives as an array.
             if script.body.contains("setresp(3)") && script.body.contains("'XREAD") {
                 script.body.push_str(" -- any order");
             }
@@ -159,7 +162,7 @@ impl Generator<'_> {
         }
     }
 
-    /// A line of a section, with what its `$name`s stand for.
+    /// Picks a line of a section, and expands its `$name` placeholders.
     fn template(&mut self, section: &str, depth: usize, script: &mut Script) -> Option<String> {
         let lines = self.templates.section(section)?;
         let line = if depth > DEPTH_MAX { lines.first() } else { lines.pick(self.rng.gen_range(0..lines.total())) };
@@ -237,7 +240,7 @@ impl Generator<'_> {
         }
     }
 
-    /// A command's words as arguments of a call in Lua.
+    /// Formats a command as the arguments of a Lua call.
     fn arguments(&mut self, command: &Command, script: &mut Script) -> String {
         let mut words = vec![literal(&command[0])];
         words.extend(command[1..].iter().map(|word| self.argument(word, script)));
@@ -269,7 +272,8 @@ impl Generator<'_> {
     }
 }
 
-/// Whether both servers give a command the same reply to the letter: neither a choice nor an order nor a time.
+/// Whether both servers return exactly the same reply to a command: it contains no random choice, unspecified order or
+/// time.
 fn is_the_same_every_time(command: &Command) -> bool {
     const NOT_THESE: [&str; 42] = [
         "SRANDMEMBER",
@@ -307,9 +311,9 @@ fn is_the_same_every_time(command: &Command) -> bool {
         "INCRBYFLOAT",
         "HINCRBYFLOAT",
         "WAIT",
-        // Its map has no order.
+        // The order of its map is unspecified.
         "LCS",
-        // Not to be called by scripts here.
+        // Ringmaster does not allow these in scripts.
         "CLUSTERSCAN",
         "READONLY",
         "READWRITE",
@@ -321,13 +325,13 @@ fn is_the_same_every_time(command: &Command) -> bool {
     let is_far = |word: &Vec<u8>| word.len() > 15;
     let has_limit = command.iter().any(|word| word.eq_ignore_ascii_case(b"LIMIT"));
     let is_other = NOT_THESE.iter().any(|other| other.as_bytes() == name)
-        // What is documented as different would be hidden in the script's reply.
+        // A known difference could not be recognized inside the script's reply.
         || command.iter().any(|word| word.starts_with(b"0x") || word == b"-0")
         || (matches!(name.as_slice(), b"LSET" | b"LINDEX") && command.get(2).is_some_and(is_far))
         || (name.starts_with(b"Z") && has_limit)
-        // Elements of the same weight have no order.
+        // Elements with equal weights have no defined order.
         || (name.starts_with(b"SORT") && [b"BY".as_slice(), b"ALPHA"].iter().all(|option| command.iter().any(|word| word == option)))
-        // These give zeros a sign.
+        // Weights can produce a negative zero.
         || command.iter().any(|word| word.eq_ignore_ascii_case(b"WEIGHTS"))
         || (name == b"XREAD" && command.iter().any(|word| word == b"+"))
         // In RESP3 each flag becomes a table, which a script can show only by its address.
@@ -336,13 +340,13 @@ fn is_the_same_every_time(command: &Command) -> bool {
     !is_other
 }
 
-/// A string of Lua.
+/// Formats bytes as a Lua string literal.
 fn literal(bytes: &[u8]) -> String {
     let mut text = String::from("'");
     for &byte in bytes {
         match byte {
             b'\'' | b'\\' => text.extend(['\\', char::from(byte)]),
-            // Not one that begins a name of a template or of a line's end.
+            // Escape `$` and `@`, which start a template's placeholder and its newline marker.
             b' '..=b'~' if byte != b'$' && byte != b'@' => text.push(char::from(byte)),
             _ => text.push_str(&format!("\\{byte:03}")),
         }

@@ -1,4 +1,5 @@
-//! One seed's sequence of steps, from empty databases on: both sides perform the same, and every reply and all that is left is compared.
+//! Runs the steps of one seed on both servers, starting from empty databases, and compares every reply and the
+//! resulting data.
 
 use std::time::Duration;
 
@@ -18,21 +19,21 @@ use crate::state;
 use crate::tally::Tally;
 use crate::target::{Command, Done, Place, Server, Step, Target, command, show};
 
-/// How many steps go out before their replies are compared.
+/// How many steps are sent before their replies are compared.
 const BATCH_STEPS: usize = 100;
-/// After how many steps all data is compared.
+/// All data is compared after every this many steps.
 const LOOK_EVERY_STEPS: usize = 5_000;
-/// After how many some keys are given this long to live, and then all wait until that is over.
+/// After every this many steps, some keys get a short TTL, and the test waits for them to expire.
 const SHORT_LIVES_EVERY_STEPS: usize = 2_000;
 const SHORT_LIFE_MS: u64 = 3;
 const SHORT_LIFE_WAIT_MS: u64 = 25;
 
-/// What is compared with Valkey.
+/// The Ringmaster that is compared with Valkey.
 #[derive(Clone, Copy)]
 pub enum Against<'a> {
     /// A node in this process.
     Node,
-    /// One that runs somewhere, with cluster mode off.
+    /// A node that is already running, with cluster mode off.
     Address(&'a str),
     Cluster(&'a Cluster),
 }
@@ -43,11 +44,10 @@ pub struct Sequence<'a> {
     ours: Ours<'a>,
     generator: Generator<'a>,
     tally: &'a mut Tally,
-    /// Steps done.
     done: usize,
     in_cluster: bool,
     at_proxy: bool,
-    /// Of Valkey and of Ringmaster, if effects are compared.
+    /// The observers of Valkey and of Ringmaster, if effects are compared.
     observers: Option<[Observer; 2]>,
 }
 
@@ -118,7 +118,7 @@ impl<'a> Sequence<'a> {
                 same = self.look()?;
             }
             if !same {
-                // What follows would only repeat that difference.
+                // Clear the data, or later steps would only repeat this difference.
                 self.clear()?;
             }
             if self.done.is_multiple_of(SHORT_LIVES_EVERY_STEPS) {
@@ -135,7 +135,7 @@ impl<'a> Sequence<'a> {
         Ok(())
     }
 
-    /// Has both sides perform the same and compares. Returns whether all was the same.
+    /// Runs the steps on both servers and compares the replies. Returns whether they all matched.
     fn exchange(&mut self, steps: &[Step]) -> anyhow::Result<bool> {
         let where_ = |whose| format!("{whose}, seed {}, from step {}", self.seed, self.done);
         let theirs = self.theirs.perform(steps).with_context(|| where_("Valkey"))?;
@@ -153,7 +153,7 @@ impl<'a> Sequence<'a> {
         Ok(same && !std::mem::take(&mut self.tally.diverged))
     }
 
-    /// The same step by step, and compares the effects of each, too.
+    /// Like [`Self::run_steps`], but runs one step at a time and also compares its effects.
     fn exchange_with_effects(&mut self, steps: &[Step]) -> anyhow::Result<bool> {
         self.take_effects()?;
         for (offset, step) in steps.iter().enumerate() {
@@ -183,7 +183,7 @@ impl<'a> Sequence<'a> {
         self.exchange(&commands.into_iter().map(Step::One).collect::<Vec<_>>())
     }
 
-    /// Keys that expire while both sides look away.
+    /// Lets keys and hash fields expire while no command accesses them, and compares the result.
     fn short_lives(&mut self) -> anyhow::Result<()> {
         let keys: Vec<Vec<u8>> =
             ["s", "h", "l", "t", "z", "x", "b", "p"].map(|kind| self.generator.key(kind, 0)).into();
@@ -201,17 +201,17 @@ impl<'a> Sequence<'a> {
         if let Ours::Node(node, _) = &self.ours {
             node.keep_house();
         }
-        // Whoever deletes what has expired when it is asked for does so now.
+        // Access the keys, so that a server that expires lazily deletes them now.
         self.ask_both(keys.iter().map(|key| command(&[b"EXISTS", key])).collect())?;
         self.ask_both(hashes.iter().map(|hash| command(&[b"HGETALL", hash])).collect())?;
-        // Valkey may take longer to see that one of them has no fields left.
+        // Valkey may take longer to notice that a hash has no fields left, so delete the hashes without comparing.
         let gone = hashes.map(|hash| command(&[b"DEL", &hash]));
         self.theirs.ask(&gone)?;
         self.ours.target().ask(&gone)?;
         Ok(())
     }
 
-    /// Compares all that both sides hold.
+    /// Compares all data of the two servers, and Ringmaster's replica with its primary.
     fn look(&mut self) -> anyhow::Result<bool> {
         let mut same = self.look_at_database()?;
         if !self.in_cluster {
@@ -257,7 +257,7 @@ impl<'a> Sequence<'a> {
         Ok(same)
     }
 
-    /// Has each side restore what the other dumped, and compares what comes of it with what was there.
+    /// Restores each server's dumps on the other server, and compares the restored values.
     fn restore_crosswise(&mut self, keys: &[(Vec<u8>, String)]) -> anyhow::Result<bool> {
         let dumps: Vec<Command> = keys.iter().map(|(key, _)| command(&[b"DUMP", key])).collect();
         let (from_theirs, from_ours) = (self.theirs.ask(&dumps)?, self.ours.target().ask(&dumps)?);
@@ -281,7 +281,8 @@ impl<'a> Sequence<'a> {
         Ok(self.ask_both(state::questions_about(keys))? && same)
     }
 
-    /// The same for the libraries of functions: both sides restore the dump of one, then that of the other.
+    /// Restores first Valkey's and then Ringmaster's dump of the function libraries on both servers, and compares the
+    /// results.
     fn restore_libraries_crosswise(&mut self) -> anyhow::Result<bool> {
         let dump = [command(&[b"FUNCTION", b"DUMP"])];
         let list = command(&[b"FUNCTION", b"LIST", b"WITHCODE"]);
@@ -313,7 +314,7 @@ impl<'a> Sequence<'a> {
     }
 }
 
-/// Compares what came of one step. Says whether that was the same.
+/// Compares the results of one step. Returns whether they matched.
 fn compare_step(tally: &mut Tally, where_: &str, step: &Step, theirs: &Done, ours: &Done) -> anyhow::Result<bool> {
     Ok(match (step, theirs, ours) {
         (Step::One(command), Done::One(a), Done::One(b)) => tally.note(where_, step, command, a, b),
@@ -383,14 +384,14 @@ fn compare_exec(tally: &mut Tally, (where_, step): (&str, &Step), commands: &[Co
     for (command, (a, b)) in commands.iter().zip(a.elements().iter().zip(b.elements())) {
         same &= tally.note(where_, step, command, a, b);
         if tally.diverged {
-            // What follows was executed on different data.
+            // The remaining commands ran on different data.
             break;
         }
     }
     same
 }
 
-/// EXEC, with the names of what it executes.
+/// `EXEC` followed by the names of the queued commands, as a label for reports.
 fn queued(commands: &[Command]) -> Command {
     let names = commands.iter().filter_map(|command| command.first().cloned());
     std::iter::once(b"EXEC".to_vec()).chain(names).collect()

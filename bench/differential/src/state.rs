@@ -1,9 +1,9 @@
-//! All that a server holds, as replies that can be compared: what is left when every reply was the same.
+//! Reads all data of a server as replies, so that the resulting state of two servers can be compared.
 
 use crate::reply::Reply;
 use crate::target::{Command, Target, command};
 
-/// The questions about one key, by its type.
+/// The commands that read the whole value and the expiry of a key of the given type.
 fn questions(key: &[u8], kind: &str) -> Vec<Command> {
     let ask = |words: &str| -> Command {
         words.split(' ').map(|word| if word == "KEY" { key.to_vec() } else { word.as_bytes().to_vec() }).collect()
@@ -20,7 +20,7 @@ fn questions(key: &[u8], kind: &str) -> Vec<Command> {
     of_type.iter().chain(&["PEXPIRETIME KEY"]).map(|words| ask(words)).collect()
 }
 
-/// Every key with its type, in the order of their names.
+/// Every key with its type, sorted by name.
 pub fn keys(target: &mut dyn Target) -> anyhow::Result<Vec<(Vec<u8>, String)>> {
     let replies = target.ask(&[command(&[b"KEYS", b"*"])])?;
     let mut keys: Vec<Vec<u8>> =
@@ -35,7 +35,7 @@ pub fn keys(target: &mut dyn Target) -> anyhow::Result<Vec<(Vec<u8>, String)>> {
         .collect())
 }
 
-/// The keys that a SCAN in short steps finds from its beginning to its end, in the order of their names.
+/// The sorted keys that a complete SCAN with a small COUNT returns.
 pub fn scanned(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
     let (mut cursor, mut keys) = (b"0".to_vec(), Vec::new());
     loop {
@@ -50,7 +50,7 @@ pub fn scanned(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
     }
 }
 
-/// The questions about some keys.
+/// The commands that read the values and expiries of `keys`.
 pub fn questions_about(keys: &[(Vec<u8>, String)]) -> Vec<Command> {
     keys.iter().flat_map(|(key, kind)| questions(key, kind)).collect()
 }

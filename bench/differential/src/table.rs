@@ -1,4 +1,5 @@
-//! The table of commands beside Valkey's: arity, flags, key positions and ACL categories of every command that both have.
+//! Compares Ringmaster's command table with Valkey's: the arity, flags, key positions and ACL categories of every
+//! command that both have.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +8,12 @@ use ringmaster_engine::{Flags, Group, Protocol, ReplyBuf, commands, lookup, writ
 use crate::reply::Reply;
 use crate::target::{Command, Target};
 
-/// Flags that say how Valkey is built rather than how a command behaves.
+/// Flags that describe Valkey's implementation rather than a command's behaviour.
 const INTERNAL: [&str; 6] =
     ["no_mandatory_keys", "no_async_loading", "skip_monitor", "skip_slowlog", "skip_commandlog", "may_replicate"];
-/// Flags that the table here has no word for yet.
+/// Flags that Ringmaster's command table does not have yet.
 const NOT_KEPT: [&str; 3] = ["allow_busy", "pubsub", "asking"];
-/// Flags that commands have only here. `docs/reference/compatibility.md` names them.
+/// Flags that these commands have only in Ringmaster. `docs/reference/compatibility.md` lists them.
 const ONLY_HERE: [(&str, &[&str]); 4] = [
     ("admin", &["role"]),
     ("loading", &["ping"]),
@@ -23,10 +24,10 @@ const ONLY_HERE: [(&str, &[&str]); 4] = [
 /// Our own commands, and those of Redis 8.
 const NOT_IN_VALKEY: [&str; 7] = ["flushtag", "delex", "digest", "increx", "xackdel", "xdelex", "xnack"];
 
-/// What differs, a line each.
+/// Returns one line per difference.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
     let commands = || commands().filter(|spec| !NOT_IN_VALKEY.contains(&spec.name));
-    // Valkey has Bloom filters only with a module, and nothing for clients of memcached.
+    // Valkey has Bloom filters only with a module, and has no memcached commands.
     let shared = commands().filter(|spec| !matches!(spec.group, Group::Bloom | Group::Memcached));
     let names: Vec<&str> = shared.map(|spec| spec.name).collect();
     let ask: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();
@@ -48,7 +49,7 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
                 lines.push(format!("{}: Valkey has none with this arity and these keys", subcommand[0]));
             }
         }
-        // A container has the keys and flags of its subcommands here, as documented.
+        // In Ringmaster, a container command has the keys and flags of its subcommands, as documented.
         let is_container = lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::CONTAINER));
         let is_meant = |flag: &str| {
             is_container && !flag.starts_with('@')

@@ -1,4 +1,4 @@
-//! What was compared and what came of it.
+//! Counts the comparisons and their results, and prints the differences.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use crate::compare::{Comparison, KNOWN, compare, diverges};
 use crate::reply::Reply;
 use crate::target::{Command, Step, show};
 
-/// How many differences of one command are shown: a few of each say more than many of one.
+/// How many differences are printed per command, so that one command does not crowd out the others.
 const SHOWN_OF_EACH: u64 = 25;
 
 #[derive(Default)]
 pub struct Tally {
-    /// Steps that were compared, and those that followed a known difference that leaves other data behind.
+    /// The steps that were compared, and those that were skipped because a known difference had made the data diverge.
     pub steps: u64,
     pub passed_over: u64,
-    /// Keys whose values, expiries and dumps were compared, each as often as it was.
+    /// How many times a key's value, expiry and dump were compared.
     pub keys: u64,
     pub commands: u64,
-    /// Changes of counters, and keyspace notifications.
+    /// The counter changes and keyspace notifications that were compared.
     pub counters: usize,
     pub events: usize,
     /// Commands that Valkey answered with an error.
@@ -27,16 +27,16 @@ pub struct Tally {
     pub in_scripts: BTreeMap<String, u64>,
     known: BTreeMap<usize, u64>,
     different: BTreeMap<String, u64>,
-    /// What follows in this batch was executed on different data.
+    /// Whether a known difference has made the data diverge, so that the rest of the batch cannot be compared.
     pub diverged: bool,
     shown: usize,
     shown_max: usize,
-    /// Prints every command that names this key.
+    /// Every command that contains this key is printed.
     about: Option<String>,
 }
 
 impl Tally {
-    /// Prints so many differences, and every command about that key.
+    /// Prints up to `printed_max` differences, and every command that contains `traced_key`.
     pub fn new(shown_max: usize, about: Option<String>) -> Self {
         Self { shown_max, about, ..Self::default() }
     }
@@ -45,7 +45,7 @@ impl Tally {
         !self.different.is_empty()
     }
 
-    /// Whether anything was compared at all.
+    /// Whether no step, no command or no key was compared.
     pub fn is_empty(&self) -> bool {
         self.steps == 0 || self.commands == 0 || self.keys == 0
     }
@@ -56,7 +56,8 @@ impl Tally {
         *self.by_name.entry(name.to_owned()).or_default() += 1;
     }
 
-    /// Compares what both replied to a command of a step. Says whether that was the same.
+    /// Compares both servers' replies to one command of a step. Returns whether they match, or differ only in a known
+    /// way.
     pub fn note(&mut self, where_: &str, step: &Step, command: &Command, valkey: &Reply, ours: &Reply) -> bool {
         let name = String::from_utf8_lossy(&command[0]).to_ascii_uppercase();
         self.count(&name);

@@ -1,4 +1,4 @@
-//! What is driven: something that performs steps, and the connections to a server that does.
+//! Test steps, the [`Target`] trait that performs them, and its implementation for a single server.
 
 use std::collections::BTreeSet;
 use std::io::{BufReader, Read, Write};
@@ -12,32 +12,33 @@ use ringmaster_engine::Protocol;
 
 use crate::reply::Reply;
 
-/// A server that says nothing for so long has failed.
+/// A server that sends nothing for this long has failed.
 const REPLY_MAX: Duration = Duration::from_secs(30);
-/// How long a command may take until it is seen to wait.
+/// How long a blocking command may take to show up as blocked or finished.
 const SEEN_TO_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A command's arguments, its name first.
 pub type Command = Vec<Vec<u8>>;
 
-/// What is done at once.
+/// One unit of a test sequence.
 #[derive(Clone, Debug)]
 pub enum Step {
     One(Command),
-    /// Between MULTI and EXEC.
+    /// Commands between MULTI and EXEC.
     Transaction(Vec<Command>),
-    /// The same behind WATCH; meanwhile another connection may do something.
+    /// A transaction after WATCH. A second connection may send `concurrent` between the two.
     Watched {
         keys: Vec<Vec<u8>>,
         meanwhile: Option<Command>,
         commands: Vec<Command>,
     },
-    /// A command that waits for data, and what another connection does once it waits.
+    /// A blocking command, and the command that a second connection sends to wake it.
     Waiting {
         command: Command,
         then: Command,
     },
-    /// Subscriptions of one connection, what another one does, and the end of all subscriptions.
+    /// One connection subscribes, a second one sends the `concurrent` commands, and the first unsubscribes from
+    /// everything.
     Channels {
         subscriptions: Vec<Command>,
         meanwhile: Vec<Command>,
@@ -56,11 +57,11 @@ impl Step {
     }
 }
 
-/// What came of a step.
+/// The replies to a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Done {
     One(Reply),
-    /// What came instead of QUEUED, and EXEC's reply.
+    /// The replies other than OK and QUEUED before EXEC, and EXEC's reply.
     Transaction {
         refused: Vec<Reply>,
         exec: Reply,
@@ -73,7 +74,7 @@ pub enum Done {
         command: Reply,
         then: Reply,
     },
-    /// What subscribing said, what was done meanwhile, the messages, what the end of the subscriptions said.
+    /// The replies to the subscriptions and to the concurrent commands, the messages, and the replies to unsubscribing.
     Channels {
         subscribed: Vec<Reply>,
         meanwhile: Vec<Reply>,
@@ -83,10 +84,10 @@ pub enum Done {
 }
 
 pub trait Target {
-    /// What came of each step, in their order.
+    /// Runs the steps, and returns their results in order.
     fn perform(&mut self, steps: &[Step]) -> anyhow::Result<Vec<Done>>;
 
-    /// Single commands; one reply each.
+    /// Runs single commands, and returns one reply for each.
     fn ask(&mut self, commands: &[Command]) -> anyhow::Result<Vec<Reply>> {
         let steps: Vec<Step> = commands.iter().cloned().map(Step::One).collect();
         let replies = self.perform(&steps)?.into_iter().map(|done| match done {
@@ -104,11 +105,10 @@ pub enum Place {
     Tcp(String),
 }
 
-/// One connection.
 pub struct Connection {
     stream: Box<dyn Write>,
     replies: BufReader<Box<dyn Read>>,
-    /// The server's number for it.
+    /// The connection's `CLIENT ID`.
     id: Vec<u8>,
 }
 
@@ -150,7 +150,7 @@ impl Connection {
         self.reply()
     }
 
-    /// MULTI, the commands, EXEC: what came instead of QUEUED, and EXEC's reply.
+    /// Sends MULTI, the commands and EXEC. Returns the replies other than OK and QUEUED before EXEC, and EXEC's reply.
     pub fn transaction(&mut self, commands: &[Command]) -> anyhow::Result<(Vec<Reply>, Reply)> {
         self.send(&transaction(commands))?;
         self.end_transaction(commands.len())
@@ -168,9 +168,9 @@ impl Connection {
         Ok((refused, self.reply()?))
     }
 
-    /// Sends a command, and comes back when it waits or has replied; says which, by looking from another connection.
+    /// Sends a command, and returns once it has blocked or finished. Polls `CLIENT LIST` on `observer` to find out.
     pub fn begin_to_wait(&mut self, command: &Command, looking: &mut Self) -> anyhow::Result<()> {
-        // So that its last command has another name.
+        // Reset the connection's last command, so that `cmd=` shows when the new one has started.
         self.ask(&vec![b"PING".to_vec()])?;
         self.send(std::slice::from_ref(command))?;
         let list = crate::target::command(&[b"CLIENT", b"LIST", b"ID", &self.id]);
@@ -179,7 +179,7 @@ impl Connection {
             let reply = looking.ask(&list)?;
             let line = String::from_utf8_lossy(reply.text()).into_owned();
             let word = |name: &str| line.split_whitespace().find_map(|word| word.strip_prefix(name).map(str::to_owned));
-            // Waiting, or past that command already.
+            // Return if the command is blocked or has already finished.
             let waits = word("flags=").is_some_and(|flags| flags.contains('b'));
             let name = String::from_utf8_lossy(&command[0]).to_ascii_lowercase();
             if waits || word("cmd=").is_some_and(|last| last.starts_with(&name)) || line.is_empty() {
@@ -209,7 +209,7 @@ pub fn encode(command: &[Vec<u8>], wire: &mut Vec<u8>) {
     }
 }
 
-/// One server, with two connections to it. Single commands and transactions that follow each other go out together.
+/// A server with two connections to it. Consecutive single commands and transactions are pipelined.
 pub struct Server {
     first: Connection,
     second: Connection,
@@ -263,7 +263,7 @@ impl Server {
             let channels = subscriptions.iter().filter(|command| command[0] == kind.as_bytes());
             let channels: BTreeSet<&Vec<u8>> = channels.flat_map(|command| &command[1..]).collect();
             second.send(&[vec![name.into()]])?;
-            // Without any there is one reply that says so.
+            // Without a subscription of this kind, the server still sends one reply.
             for _ in 0..channels.len().max(1) {
                 unsubscribed.push(second.reply()?);
             }
@@ -315,7 +315,7 @@ pub fn watch(connection: &mut Connection, keys: &[Vec<u8>]) -> anyhow::Result<Re
     connection.ask(&[vec![b"WATCH".to_vec()], keys.to_vec()].concat())
 }
 
-/// A step as a person may type it.
+/// Formats a step as it would be typed into `valkey-cli`.
 pub fn show(step: &Step) -> String {
     let one = |command: &Command| {
         let words = command.iter().map(|word| match word.as_slice() {

@@ -1,4 +1,4 @@
-//! The Valkey that everything is compared with.
+//! Starts the Valkey that serves as the reference.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -9,7 +9,7 @@ use ringmaster_engine::Protocol;
 
 use crate::target::{Place, Server};
 
-/// A Valkey of our own, gone when this is dropped.
+/// A Valkey process. Dropping it kills the process and deletes its files.
 pub struct Valkey {
     child: Child,
     directory: PathBuf,
@@ -51,7 +51,7 @@ impl Valkey {
 
 impl Drop for Valkey {
     fn drop(&mut self) {
-        // Best effort: it has nothing to lose.
+        // Best effort: the server holds no data worth saving.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = std::fs::remove_dir_all(&self.directory);

@@ -1,4 +1,4 @@
-//! The program itself: what it says to wrong flags.
+//! Tests how the program reports invalid flags.
 
 use std::process::Command;
 

@@ -1,5 +1,6 @@
-//! `sampler watch` looks at a ring's members many times a second until its standard input ends; a line `phase NAME` begins
-//! a phase. `sampler digests` compares the contents of all copies at rest. Output: JSON lines, the last one the verdict.
+//! `sampler watch` polls a ring's members many times per second until its standard input ends. An input line `phase
+//! NAME` starts a phase. `sampler digests` compares the data of all copies while nothing writes. Both print JSON lines,
+//! the last of which is the result.
 
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};

@@ -1,6 +1,7 @@
-//! The application redis-rs of `../../frameworks/timed`, with the blocking cluster client. In: HOST:PORT.
+//! The redis-rs application of `../../frameworks/timed`, which uses the blocking cluster client. In: HOST:PORT.
 //!
-//! That client never recovers from an unexpected end of file, so this application then replaces it, as the docs advise.
+//! That client never recovers from an unexpected end of file, so the application then opens a new connection, as the
+//! docs advise.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! The comparison of contents at rest: per slot, a digest of what the primary holds and of what each in-sync copy holds.
-//! In: a ring whose clients are silent. Out: the slots compared, or the first difference.
+//! Compares each slot's digest on the primary with that on each in-sync replica.
+//! In: a ring to which no client writes. Out: the number of slots compared, or the first difference.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use super::{Http, find_ring};
 
-/// Digests of a whole member take their time.
+/// Computing the digests of a whole member is slow.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Expiry and the last records may still change something for a while.
+/// How long to retry, since expiry and the last records may still change the data for a while.
 const REST: Duration = Duration::from_secs(60);
 
 /// Two members hold different data at the same position.
@@ -37,8 +37,8 @@ pub async fn compare_digests(seed: &str) -> Result<usize> {
         let ring = find_ring(seed).await?;
         match compare(&ring).await {
             Ok(pairs) => return Ok(pairs),
-            // At the same position nothing is on its way that could mend it; only a record in the middle of being
-            // applied looks like that, and not twice.
+            // At equal positions, no pending record can remove a difference. A record that is being applied can cause a
+            // false mismatch, but not twice.
             Err(error) if Instant::now() > deadline || (differed && error.is::<Differs>()) => return Err(error),
             Err(error) if error.is::<Differs>() => differed = true,
             Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,

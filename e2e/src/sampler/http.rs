@@ -1,5 +1,7 @@
-//! The least of an HTTP client: one GET at a time on a connection that is kept. In: a member's address and a path. Out:
-//! the body, or what went wrong. (A sampler that asks seven members twenty times a second must itself cost nothing.)
+//! A minimal HTTP client that sends one GET at a time on a persistent connection. The sampler polls seven members
+//! twenty times per second, so the client must use almost no CPU.
+//!
+//! In: a member's address and a path. Out: the body, or an error.
 
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// A body larger than this is no member's.
+/// No member sends a larger body.
 const BODY_BYTES_MAX: usize = 16 << 20;
 
 /// A connection to one member's HTTP port.
@@ -18,7 +20,8 @@ pub struct Http {
     stream: Option<BufReader<TcpStream>>,
 }
 
-/// What went wrong: nothing listens there any more, or it did not answer (which may mean anything).
+/// Why a request failed: the connection could not be opened, or the member sent no successful response, which can have
+/// any cause.
 #[derive(Debug)]
 pub enum Missed {
     Absent(String),
@@ -31,7 +34,7 @@ impl Http {
         Self { address: format!("{host}:{port}"), stream: None }
     }
 
-    /// The body of `path`, or of an answer that is no success `Missed::Silent`.
+    /// Returns the body of `path`. A status other than 200 yields `HttpError::NoResponse`.
     pub async fn get(&mut self, path: &str, patience: Duration) -> Result<Vec<u8>, Missed> {
         match timeout(patience, self.exchange(path)).await {
             Ok(Ok(body)) => Ok(body),
@@ -47,7 +50,7 @@ impl Http {
     }
 
     async fn exchange(&mut self, path: &str) -> Result<Vec<u8>, Missed> {
-        // A kept connection that broke says little: whether somebody still listens there says more.
+        // A broken persistent connection proves little. Reconnect to find out whether the member still listens.
         if let Some(stream) = self.stream.take()
             && let Ok((body, stream)) = request(stream, &self.address, path).await
         {

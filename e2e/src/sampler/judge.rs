@@ -1,5 +1,7 @@
-//! The judgement on what was sampled. In: rings and statuses with the time at which they were asked for and came. Out: by
-//! phase, the fewest copies, slots that have not one owner, and every instant at which two members surely served one shard.
+//! Checks the sampler's observations.
+//!
+//! In: rings and statuses, with the times of their requests and responses. Out: for each phase, the fewest copies,
+//! slots without exactly one owner, and every instant at which two members certainly served the same shard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,25 +10,25 @@ use ringmaster_ring::{BootId, FeatureLevel, MemberId, MemberStatus, Ring, Role, 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Single findings that are printed and kept; all are counted.
+/// How many findings are printed and stored. All are counted.
 const FINDINGS_MAX: usize = 200;
-/// A shard has stopped if another one took so many writes between two of its own. A handover costs a few, and a machine that is busy slows
-/// down all of them alike.
+/// A shard has stalled if another shard acknowledged this many writes between two of its own. A handover costs only a
+/// few, and a busy machine slows all shards equally.
 const STOPPED_AFTER_WRITES: u64 = 50;
 
-/// What was seen, and what is wrong with it.
+/// Accumulates observations, and finds violations in them.
 #[derive(Debug)]
 pub struct Judge {
     phases: Vec<PhaseSummary>,
     ring_epoch: u64,
     feature_level: FeatureLevel,
-    /// The primaries of the shards that sent or took slots in the last ring.
+    /// The primaries of the shards that were sending or receiving slots in the last ring.
     movers: BTreeMap<ShardId, MemberId>,
     absent: BTreeMap<MemberId, Instant>,
-    /// The processes of each member that answered, in their order.
+    /// The boots (process runs) seen for each member, oldest first.
     boots: BTreeMap<MemberId, Vec<BootId>>,
     primaries: Vec<Reign>,
-    /// By shard, how many writes of the sampler's own were acknowledged, and what the others had when its last one was.
+    /// For each shard, the number of acknowledged probe writes, and the other shards' counts at its last one.
     beats: BTreeMap<ShardId, Beats>,
     findings: Vec<String>,
 }
@@ -37,8 +39,9 @@ struct Beats {
     others_at_last: BTreeMap<ShardId, u64>,
 }
 
-/// A member that served without a break between two samples: from the first answer to the last question. One whose lease has ended may take
-/// itself for the primary until it hears of the next, and executes nothing.
+/// An interval in which a member certainly served as primary: from the first response that said so to the last such
+/// request. A member whose lease has expired does not count. It may still report the primary role until it learns of
+/// its successor, but it executes nothing.
 #[derive(Debug)]
 struct Reign {
     shard: ShardId,
@@ -54,30 +57,30 @@ struct Reign {
 #[serde(deny_unknown_fields)]
 pub struct PhaseSummary {
     pub name: String,
-    /// Rings looked at, and how many ring epochs came between them unseen.
+    /// The number of rings checked, and the number of ring epochs that were skipped between them.
     pub rings: u64,
     pub epochs_unseen: u64,
     pub statuses: u64,
-    /// Answers that are no status or no ring: nothing was learned from them.
+    /// Responses that could not be parsed as a status or a ring.
     pub unread: u64,
-    /// The fewest in-sync copies of any shard, by the ring; of those, the fewest whose process was there.
+    /// The fewest in-sync copies of any shard according to the ring, and the fewest in-sync copies with a live process.
     pub fewest_in_sync: Option<usize>,
     pub fewest_present: Option<usize>,
-    /// Rings in which a shard had fewer than the ring's settings want.
+    /// Rings in which a shard had fewer copies than the ring's settings require.
     pub short: u64,
     pub two_primaries: u64,
     /// Rings in which a slot had no owner, or two.
     pub slots_astray: u64,
-    /// How often a shard got another primary while it sent or took slots.
+    /// How often a shard's primary changed while the shard was sending or receiving slots.
     pub takeovers_in_moves: u64,
-    /// Rings of a lower feature level than the one before.
+    /// Rings with a lower feature level than their predecessor.
     pub level_falls: u64,
-    /// Writes of the sampler's own that were acknowledged, and the longest from one to the next in one shard.
+    /// The number of acknowledged probe writes, and the longest gap between two of them in one shard.
     pub pulses: u64,
     pub longest_pulse_ms: f64,
-    /// The longest of each shard.
+    /// The longest gap of each shard.
     pub longest_pulses_ms: BTreeMap<ShardId, f64>,
-    /// How often a shard took no write while another one took many.
+    /// How often one shard accepted no write while another accepted many.
     pub stops: u64,
 }
 
@@ -119,12 +122,12 @@ impl Judge {
         Summary { phases: self.phases.clone(), findings: self.findings.clone() }
     }
 
-    /// A ring that was the newest for a while, and is not any more. Who was there then is not known.
+    /// Records a ring that has already been superseded. Which processes were alive at its time is unknown.
     pub fn saw_former_ring(&mut self, ring: &Ring) {
         self.note_ring(ring, |_, _| true);
     }
 
-    /// The newest ring, and when it was asked for.
+    /// Records the newest ring, which was requested at `sent_at`.
     pub fn saw_ring(&mut self, ring: &Ring, asked: Instant) {
         let gone: Vec<(MemberId, BootId)> = (ring.shards.values())
             .flat_map(|shard| shard.in_sync.iter().map(|(id, boot)| (*id, *boot)))
@@ -138,7 +141,7 @@ impl Judge {
         let mut fewest_in_sync = usize::MAX;
         let mut fewest_present = usize::MAX;
         let mut short = Vec::new();
-        // One without slots has no data: its copies have yet to come, or are about to go.
+        // A shard without slots has no data. Its copies are still being created, or are about to be removed.
         for (shard, state) in ring.shards.iter().filter(|(_, state)| !state.slots.is_empty()) {
             let in_sync = state.in_sync.len();
             let present = state.in_sync.iter().filter(|(id, boot)| is_there(**id, **boot)).count();
@@ -193,7 +196,7 @@ impl Judge {
         }
     }
 
-    /// A member's own word, when it was asked for and when it came.
+    /// Records a member's status, with the times of the request and the response.
     pub fn saw_member(&mut self, status: &MemberStatus, asked: Instant, came: Instant) {
         self.absent.remove(&status.member);
         let boots = self.boots.entry(status.member).or_default();
@@ -223,13 +226,13 @@ impl Judge {
         self.seek_two_primaries(shard);
     }
 
-    /// An answer that cannot be read.
+    /// Records a response that could not be parsed.
     pub fn could_not_read(&mut self, what: &str, error: &serde_json::Error) {
         self.count(|phase| phase.unread += 1);
         self.find(format!("{what} cannot be read: {error}"));
     }
 
-    /// A write to a shard was acknowledged so long after the one before.
+    /// Records that a shard acknowledged a probe write, `since_last` after the previous one.
     pub fn felt_pulse(&mut self, shard: ShardId, since_last: Duration) {
         let counts: BTreeMap<ShardId, u64> =
             self.beats.iter().filter(|(id, _)| **id != shard).map(|(id, beats)| (*id, beats.count)).collect();
@@ -248,17 +251,17 @@ impl Judge {
         });
     }
 
-    /// Nothing listens at a member's address any more.
+    /// Records that nothing listens at a member's address any more.
     pub fn missed_member(&mut self, member: MemberId, now: Instant) {
         self.absent.entry(member).or_insert(now);
     }
 
-    /// Whether this process was known to be gone before `asked`. One that never answered is not known to be gone.
+    /// Whether this process was known to have exited before `sent_at`. False for a process that has never replied.
     fn was_gone(&self, member: MemberId, boot: BootId, asked: Instant) -> bool {
         let Some(boots) = self.boots.get(&member) else { return false };
         let absent = self.absent.get(&member).is_some_and(|since| *since < asked);
         match boots.iter().rposition(|seen| *seen == boot) {
-            // Another process answers in its place, or nobody does.
+            // A newer process of the member has replied, or nothing listens.
             Some(at) => at.saturating_add(1) < boots.len() || absent,
             None => false,
         }
@@ -284,7 +287,7 @@ impl Judge {
             self.count(|phase| phase.two_primaries += 1);
             self.find(found);
         }
-        // What ended long ago overlaps nothing that comes.
+        // An interval that ended long ago cannot overlap a future one.
         self.primaries.retain(|reign| reign.going_on || reign.until.elapsed().as_secs() < 30);
     }
 

@@ -1,8 +1,8 @@
-//! The pulse of each shard: one small write after the other, a few milliseconds apart, to whoever serves its slot, and how
-//! long it was from one acknowledgement to the next. No client library's pauses and retries are in that figure: it is the
-//! time for which the shard itself took no writes.
+//! Probes each shard with small writes, a few milliseconds apart, and measures the time between acknowledgements. The
+//! writes go directly to the slot's primary, without a client library's backoff and retries, so the gap is the time for
+//! which the shard itself accepted no writes.
 //!
-//! In: the rings as they are learned. Out: to the judge, each acknowledged write and how long it came after the last.
+//! In: each new ring. Out: each acknowledged write and the gap before it, passed to the checker.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,16 +17,15 @@ use tokio::time::{Instant, sleep, timeout};
 use super::judge::Judge;
 use super::lock;
 
-/// How long after an answer the next write goes.
+/// The pause between a reply and the next write.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long an answer is waited for where nobody says that somebody else is the primary now.
+/// How long to wait for a connection or a reply while the ring names no other primary.
 const PATIENCE: Duration = Duration::from_millis(1_000);
-/// How long it is waited for where the ring names another.
+/// How much longer to wait for a reply once the ring names another primary.
 const PATIENCE_WITH_FORMER: Duration = Duration::from_millis(50);
-/// How soon a write that failed is tried again.
 const AGAIN: Duration = Duration::from_millis(2);
 
-/// Beats for one shard until it is dropped. If the slot moves to another shard, the pulse goes with it.
+/// Probes one shard until the future is dropped. If the probed slot migrates to another shard, the probe follows it.
 pub(super) async fn beat(shard: ShardId, mut rings: watch::Receiver<Ring>, judge: Arc<Mutex<Judge>>) {
     let Some((slot, request)) = request_for(&rings.borrow(), shard) else { return };
     let mut pulse = Pulse { slot, request, connection: None, moved_to: None };
@@ -48,14 +47,14 @@ pub(super) async fn beat(shard: ShardId, mut rings: watch::Receiver<Ring>, judge
     }
 }
 
-/// A write to a key of the shard, as it is sent, and the key's slot.
+/// Returns a slot of the shard, and an encoded SET of a key in that slot.
 fn request_for(ring: &Ring, shard: ShardId) -> Option<(Slot, Vec<u8>)> {
     let slot = first_to_move(ring.shards.get(&shard)?)?;
     let key = (0..u32::MAX).map(|n| format!("pulse:{n}")).find(|key| Slot::of_key(key.as_bytes()) == slot)?;
     Some((slot, format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n$1\r\n1\r\n", key.len()).into_bytes()))
 }
 
-/// A shard gives the last slots of its longest range away first.
+/// The slot that a shard would migrate first: the last one of its longest range.
 pub(crate) fn first_to_move(shard: &Shard) -> Option<Slot> {
     shard.slots.iter().max_by_key(|range| range.count()).map(|range| range.last)
 }
@@ -64,7 +63,7 @@ struct Pulse {
     slot: Slot,
     request: Vec<u8>,
     connection: Option<(Address, TcpStream)>,
-    /// Where the last answer sent it.
+    /// The address to try next instead of the ring's primary, such as the target of a MOVED reply.
     moved_to: Option<Address>,
 }
 
@@ -77,7 +76,8 @@ impl Pulse {
             _ => {
                 let target = (to.host.as_str(), to.client_port);
                 let Ok(Ok(stream)) = timeout(PATIENCE, TcpStream::connect(target)).await else {
-                    // The next ring comes only when the sampler asks for it, and that time is not the shard's.
+                    // Try another copy. Waiting for the sampler's next ring would add a delay that the shard did not
+                    // cause.
                     self.moved_to = other_copy(&rings.borrow(), self.slot, &to);
                     bail!("nobody listens");
                 };
@@ -117,7 +117,7 @@ fn other_copy(ring: &Ring, slot: Slot, gone: &Address) -> Option<Address> {
     present.map(|present| &present.address).find(|address| address.host != gone.host).cloned()
 }
 
-/// The answer of a member that is the primary no more may still come, and often does.
+/// Resolves shortly after the ring names another primary. The former primary's reply often still arrives in that time.
 async fn until_another_is_named(rings: &mut watch::Receiver<Ring>, slot: Slot, named: &Address) {
     while rings.changed().await.is_ok() {
         if primary_of(&rings.borrow_and_update(), slot).as_ref() != Some(named) {

@@ -1,5 +1,6 @@
-//! What cluster clients in their defaults notice of a roll and of a lost node, with both values of `addresses` side by side. `e2e/run addresses` runs it
-//! by hand: its figures are what docs/internals/adr/0009 decides by.
+//! Measures how a rolling update and a lost node affect cluster clients with default settings, for both values of
+//! `addresses` side by side. Run it by hand with `e2e/run addresses`. The decision in docs/internals/adr/0009 rests on
+//! its results.
 
 mod subscribers;
 mod swap;
@@ -20,20 +21,23 @@ use serde_json::json;
 use crate::claim;
 
 const LIBRARIES: [&str; 7] = ["redis-py", "ioredis", "node-redis", "go-redis", "Jedis", "Lettuce", "redis-rs"];
-/// This library fails by chance, whichever addresses it is told: after a redirection it gives up if the connection that it tries first was closed,
-/// as that to a replaced replica is. The claim tolerates that once, and no other error.
+/// redis-rs fails at random with either kind of address: after a redirect it gives up if the first connection that it
+/// tries was closed, such as the one to a replaced replica. The test tolerates this error once, and no other error.
 const GIVES_UP: (&str, &str) = ("redis-rs", "unexpected end of file");
 const SHARDS: usize = 3;
 const SETTLES: Duration = Duration::from_secs(400);
-/// For so long nothing happens: what the way through a Service adds to a request is read from this time.
+/// A period without events, in which the test measures the latency that a Service adds to a request.
 const AT_REST: Duration = Duration::from_secs(10);
-/// For so long clients work on after the last member was replaced: they may still know addresses that are gone.
+/// How long clients keep running after the last member was replaced. They may still have cached addresses that no
+/// longer exist.
 const GOES_ON: Duration = Duration::from_secs(30);
-/// So much longer a roll may take where clients are told of pods. Lettuce keeps retired members there for ten minutes, and spares may wait for their nodes.
+/// How much longer a rolling update may take with `addresses: Pods`. There, Lettuce keeps retired members lingering for
+/// ten minutes, and spares may have to wait for their nodes.
 const ROLLS_LONGER: Duration = Duration::from_secs(60);
-/// After so long every shard has a primary again, and Kubernetes knows that the node is lost.
+/// This long after a node is killed, every shard has a primary again, and Kubernetes has noticed the loss.
 const LOST: Duration = Duration::from_secs(25);
-/// From then on clients have so long to go on. Lettuce gives a request up after a minute, and go-redis reads the topology once in as long.
+/// How long clients then have to recover. Lettuce times a request out after a minute, and go-redis refreshes the
+/// topology once per minute.
 const COMES_BACK: Duration = Duration::from_secs(75);
 
 #[test]
@@ -98,7 +102,8 @@ async fn both(bed: &Bed) -> Result<(Side, Side)> {
     tokio::try_join!(Side::new(bed, "Pods"), Side::new(bed, "Services"))
 }
 
-/// One library after the other: all at once they would starve the members, and miss their own timeouts. What they saw meanwhile does not count.
+/// Starts one library at a time. All at once, they would starve the members of CPU and hit their own timeouts. Errors
+/// during startup are discarded.
 async fn start_applications(bed: &Bed, pods: &mut Side, services: &mut Side) -> Result<()> {
     for library in LIBRARIES {
         tokio::try_join!(pods.start(bed, library), services.start(bed, library))?;
@@ -109,7 +114,8 @@ async fn start_applications(bed: &Bed, pods: &mut Side, services: &mut Side) -> 
     Ok(())
 }
 
-/// A node without the operator that has a primary of each cluster. Where it has a replica, that one is promoted.
+/// Finds a node without the operator that hosts a member of each cluster, and promotes those members if they are
+/// replicas.
 async fn node_with_primaries(bed: &Bed, pods: &Side, services: &Side) -> Result<String> {
     let operators = bed.kubernetes.operator_pods().await?;
     for node in bed.kubernetes.workers().await? {
@@ -133,7 +139,7 @@ fn verdict(result: &Result<()>, began: Instant) -> String {
 struct Side {
     addresses: &'static str,
     cache: Cache,
-    /// The address of its Service.
+    /// The IP address of the cluster's Service.
     host: String,
     applications: Vec<Application>,
 }
@@ -168,7 +174,7 @@ impl Side {
         self.cache.delete().await
     }
 
-    /// Notes which clients do not get their answers, from all shards, within this time. Returns their names.
+    /// Records and returns the names of the clients that do not get replies from all shards within `timeout`.
     async fn silent(&self, bed: &Bed, event: &str, patience: Duration) -> Result<Vec<&'static str>> {
         let work = self.applications.iter().map(|application| application.works_within(patience));
         let verdicts = self.applications.iter().zip(futures::future::join_all(work).await);
@@ -178,17 +184,18 @@ impl Side {
         Ok(silent)
     }
 
-    /// Begins a roll. Returns the members that have to go.
+    /// Starts a rolling update. Returns the members that it will replace.
     async fn roll(&self) -> Result<Vec<MemberId>> {
         let before = self.cache.ring().await?.members.into_keys().collect();
         self.cache.patch(&json!({ "resources": { "requests": { "cpu": "101m" } } })).await?;
         Ok(before)
     }
 
-    /// Waits until these members are retired. Some stay for ten minutes more, since Lettuce goes on asking them.
+    /// Waits until these members are retired. Some linger for ten more minutes, because Lettuce keeps sending them
+    /// requests.
     async fn has_replaced(&self, former: &[MemberId], patience: Duration) -> Result<()> {
         until("every member to be replaced", patience, || async {
-            // Each look starts a kubectl, which takes the processor from the clients that are measured.
+            // Poll slowly, because each poll takes CPU time from the clients being measured.
             tokio::time::sleep(Duration::from_secs(2)).await;
             let members = self.cache.ring().await?.members;
             let left = members.iter().filter(|(id, member)| member.is_active() && former.contains(id)).count();
@@ -197,7 +204,7 @@ impl Side {
         .await
     }
 
-    /// A member on this node: a primary, if there is one.
+    /// A member on this node, preferably a primary.
     async fn member_on(&self, node: &str) -> Result<Option<MemberId>> {
         let (ring, pods) = (self.cache.ring().await?, self.cache.pods().await?);
         let is_there = |id: &MemberId| pods.get(&self.cache.pod_name(*id)).and_then(node_of) == Some(node);
@@ -205,11 +212,11 @@ impl Side {
         Ok(copies.filter(is_there).max_by_key(|id| ring.is_primary(*id)))
     }
 
-    /// Notes what each client has seen. Returns their errors, each with its library.
+    /// Records each client's statistics. Returns their errors, each with the library's name.
     fn report(&mut self, bed: &Bed, event: &str) -> Result<Vec<(&'static str, String)>> {
         let mut errors = Vec::new();
         for application in &mut self.applications {
-            // That a library ends its application is a figure, too.
+            // An application that has exited counts as a result, not as a test failure.
             let (seen, own) = match application.take_tally() {
                 Ok(tally) => (tally.to_string(), tally.errors),
                 Err(error) => (format!("{error:#}"), vec![format!("{error:#}")]),

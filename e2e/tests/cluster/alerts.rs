@@ -1,4 +1,5 @@
-//! Each alert fired by what it is about, and none by a drain or a roll, as a real Prometheus sees it.
+//! Checks with a real Prometheus that each alert fires for its cause, and that none fires in a drain or a rolling
+//! update.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,12 +15,12 @@ use serde_json::json;
 use crate::claim;
 use crate::tls::put_secret;
 
-/// Until an alert with short times fires: it has to be scraped, to be evaluated, and to wait.
+/// How long an alert with a short delay may take to fire: a scrape, an evaluation, and the pending time.
 const SOON: Duration = Duration::from_secs(90);
 
 const ADDRESS: &str = r#"jsonpath={.items[0].status.addresses[?(@.type=="InternalIP")].address}"#;
 
-/// A small cluster of its own, which nobody else needs afterwards.
+/// Creates a small cluster for this test only, and a Prometheus that monitors it.
 async fn watched(bed: &Bed, name: &str, on_data_loss: &str) -> Result<(Cache, Prometheus)> {
     bed.with_no_clusters_but(&[&bed.cache.name]).await?;
     let cache = Cache::new(&bed.kubernetes, name);
@@ -40,7 +41,7 @@ fn the_loss_of_every_copy_is_told_while_its_shard_waits_and_when_it_goes_on_empt
         bed.needs_nodes_at_hand()?;
         let (cache, prometheus) = watched(&bed, "alerts-loss", "Wait").await?;
         let ring = cache.ring().await?;
-        // A copy that is killed first would be back in sync before the second one's turn.
+        // Stop all copies before killing any. Otherwise the first would be back in sync before the second is killed.
         for signal in ["STOP", "KILL"] {
             for member in ring.shards.values().flat_map(|shard| shard.in_sync.keys()) {
                 bed.kubernetes.signal(&bed.settings, &cache.pod(*member).await?, signal).await?;
@@ -63,7 +64,8 @@ fn a_selector_that_no_node_has_is_told() {
         prometheus.fires("ReplacementStuck", &cache.name, SOON).await?;
         let (_, copy) = cache.primary_and_replica(0).await?;
         let told = async {
-            // The copy's StatefulSet has no such selector, and would bring its pod back within seconds.
+            // Cordon all nodes, because the replica's StatefulSet lacks the selector and would recreate its pod within
+            // seconds.
             bed.kubernetes.cordon_all().await?;
             kubectl(&["-n", NAMESPACE, "delete", "pod", &cache.pod_name(copy), "--force", "--grace-period=0"]).await?;
             prometheus.fires("CopiesMissing", &cache.name, SOON).await
@@ -75,7 +77,7 @@ fn a_selector_that_no_node_has_is_told() {
     });
 }
 
-/// None of these causes hides another, so their alerts wait at the same time.
+/// These causes do not mask each other, so one test waits for all three alerts at once.
 #[test]
 fn a_full_shard_refused_clients_and_paused_maintenance_are_told() {
     claim("a_full_shard_refused_clients_and_paused_maintenance_are_told", |bed| async move {
@@ -83,7 +85,7 @@ fn a_full_shard_refused_clients_and_paused_maintenance_are_told() {
         let (cache, prometheus) = watched(&bed, "alerts-full", "StartEmpty").await?;
         let (primary, _) = cache.primary_and_replica(0).await?;
         let used = async || Ok::<_, anyhow::Error>(cache.status_of(&cache.pod_name(primary)).await?.used_bytes);
-        // Keys with more digits may take a larger block, so the sample has to be most of them.
+        // Keys with more digits may need a larger allocation, so the sample must cover most of the final keys.
         let (max, sample) = (64_u64 << 20, 100_000);
         let before = used().await?;
         bed.preload_other(&cache, sample, "load").await?;
@@ -131,7 +133,7 @@ fn a_certificate_near_its_end_is_told() {
     claim("a_certificate_near_its_end_is_told", |bed| async move {
         bed.with_no_clusters_but(&[&bed.cache.name]).await?;
         let prometheus = Prometheus::start(&bed.settings, Times::Short).await?;
-        // Both have certificates for three hours, of which so many minutes are left.
+        // Both certificates are valid for three hours in total. The numbers are the minutes that remain.
         let caches = [("alerts-fresh", 55), ("alerts-expiring", 10)]
             .map(|(name, left)| (Cache::new(&bed.kubernetes, name), left));
         for (cache, left) in &caches {
@@ -155,7 +157,8 @@ fn a_certificate_near_its_end_is_told() {
     });
 }
 
-/// As a NetworkPolicy does it that lets the operator in and forgets Prometheus, which reads from outside of the pods' network here.
+/// Imitates a NetworkPolicy that admits the operator but not Prometheus, which scrapes from outside the pod network
+/// here.
 #[test]
 fn members_that_prometheus_cannot_read_are_told() {
     claim("members_that_prometheus_cannot_read_are_told", |bed| async move {
@@ -194,7 +197,8 @@ fn no_alert_fires_in_a_drain_and_a_roll_and_the_dashboard_shows_them() {
             json!({ "pod": { "annotations": { "e2e.ringmaster.dev/rolled-by": std::process::id().to_string() } } });
         bed.cache.patch(&again).await?;
         bed.cache.settled(ROLLS).await?;
-        // Most alerts wait for longer than this claim lasts. None may have waited for more than a minute in all, which is twelve evaluations.
+        // Most alerts stay pending for longer than this test runs, so also check that none was pending for more than a
+        // minute in total (twelve evaluations).
         for (state, evaluations) in [("firing", 0), ("pending", 12)] {
             let alerts = format!(r#"ALERTS{{alertstate="{state}", cachecluster=~"|{}"}}"#, bed.cache.name);
             let found = prometheus.query(&format!("count_over_time({alerts}[1h]) > {evaluations}")).await?;

@@ -1,4 +1,4 @@
-//! Backups by hand and by schedule in a real S3 server, and a cluster that begins with one.
+//! Tests manual and scheduled backups to a real S3 server, and restoring a new cluster from one.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -49,7 +49,8 @@ fn a_backup_by_hand_is_restored_into_twice_the_shards() {
         ensure!(refusal.to_string().contains("only when a cluster is created"), "{refusal}");
         origin.delete().await?;
 
-        // Its credentials are wrong at first. It must not serve meanwhile, and goes on by itself once they are right.
+        // The restore's credentials are wrong at first. The cluster must not serve meanwhile, and must continue by
+        // itself once they are corrected.
         apply_secret("s3-late", "wrong").await?;
         let restored = Cache::new(&bed.kubernetes, "restored");
         let mut spec = spec_of(4);
@@ -76,7 +77,7 @@ fn a_backup_by_hand_is_restored_into_twice_the_shards() {
 fn a_schedule_keeps_the_newest_and_leaves_other_backups_alone() {
     claim("a_schedule_keeps_the_newest_and_leaves_other_backups_alone", |bed| async move {
         let origin = with_origin(&bed).await?;
-        // Its name comes before those of the schedule.
+        // This name sorts before the names of scheduled backups.
         BACKUPS.apply("0-by-hand", json!({})).await?;
         ended("0-by-hand", "Completed").await?;
         let pods = kubectl(&[
@@ -155,7 +156,7 @@ fn spec_of(shards: u16) -> Value {
     json!({ "shards": shards, "copies": 2, "memory": { "max": "64Mi" }, "pod": { "labels": { "team": "payments" } } })
 }
 
-/// An empty S3 server with the bucket `backups`, and a cluster that names it.
+/// Starts an S3 server with the empty bucket `backups`, and a cluster that backs up to it.
 async fn with_origin(bed: &Bed) -> Result<Cache> {
     bed.with_operator().await?;
     clear(bed).await?;
@@ -184,7 +185,7 @@ pub(crate) async fn ended(name: &str, phase: &str) -> Result<Value> {
     Ok(status)
 }
 
-/// The digest of each slot that has keys, at the primaries.
+/// The digest of each non-empty slot, read from the primaries.
 async fn digests(cache: &Cache) -> Result<serde_json::Map<String, Value>> {
     until("the digests", PATIENCE, || async {
         let mut all = serde_json::Map::new();

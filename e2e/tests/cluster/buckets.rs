@@ -1,4 +1,5 @@
-//! A bucket from `kubectl apply` to its deletion, as its customer sees it from another pod. `buckets/client.py` is that customer.
+//! Tests a bucket from `kubectl apply` to its deletion, as a tenant sees it from another pod. `buckets/client.py` plays
+//! the tenant.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,7 @@ fn buckets_have_their_own_keys_credentials_and_limits() {
         let cache = Cache::new(&bed.kubernetes, CLUSTER);
         clear(&cache).await?;
         let auth = admin_password().await?;
-        // Before its cluster, as a folder of manifests may be applied.
+        // Apply the bucket before its cluster, as can happen with a folder of manifests.
         BUCKETS.apply("blog", json!({ "memory": "1Mi", "requestsPerSecond": 100, "memcached": "Open" })).await?;
         state("blog", "ClusterMissing").await?;
         cache.apply(&json!({ "shards": 2, "copies": 2, "memory": { "max": "64Mi" }, "auth": auth })).await?;
@@ -45,7 +46,7 @@ fn buckets_have_their_own_keys_credentials_and_limits() {
     });
 }
 
-/// Makes the Secret of a cluster's own password, and returns the `auth` that names it.
+/// Creates the Secret with a cluster's admin password, and returns the `auth` field that refers to it.
 pub(crate) async fn admin_password() -> Result<Value> {
     let admin = json!({
         "apiVersion": "v1", "kind": "Secret",
@@ -79,7 +80,7 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
     BUCKETS.apply("greedy", json!({ "memory": "1Gi" })).await?;
     state("greedy", "NoRoom").await?;
 
-    // The operator reads Secrets and counts keys each half minute, and at once after the resource has changed.
+    // The operator reads Secrets and counts keys every 30 s, and immediately after the resource changes.
     kubectl(&["-n", NAMESPACE, "delete", "secret", "shop"]).await?;
     kubectl(&["-n", NAMESPACE, "annotate", "--overwrite", "cachebucket", "shop", "exchanged=1"]).await?;
     let renewed = credential("shop").await?;
@@ -107,7 +108,7 @@ async fn life_of_a_bucket(bed: &Bed, cache: &Cache) -> Result<()> {
     client(&pod, "replaced", &[&renewed, &credential("shop").await?]).await.map(drop)
 }
 
-/// What the API server refuses, and with which words.
+/// Checks that the API server refuses invalid buckets with the right messages.
 async fn refuses_what_cannot_be() -> Result<()> {
     let wrong = [
         ("tiny", json!({ "memory": "1Ki" }), "at least 1Mi"),
@@ -146,14 +147,14 @@ pub(crate) async fn credential(name: &str) -> Result<Credential> {
     Ok([entry("host")?, entry("username")?, entry("password")?])
 }
 
-/// Takes a step of the customer, and returns what it prints.
+/// Runs one step of the tenant's script, and returns its output.
 pub(crate) async fn client(pod: &str, step: &str, buckets: &[&Credential]) -> Result<String> {
     let mut arguments = vec!["-n", NAMESPACE, "exec", "-i", pod, "--", "/usr/bin/python3", "-", step];
     arguments.extend(buckets.iter().flat_map(|credential| credential.iter()).map(String::as_str));
     run_with_input("kubectl", &arguments, CLIENT).await
 }
 
-/// Deletes a bucket, and waits until its Service and its Secret have gone with it.
+/// Deletes a bucket, and waits until its Service and its Secret are deleted too.
 pub(crate) async fn delete(name: &str) -> Result<()> {
     kubectl(&["-n", NAMESPACE, "delete", "cachebucket", name, "--ignore-not-found"]).await?;
     let (service, secret) = (format!("service/{name}"), format!("secret/{name}"));

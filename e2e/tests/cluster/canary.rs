@@ -1,4 +1,5 @@
-//! A bad image costs one spare, which is taken back by itself. `e2e/run` makes the images around the real node.
+//! Checks that a bad image costs only one spare, which is rolled back automatically. `e2e/run` builds the bad images by
+//! wrapping the real node.
 
 use std::time::{Duration, Instant};
 
@@ -15,13 +16,13 @@ use serde_json::json;
 
 use crate::claim;
 
-/// From the change of the image until its canary has no role any more, with the default of `canarySeconds`.
+/// The time allowed from the image change until the canary has lost its role, with the default `canarySeconds`.
 const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(180);
 const SETTLES: Duration = Duration::from_secs(120);
 /// The epoch of a shard that was just formed.
 const FIRST_EPOCH: u64 = 1;
 
-/// Each image has a cluster of its own, so that their minutes pass together.
+/// Each image gets its own cluster, so that the long waits overlap.
 #[test]
 fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
     claim("bad_images_are_taken_back_unnoticed_and_a_sound_one_passes", |mut bed| async move {
@@ -45,7 +46,7 @@ fn bad_images_are_taken_back_unnoticed_and_a_sound_one_passes() {
     });
 }
 
-/// An image that crashes after a minute does so as a replica. This one lives long enough to serve.
+/// An image that crashes after a minute is still a replica then. This image runs long enough to become primary.
 #[test]
 fn a_canary_that_crashes_as_primary_loses_no_write() {
     claim("a_canary_that_crashes_as_primary_loses_no_write", |mut bed| async move {
@@ -54,7 +55,7 @@ fn a_canary_that_crashes_as_primary_loses_no_write() {
         let run = is_taken_back(&bed, &prometheus, &cache, ("crashing-later", "Ended")).await?;
         crashed_as_primary(&cache).await?;
         run.writing().await?;
-        // Requests may fail during the failover. The figures say how many.
+        // Requests may fail during the failover. The measurements record how many.
         run.finish().await?.must_have_kept_all()?;
         cache.delete().await
     });
@@ -72,7 +73,7 @@ fn image(tag: &str) -> String {
     format!("localhost/ringmaster-node:{tag}")
 }
 
-/// Makes the cluster, and rolls it to a bad image while ledgers write.
+/// Creates the cluster, updates it to a bad image while the ledgers write, and checks the rollback.
 async fn is_taken_back(bed: &Bed, prometheus: &Prometheus, cache: &Cache, (tag, reason): (&str, &str)) -> Result<Run> {
     let spec = json!({
         "shards": 1, "copies": COPIES, "memory": { "max": "256Mi", "policy": "noeviction" },
@@ -119,7 +120,8 @@ async fn is_taken_back(bed: &Bed, prometheus: &Prometheus, cache: &Cache, (tag, 
     Ok(run)
 }
 
-/// The same program under another name is compared, on a machine that is busy with the other clusters, and replaces every member.
+/// Updates to the same program under another tag. The canary must pass its comparison although the other clusters keep
+/// the machine busy, and the image must replace every member.
 async fn passes(bed: &Bed, prometheus: &Prometheus, cache: &Cache, run: &mut Run) -> Result<()> {
     run.phase("sound image").await?;
     cache.patch(&json!({ "image": image("sound"), "maintenance": { "canarySeconds": 15 } })).await?;
@@ -133,7 +135,8 @@ async fn passes(bed: &Bed, prometheus: &Prometheus, cache: &Cache, run: &mut Run
     Ok(())
 }
 
-/// The canary has served, and has not handed its shard back: a crash of a replica would show nothing of a failover.
+/// Checks that the canary became primary and crashed before handing its shard back. A crash as replica would not
+/// exercise a failover.
 async fn crashed_as_primary(cache: &Cache) -> Result<()> {
     let (report, ring) = (cache.object().await?["status"]["canary"].take(), cache.ring().await?);
     let changes = ring.shards.values().map(|shard| shard.epoch.0.saturating_sub(FIRST_EPOCH)).sum::<u64>();
@@ -150,7 +153,7 @@ async fn was_not_noticed(run: Run) -> Result<()> {
     run.finish().await?.must_be_flawless(COPIES)
 }
 
-/// Waits for an event of the cluster, and gives its message.
+/// Waits for a Kubernetes event of the cluster, and returns its message.
 async fn event(cache: &Cache, reason: &str) -> Result<String> {
     let object = cache.object().await?;
     let uid = object["metadata"]["uid"].as_str().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! A cluster that requires client certificates admits redis-py with one, and the plugin, but nobody else.
+//! Checks that a cluster that requires client certificates admits redis-py with a certificate, and the kubectl plugin,
+//! but no other client.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::tls::put_secret;
 const NAME: &str = "mutual";
 const CA_SECRET: &str = "mutual-ca";
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Writes at each host, and prints the user or the error. The pod has no writable folder.
+/// Writes to each host, and prints the user or the error. The certificate goes into a memfd, because the pod has no
+/// writable folder.
 const CLIENT: &str = "
 import os, signal, sys
 signal.alarm(30)
@@ -76,7 +78,7 @@ fn only_clients_with_a_certificate_get_in() {
     });
 }
 
-/// Returns the server's certificate, and the client's with its key.
+/// Creates the TLS Secrets. Returns the server's certificate, and the client's certificate with its key.
 async fn put_secrets() -> Result<(String, String)> {
     let names = [NAME.to_owned(), format!("{NAME}.{NAMESPACE}.svc"), format!("*.{NAME}-members.{NAMESPACE}.svc")];
     let server = rcgen::generate_simple_self_signed(names)?;

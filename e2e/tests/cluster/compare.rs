@@ -1,5 +1,6 @@
-//! The same maintenance and the same crash under the same ledger, on Ringmaster and on what people run otherwise. `e2e/run compare` runs it by hand:
-//! its figures are for people, and Ringmaster's own promises are tested elsewhere, too. `compare/README.md` says what happens and what is counted.
+//! Runs the same maintenance and the same crash under the same ledgers on Ringmaster and on plain Valkey. Run it by
+//! hand with `e2e/run compare`. Its purpose is the measurements, since other tests also check Ringmaster's guarantees.
+//! `compare/README.md` describes the events and what is counted.
 
 mod ringmaster;
 mod valkey;
@@ -19,10 +20,10 @@ use crate::claim;
 use ringmaster::Ringmaster;
 use valkey::Valkey;
 
-/// Until a cluster has all its copies again.
+/// How long a cluster may take to get all its copies back.
 const RECOVERS: Duration = Duration::from_secs(600);
 
-/// What happens, as its people do it.
+/// An event, performed as each system's administrators would perform it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
     Drain,
@@ -33,9 +34,9 @@ enum Event {
 
 /// A cluster of three shards with two copies each.
 trait Contestant {
-    /// Its Service.
+    /// The name of the cluster's Service.
     const HOST: &str;
-    /// Makes it.
+    /// Creates and preloads the cluster.
     async fn make(bed: &Bed) -> Result<Self>
     where
         Self: Sized;
@@ -43,7 +44,7 @@ trait Contestant {
     async fn whole(&self) -> Result<()>;
     /// The pod of some shard's primary.
     async fn primary(&self) -> Result<Pod>;
-    /// Replaces every pod by a changed one.
+    /// Triggers a rolling update of all pods.
     async fn roll(&self) -> Result<()>;
     async fn delete(self) -> Result<()>;
 }
@@ -66,7 +67,7 @@ fn ringmaster_loses_nothing_and_fails_no_request_in_maintenance() {
 #[test]
 fn valkey_in_a_stateful_set_is_measured() {
     claim("valkey_in_a_stateful_set_is_measured", |bed| async move {
-        // An event from which it does not recover has that as its figure.
+        // If Valkey does not recover from an event, that is recorded as the result, and does not fail the test.
         let scores = scores::<Valkey>(&bed).await?;
         let scores: Vec<_> = scores.into_iter().filter_map(|(event, score)| Some((event, score.ok()?))).collect();
         ensure!(!scores.is_empty(), "no event was measured");
@@ -77,7 +78,7 @@ fn valkey_in_a_stateful_set_is_measured() {
     });
 }
 
-/// An event that fails is noted as that, and the next one gets a new cluster.
+/// Measures every event. If one fails, the failure is recorded, and the next event gets a new cluster.
 async fn scores<C: Contestant>(bed: &Bed) -> Result<Vec<(Event, Result<Score>)>> {
     bed.needs_nodes_at_hand()?;
     let mut sound: Option<C> = None;
@@ -100,7 +101,7 @@ async fn scores<C: Contestant>(bed: &Bed) -> Result<Vec<(Event, Result<Score>)>>
     Ok(scores)
 }
 
-/// Makes a cluster beside which no other one runs.
+/// Deletes all other clusters, and creates this one.
 async fn alone<C: Contestant>(bed: &Bed) -> Result<C> {
     bed.with_no_clusters_but(&[]).await?;
     Valkey::clear_away(bed).await?;
@@ -132,7 +133,7 @@ async fn happen(bed: &Bed, contestant: &impl Contestant, event: Event, primary: 
     match event {
         Event::Drain => {
             let drained = bed.kubernetes.drain(node_of(primary).unwrap_or_default(), RECOVERS.as_secs()).await;
-            // Its people have it back after their work on it.
+            // Administrators uncordon the node after their maintenance.
             bed.kubernetes.uncordon_all().await?;
             drained
         }
@@ -143,7 +144,7 @@ async fn happen(bed: &Bed, contestant: &impl Contestant, event: Event, primary: 
         }
         Event::Kill => {
             bed.kubernetes.signal(&bed.settings, primary, "KILL").await?;
-            // The first that anybody sees of it.
+            // The restart is the first visible sign of the kill.
             until("the kubelet to start it again", Duration::from_secs(60), || async {
                 let now = bed.kubernetes.pods().get(primary.metadata.name.as_deref().unwrap_or_default()).await?;
                 Ok(if restarts_of(&now) > restarts_of(primary) { Ok(()) } else { Err("it has not".to_owned()) })

@@ -1,4 +1,5 @@
-//! A namespace that is copied beside its original, and a cluster that is orphaned and applied again.
+//! Tests a namespace that is copied while its original runs, and a cluster that is deleted with `--cascade=orphan` and
+//! applied again.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ fn a_copied_namespace_and_an_orphaned_cluster_cost_no_data() {
         }
         kubectl(&["delete", "namespace", COPY, "--timeout=120s"]).await?;
 
-        // Members that were disbanded would exit without waiting for their spares.
+        // Check that deleting the copy did not disband the original: disbanded members would exit without waiting for
+        // their spares.
         kubectl(&["-n", NAMESPACE, "delete", "pods", "-l", &crate::volumes::of(&cache), "--timeout=180s"]).await?;
         cache.settled(TIMEOUT).await?;
         bed.preload_other(&cache, KEYS, "check").await?;
@@ -64,8 +66,8 @@ fn a_copied_namespace_and_an_orphaned_cluster_cost_no_data() {
     });
 }
 
-/// Copies a cluster and its objects as a backup tool does: without UIDs, owners and statuses. The seeds name the original's
-/// namespace, as those of earlier operators do.
+/// Copies a cluster and its objects as a backup tool does: without UIDs, owners and statuses. The members' seed
+/// addresses still point to the original namespace, as with earlier operator versions.
 async fn copy_namespace(cache: &Cache) -> Result<()> {
     let selector = crate::volumes::of(cache);
     let listed =

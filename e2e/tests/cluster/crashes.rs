@@ -1,5 +1,5 @@
-//! Crashes: processes and nodes that end or freeze without a word. Clients may see errors; what they were acknowledged
-//! stays, and the copies come back by themselves.
+//! Tests processes and nodes that die or freeze without warning. Clients may see errors, but acknowledged writes
+//! survive, and the copies are restored automatically.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ fn a_killed_leader_of_the_ring_loses_nothing_acknowledged() {
     });
 }
 
-/// Kills a member under ledgers, and checks that nothing acknowledged is lost.
+/// Kills a member while the ledgers write, and checks that no acknowledged write is lost.
 pub(crate) async fn kill(bed: &Bed, name: &str, victim: MemberId) -> Result<()> {
     let pod = bed.cache.pod(victim).await?;
     let node = node_of(&pod).unwrap_or_default().to_owned();
@@ -127,7 +127,7 @@ fn a_frozen_copy_holds_writes_up_for_its_lag_alone() {
         outcome.must_have_kept_all()?;
         let stall_ms = outcome.longest_stall_ms("freeze");
         let lag_ms_max = f64::from(ring.settings.copy_lag_ms_max);
-        // The rest of what a request takes here has nothing to do with the copy.
+        // Allow for the normal latency on this machine, which the frozen replica does not cause.
         let usual_ms = outcome.longest_stall_ms("control");
         let waited = format!("{stall_ms:.0} ms (control: {usual_ms:.0} ms)");
         note(&bed.settings, "freeze-copy", &format!("longest wait for a copy that may lag {lag_ms_max} ms"), &waited)?;
@@ -149,13 +149,13 @@ async fn end(bed: &Bed, run: Run, name: &str, began: Instant, dead: &[BootId]) -
     bed.preload("check").await
 }
 
-/// The processes that run as these members now.
+/// The boot IDs of the current processes of the selected members.
 fn boots(ring: &Ring, is_meant: impl Fn(MemberId, &Member) -> bool) -> Vec<BootId> {
     let meant = ring.members.iter().filter(|(id, member)| is_meant(**id, member));
     meant.filter_map(|(_, member)| Some(member.present.as_ref()?.boot)).collect()
 }
 
-/// Every shard has its copies again, and none of them is a process that died: the ring says so.
+/// Waits until the ring shows all copies of every shard in sync, not counting the `dead` processes.
 async fn copies_restored(bed: &Bed, dead: &[BootId]) -> Result<()> {
     until("every shard to have its copies again", Duration::from_secs(240), || async {
         let ring = bed.cache.ring().await?;

@@ -1,4 +1,5 @@
-//! Evictions, one at a time and not repeated: the disruption budget refuses what would cost a copy.
+//! Sends single evictions without retries, and checks that the PodDisruptionBudget refuses one that would remove a
+//! needed copy.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ fn an_eviction_is_refused_until_the_spare_is_in_sync() {
         ensure!(refused.is_err(), "{name} was evicted while nothing could replace it");
         kubectl(&["cordon", &node]).await?;
         until(&format!("the eviction of {name}"), Duration::from_secs(120), || bed.kubernetes.evict(&name)).await?;
-        // Whoever is evicted keeps serving until it is retired: what the budget let through shows in who else is there.
+        // An evicted member keeps serving until it is retired. To see whether the PDB allowed the eviction too early,
+        // count the other copies.
         let others = in_sync_others(&bed, copy).await?;
         ensure!(others >= COPIES, "{name} was evicted while {others} other copies were in sync");
         note(&bed.settings, "evictions", "refused at first, granted with a spare in sync", "yes")?;

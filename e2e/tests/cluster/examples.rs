@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::claim;
 
-/// A namespace of their own, because an example has the name of the cluster that other tests share.
+/// The examples get their own namespace, because one has the name of the cluster that other tests share.
 const NAMESPACE: &str = "ringmaster-examples";
 
 #[test]

@@ -1,4 +1,5 @@
-//! The README's example as an application and as GitOps tools see it. `e2e/health` gives the verdicts of Flux and Argo CD.
+//! Tests the README's example from the view of an application and of GitOps tools. `e2e/health` evaluates health as
+//! Flux and Argo CD do.
 
 use std::time::Duration;
 
@@ -103,7 +104,7 @@ async fn backups_and_buckets_report_failures(bed: &Bed) -> Result<()> {
     });
     let new = create(&backup.to_string()).await?;
     ensure!(judge(bed, &new).await? == IN_PROGRESS, "a new backup: {new}");
-    // It has no destination.
+    // The backup fails because it has no destination.
     expect(bed, "cachebackup/jobs-backup", "Failed", FAILED).await?;
     for (memory, state, verdict) in [("1Mi", "Served", HEALTHY), ("1Gi", "NoRoom", FAILED)] {
         Resources { kind: "CacheBucket", cluster: CLUSTER }.apply("jobs-bucket", json!({ "memory": memory })).await?;
@@ -142,7 +143,7 @@ async fn bad_changes_fail(bed: &Bed, cache: &Cache) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a resource has this state or phase, and this verdict.
+/// Waits until a resource has this state or phase, and the `expected` health.
 async fn expect(bed: &Bed, resource: &str, state: &str, wanted: &str) -> Result<()> {
     until(&format!("{resource} to be {state} and {wanted}"), TIMEOUT, || async {
         let object = get(resource).await?;
@@ -163,7 +164,7 @@ async fn parse(yaml: &str) -> Result<Value> {
     Ok(serde_json::from_str(&run_with_input("kubectl", &arguments, yaml).await?)?)
 }
 
-/// Returns the object before the operator has seen it.
+/// Creates an object, and returns it as it was before the operator saw it.
 async fn create(manifest: &str) -> Result<Value> {
     let arguments = ["-n", NAMESPACE, "create", "-o=json", "-f", "-"];
     Ok(serde_json::from_str(&run_with_input("kubectl", &arguments, manifest).await?)?)

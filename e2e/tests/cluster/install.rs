@@ -1,4 +1,4 @@
-//! From nothing to a served cluster.
+//! Installs Ringmaster from scratch, and checks that a cluster serves clients.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! One cluster on volumes, from the newest release on: it is installed, upgraded, rolled back, upgraded again, drained and scaled, and
-//! a primary is killed. Ledgers write throughout. CI runs this for every commit.
+//! Takes one cluster with volumes through its life, starting at the newest release: it is installed, upgraded, rolled
+//! back, upgraded again, drained and scaled, and a primary is killed. Ledgers write throughout. CI runs this for every
+//! commit.
 
 mod stored;
 
@@ -21,7 +22,7 @@ use crate::{claim, crashes};
 use stored::StoredData;
 
 const SHARDS: u16 = 2;
-/// On each worker. Every spare takes a new one.
+/// The number of volumes on each worker. Every spare uses a new one.
 const VOLUMES: usize = 14;
 const SETTLES: Duration = Duration::from_secs(240);
 
@@ -32,7 +33,7 @@ fn a_cluster_of_the_newest_release_is_upgraded_drained_scaled_and_outlives_a_cra
         let Some(release) = bed.settings.newest_release.clone() else {
             bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
-        // Two cores also start pods and write volumes meanwhile.
+        // Halve the load, because the same two cores also start pods and write volumes.
         bed.settings.writes_per_s /= 2;
         let stored = install(&bed, &release).await?;
 
@@ -49,7 +50,8 @@ fn a_cluster_of_the_newest_release_is_upgraded_drained_scaled_and_outlives_a_cra
         }
         run.finish().await?.must_be_flawless(COPIES)?;
 
-        // Clients may notice a crash, so it has ledgers of its own. They end by checking the keys that the release was given.
+        // Clients may see errors in a crash, so it gets its own run. That run ends by checking the keys preloaded under
+        // the old release.
         let (primary, _) = bed.cache.primary_and_replica(0).await?;
         crashes::kill(&bed, "lifecycle-crash", primary).await?;
         bed.cache.condition("Persistent", "True", SETTLES).await?;
@@ -62,7 +64,7 @@ fn a_cluster_of_the_newest_release_is_upgraded_drained_scaled_and_outlives_a_cra
     });
 }
 
-/// Installs the release, and has it run and fill the shared cluster.
+/// Installs the release, and creates and preloads the shared cluster with it.
 async fn install(bed: &Bed, release: &Release) -> Result<StoredData> {
     bed.uninstall().await?;
     bed.install(&release.chart, &["-f", &release.values()]).await?;
@@ -92,7 +94,7 @@ async fn upgrade_operator(bed: &Bed, run: &mut Run, release: &Release) -> Result
     let before = processes(&bed.cache.pods().await?);
     bed.install(&bed.settings.chart(), &["-f", &release.values()]).await?;
     bed.kubernetes.operator_ready().await?;
-    // The new operator has reconciled the cluster once it has observed a change. This one concerns no member.
+    // Change a field that replaces no member. Once the change is observed, the new operator has reconciled the cluster.
     bed.cache.patch(&json!({ "maintenance": { "lingerSeconds": LINGER_S + 1 } })).await?;
     bed.cache.settled(SETTLES).await?;
     let after = processes(&bed.cache.pods().await?);

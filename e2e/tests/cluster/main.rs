@@ -1,7 +1,7 @@
-//! Claims about a cluster that is served, drained, rolled and killed on a real Kubernetes. Run by `e2e/run`, one at a time:
-//! they share one preloaded cluster, and each puts it back to rest before it begins.
+//! Tests that serve, drain, update and kill a cluster on a real Kubernetes. `e2e/run` runs them one at a time, because
+//! they share one preloaded cluster. Each test lets that cluster settle before it starts.
 
-// A test ends by a panic, also in the one function that all of them share.
+// A failed test panics in `run_test`, which clippy does not treat as test code.
 #![allow(clippy::panic, clippy::indexing_slicing)]
 
 mod addresses;
@@ -47,7 +47,7 @@ use std::io::Write;
 use anyhow::Result;
 use ringmaster_e2e::bed::{Bed, SKIPPED};
 
-/// Tests one claim. A failure shows what a person would look at first.
+/// Runs one test with a fixture, and prints diagnostics if it fails.
 fn claim<F>(name: &str, body: impl FnOnce(Bed) -> F)
 where
     F: Future<Output = Result<()>>,
@@ -71,7 +71,7 @@ where
         Ok(()) => eprintln!("    {name} holds ({} s)", began.elapsed().as_secs()),
         Err(error) if error.to_string().starts_with(SKIPPED) => {
             eprintln!("    {error}");
-            // `run` counts these lines: the test harness knows no skipping from within.
+            // `e2e/run` counts these lines, because the test harness cannot skip a test at run time.
             writeln!(std::io::stdout(), "SKIPPED {name}").ok();
         }
         Err(error) => panic!("{name}: {error:#}"),

@@ -1,4 +1,5 @@
-//! A full cache with the default resources, whose values change in size (`bench/drift`). No member restarts, and both copies stay in sync.
+//! Fills a cache that has the default resources with values whose sizes drift (`bench/drift`). No member may restart,
+//! and both copies must stay in sync.
 
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ async fn drift(bed: &Bed, policy: Option<&str>, loads: &[&str]) -> Result<()> {
     let script = std::fs::read_to_string(bed.settings.root.join("bench/drift"))?;
     for load in loads {
         python(bed, &format!("import redis; redis.Redis('{NAME}').flushall()"), &[]).await?;
-        // It fails for any error but the `OOM` of `noeviction`, and for a lost write.
+        // The script fails on a lost write, and on any error except the `OOM` of `noeviction`.
         let figures = python(bed, &script, &[NAME, "6379", load, "--settle=0"]).await?;
         note(&bed.settings, "memory", &format!("{load}, {}", policy.unwrap_or("default policy")), figures.trim())?;
         let after = (processes(&cache.pods().await?), cache.ring().await?.shards);

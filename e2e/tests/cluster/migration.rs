@@ -1,4 +1,5 @@
-//! Applications move from Valkey by the manifests and commands of `docs/migrate/README.md`, and the data moves out again.
+//! Migrates applications from Valkey with the manifests and commands of `docs/migrate/README.md`, and exports the data
+//! again.
 
 mod guide;
 mod rules;
@@ -16,7 +17,7 @@ use ringmaster_e2e::tools::{kubectl, until};
 
 use crate::claim;
 
-/// It is in `migration/valkey.yaml` too.
+/// Must match the password in `migration/valkey.yaml`.
 const PASSWORD: &str = "of-the-data";
 const BRIDGE: &str = "app.kubernetes.io/component=restore";
 
@@ -57,7 +58,7 @@ fn applications_move_from_a_cluster_without_a_failed_request() {
 impl Scenario {
     async fn run(self, mut bed: Bed) -> Result<()> {
         bed.needs_nodes_at_hand()?;
-        // Each write is executed by the source, its replicas and all our copies, on one machine.
+        // Reduce the load, because one machine executes each write on the source, its replicas and all our copies.
         bed.settings.writes_per_s /= 4;
         bed.with_no_clusters_but(&[]).await?;
         bed.with_ledgers().await?;
@@ -70,7 +71,7 @@ impl Scenario {
                 eprintln!("{}", logs.unwrap_or_else(|error| format!("{error:#}")));
             }
         }
-        // The cluster has the name of the one that other groups share.
+        // Delete the cluster, because it has the name of the one that other test groups share.
         outcome.and(bed.cache.delete().await).and(valkey::remove().await)
     }
 
@@ -86,7 +87,7 @@ impl Scenario {
         guide.run("kubectl apply").await?;
         guide.run("kubectl wait").await?;
         guide.run("kubectl ringmaster status").await?;
-        // The migration goes on after a wrong rule, so that one run shows both results.
+        // Continue after a failed rule check, so that one run shows both results.
         let rules_before = rules::hold_before_the_cut_over().await;
 
         ledgers.phase("move").await?;
@@ -112,7 +113,7 @@ impl Scenario {
     }
 }
 
-/// Removes `follow`. That ends the bridge, and replaces the members, which have the source's credentials.
+/// Removes `follow`. This stops the bridge, and replaces the members, because they hold the source's credentials.
 async fn stop_following(bed: &Bed, guide: &Guide) -> Result<()> {
     let bridges =
         || in_namespace(&["get", "pods", "-l", BRIDGE, "--field-selector=status.phase=Running", "-o", "name"]);

@@ -1,5 +1,5 @@
-//! What administrators do to our objects as they would to any others. No acknowledged write is lost, and the cluster
-//! settles or names the next step.
+//! Tests mistakes that administrators make when they treat our objects like any others. No acknowledged write may be
+//! lost, and the cluster must settle or report the next step.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::volumes::of;
 const NAME: &str = "careless";
 const PATIENCE: Duration = Duration::from_secs(240);
 const KEYS: u64 = 5_000;
-/// On the quotas, LimitRanges and PriorityClasses that are made here.
+/// The label on the quotas, LimitRanges and PriorityClasses that these tests create.
 const LABEL: &str = "e2e.ringmaster.dev/mistake";
 
 #[test]
@@ -61,7 +61,7 @@ fn all_pods_deleted_under_a_full_quota_keep_the_data() {
     claim("all_pods_deleted_under_a_full_quota_keep_the_data", |bed| async move {
         let (cache, trial) = under_ledger(&bed, json!({})).await?;
         fill_quota().await?;
-        // The default of ten minutes would only add waiting.
+        // The default grace period of ten minutes would only make the test slower.
         in_namespace(&["delete", "pods", "-l", &of(&cache), "--grace-period=150", "--wait=false"]).await?;
         says(&cache, "even if no spare has room").await?;
         has_event("the other members would be killed together with it").await?;
@@ -126,7 +126,7 @@ fn a_protected_cluster_outlives_every_kind_of_deletion() {
             let (code, _, error) = try_run("kubectl", &[&["-n", NAMESPACE], arguments].concat(), &input).await?;
             ensure!(code != 0 && error.contains("deletionProtection"), "{arguments:?}: {error}");
         }
-        // What `kubectl delete all --all` takes besides the resource.
+        // Delete everything that `kubectl delete all --all` would, except for the CacheCluster.
         in_namespace(&["delete", "all", "-l", &of(&cache), "--wait=false"]).await?;
         has_event("has replaced it").await?;
         cache.settled(PATIENCE).await?;
@@ -178,7 +178,7 @@ fn a_pair_whose_data_pods_are_killed_together_serves_again() {
     });
 }
 
-/// A small pair, with these fields instead of its own.
+/// The spec of a small pair, with `fields` overriding the defaults.
 fn spec(fields: &Value) -> Value {
     let mut spec =
         json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" }, "maintenance": { "lingerSeconds": 1 } });
@@ -190,7 +190,7 @@ async fn filled(bed: &Bed, fields: Value) -> Result<Cache> {
     bed.with_operator().await?;
     bed.with_ledgers().await?;
     let cache = Cache::new(&bed.kubernetes, NAME);
-    // An earlier claim may have failed with the protection on.
+    // An earlier test may have failed with the protection on.
     drop(cache.patch(&json!({ "deletionProtection": false })).await);
     clear(&cache).await?;
     in_namespace(&["delete", "events", "--field-selector", &format!("involvedObject.name={NAME}")]).await?;
@@ -231,7 +231,7 @@ async fn create(api_version: &str, kind: &str, mut object: Value) -> Result<()> 
     run_with_input("kubectl", &["-n", NAMESPACE, "create", "-f", "-"], &object.to_string()).await.map(drop)
 }
 
-/// Admits as many pods as there are.
+/// Creates a quota that admits only the pods that already exist.
 async fn fill_quota() -> Result<()> {
     let pods = in_namespace(&["get", "pods", "-o", "name"]).await?.lines().count();
     create("v1", "ResourceQuota", json!({ "spec": { "hard": { "pods": pods } } })).await?;

@@ -1,4 +1,4 @@
-//! The operator itself: silent when there is nothing to do, and no matter when it restarts.
+//! Tests the operator itself: it writes nothing while idle, and its restarts do not affect members.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Seek, SeekFrom};
@@ -25,7 +25,7 @@ fn a_quiet_cluster_costs_no_writing_request() {
         bed.preloaded().await?;
         bed.cache.settled(Duration::from_secs(60)).await?;
         let from = std::fs::metadata(&log)?.len();
-        // This is the length of the observation, not a wait for something.
+        // This sleep is the observation period, not a wait for a condition.
         tokio::time::sleep(Duration::from_secs(bed.settings.quiet_s)).await;
         let (renewals, others) = writing_requests(&log, from)?;
         note(
@@ -50,7 +50,8 @@ fn a_restart_of_the_operator_restarts_no_member() {
         kubectl(&["-n", OPERATOR_NAMESPACE, "rollout", "status", "deployment", "--timeout=120s"]).await?;
         let new = bed.kubernetes.operator_pods().await?;
         ensure!(new.iter().any(|pod| !old.iter().any(|o| o.metadata.uid == pod.metadata.uid)), "nothing restarted");
-        // The new one must have led and looked: a harmless change of the spec is observed by nobody else.
+        // Prove that the new operator leads and has reconciled: no other process would observe this harmless spec
+        // change.
         let linger = LINGER_S + 1 + std::process::id() % 3;
         bed.cache.patch(&json!({ "maintenance": { "lingerSeconds": linger } })).await?;
         bed.cache.settled(Duration::from_secs(90)).await?;
@@ -86,7 +87,7 @@ fn a_deleted_cluster_leaves_at_once_and_a_namesake_forms() {
         cache.apply(&spec).await?;
         cache.settled(Duration::from_secs(120)).await?;
         let first = cache.ring().await?.cluster;
-        // Made again at once, while pods of the first one still end.
+        // Recreate the cluster immediately, while the pods of the first one are still terminating.
         let began = Instant::now();
         kubectl(&["-n", NAMESPACE, "delete", "cachecluster", &cache.name, "--wait"]).await?;
         cache.apply(&spec).await?;
@@ -130,7 +131,7 @@ fn members_of_a_deleted_cluster_end_without_an_operator() {
         };
         scale("--replicas=0").await?;
         let began = Instant::now();
-        // Its pods have ten minutes for replacements that nobody makes.
+        // The pods must not spend their ten-minute grace period waiting for spares that no operator creates.
         let deleted = cache.delete().await;
         scale("--replicas=1").await?;
         deleted?;
@@ -140,7 +141,7 @@ fn members_of_a_deleted_cluster_end_without_an_operator() {
     });
 }
 
-/// What the operator's ServiceAccount wrote after this offset of the audit log: renewals of its Lease, and all else.
+/// The operator's writes in the audit log after offset `from`: the number of Lease renewals, and all other writes.
 fn writing_requests(log: &Path, from: u64) -> Result<(usize, Vec<String>)> {
     let user = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:");
     let mut file = File::open(log)?;

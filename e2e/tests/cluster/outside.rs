@@ -1,4 +1,5 @@
-//! One address for all shards: clients without cluster support work by it while the members change behind it.
+//! Tests the proxy port, which gives all shards one address: clients without cluster support keep working while the
+//! members behind it are replaced.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -26,7 +27,7 @@ fn plain_clients_notice_no_drain_at_the_address_for_all_shards() {
         bed.preloaded().await?;
         bed.cache.patch(&json!({ "expose": { "annotations": { "example.com/team": "shop" } } })).await?;
         has_service(&bed, |service| service["metadata"]["annotations"]["example.com/team"] == "shop").await?;
-        // It is changed and removed live.
+        // The Service can be changed and removed while the cluster runs.
         bed.cache.patch(&json!({ "expose": { "type": "NodePort", "annotations": Value::Null } })).await?;
         let service = has_service(&bed, |service| {
             service["spec"]["type"] == "NodePort" && service["metadata"]["annotations"]["example.com/team"].is_null()
@@ -65,7 +66,7 @@ fn plain_clients_notice_no_drain_at_the_address_for_all_shards() {
     });
 }
 
-/// Waits until this holds of the Service; null stands for none.
+/// Waits until the Service satisfies `predicate`. A missing Service is passed as null.
 async fn has_service(bed: &Bed, holds: impl Fn(&Value) -> bool) -> Result<Value> {
     let name = format!("{}-outside", bed.cache.name);
     let service = until("the Service to be as the resource says", Duration::from_secs(60), || async {
@@ -78,7 +79,8 @@ async fn has_service(bed: &Bed, holds: impl Fn(&Value) -> bool) -> Result<Value>
     Ok(service)
 }
 
-/// The process of `kubectl ringmaster port-forward`. It is ended by SIGTERM: SIGKILL would leave its kubectl behind.
+/// The process of `kubectl ringmaster port-forward`. It is stopped with SIGTERM, because SIGKILL would leave its child
+/// kubectl running.
 struct Plugin(Child);
 
 impl Drop for Plugin {
@@ -89,7 +91,7 @@ impl Drop for Plugin {
     }
 }
 
-/// Starts the plugin, and gives its port.
+/// Starts the plugin, and returns it with its local port.
 async fn port_forward(bed: &Bed) -> Result<(Plugin, u16)> {
     let process = Command::new(plugin()?)
         .args(["port-forward", &bed.cache.name, "-n", NAMESPACE])

@@ -1,5 +1,5 @@
-//! Planned work: drains, rolls, deletions within the grace period, an operator killed in their middle. No client may
-//! notice any of it, and no shard may ever be short of a copy.
+//! Tests planned maintenance: drains, rolling updates, pod deletions with a grace period, and an operator that is
+//! killed meanwhile. No client may notice, and no shard may ever lack a copy.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::claim;
 
-/// A drain waits for a limited sync of each member, and for the linger.
+/// A drain waits for each member's rate-limited sync, and for its linger time.
 const DRAIN_S: u64 = 240;
 const SETTLES: Duration = Duration::from_secs(240);
 
@@ -27,7 +27,7 @@ fn a_drain_of_each_node_in_turn_is_not_noticed() {
         bed.preloaded().await?;
         let mut run = Run::start(&bed, &bed.cache, "drain-each", &[]).await?;
         run.control().await?;
-        // A drain starts and ends pods, and the nodes share this machine with the members.
+        // A second baseline: a drain starts and stops pods, which itself slows down the members on this shared machine.
         run.phase("other pods").await?;
         bed.start_and_end_other_pods().await?;
         for node in bed.kubernetes.workers().await? {
@@ -90,7 +90,8 @@ fn small_shards_take_writes_while_their_members_are_replaced() {
     claim("small_shards_take_writes_while_their_members_are_replaced", |bed| async move {
         bed.preloaded().await?;
         let (small, keys) = (Cache::new(&bed.kubernetes, "small"), 70_000);
-        // Two shards of some 10 MB, which a primary's log holds: spares are synced from that alone, and as fast as it goes.
+        // Two shards of about 10 MB, which fits into a primary's log, so spares sync from the log alone and at full
+        // speed.
         small
             .apply(&json!({
                 "shards": 2, "copies": COPIES, "memory": { "max": "128Mi", "policy": "noeviction" },
@@ -111,7 +112,8 @@ fn small_shards_take_writes_while_their_members_are_replaced() {
         let outcome = run.finish().await?;
         outcome.must_be_flawless(COPIES)?;
         bed.preload_other(&small, keys, "check").await?;
-        // What stops writes at each replacement does it four times in the roll. What this machine does to one member comes once or not at all.
+        // A bug that stalls writes at each replacement would do so four times in this update. Noise on this machine
+        // causes at most one stall.
         let stops = outcome.stops("roll");
         ensure!(stops < 2, "shards took no write {stops} times while others took many");
         small.delete().await
@@ -135,7 +137,8 @@ fn a_deleted_pod_serves_until_it_is_replaced() {
     });
 }
 
-/// A spot instance ends so, and a node that is shut down. There is no time for a spare, and here no node for it either.
+/// This is how a spot instance or a node shutdown ends a pod. There is no time for a spare, and in this test no node
+/// for one either.
 #[test]
 fn a_primary_with_half_a_minute_left_hands_over_to_the_replica_that_there_is() {
     claim("a_primary_with_half_a_minute_left_hands_over_to_the_replica_that_there_is", |bed| async move {
@@ -212,14 +215,14 @@ fn a_drain_with_single_copies_loses_no_key() {
     });
 }
 
-/// What all of these claims end with.
+/// Finishes the run, and checks that clients noticed nothing and that the preloaded keys are intact.
 async fn judge(bed: &Bed, run: Run) -> Result<()> {
     let outcome: RunOutcome = run.finish().await?;
     outcome.must_be_flawless(COPIES)?;
     bed.preload("check").await
 }
 
-/// Its pod is there: the replacement has begun, and is seconds from its end.
+/// Waits until a spare's pod exists. The replacement has then started, and takes some more seconds.
 async fn a_spare_is_on_its_way(cache: &Cache, before: &BTreeSet<String>) -> Result<()> {
     until("the pod of a spare", Duration::from_secs(60), || async {
         let pods: BTreeSet<String> = cache.pods().await?.into_keys().collect();

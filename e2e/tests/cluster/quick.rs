@@ -1,4 +1,4 @@
-//! How long a drain and a rolling update take with the default `maintenance`, for busy and idle clients.
+//! Measures how long a drain and a rolling update take with the default `maintenance`, for busy and idle clients.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -59,7 +59,7 @@ fn automatic_waits_fail_neither_busy_clients_nor_idle_pools() {
     });
 }
 
-/// Prefers a node without the operator, whose own move would be part of the figure.
+/// Prefers a node without the operator, because rescheduling the operator would add to the measured time.
 async fn node_of_a_primary(bed: &Bed, cache: &Cache) -> Result<String> {
     let (ring, pods, operators) = (cache.ring().await?, cache.pods().await?, bed.kubernetes.operator_pods().await?);
     let nodes = ring.shards.values().filter_map(|shard| node_of(pods.get(&cache.pod_name(shard.primary.member))?));

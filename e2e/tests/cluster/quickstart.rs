@@ -6,7 +6,7 @@ use ringmaster_e2e::tools::{kubectl, run};
 
 use crate::claim;
 
-/// What the page names, and what the cluster of `e2e/run` has in its place.
+/// Names on the page, and their equivalents in the cluster of `e2e/run`.
 const REPLACEMENTS: [(&str, &str); 2] =
     [("ringmaster-quickstart", "ringmaster"), ("valkey/valkey:8", "localhost/valkey:e2e")];
 
@@ -35,7 +35,7 @@ async fn follow_the_page(bed: &Bed) -> Result<()> {
     ];
     let steps = steps(&page)?;
     ensure!(steps.iter().any(|(command, _)| command.starts_with("kubectl drain")), "the page has no drain: {steps:?}");
-    // A mismatch does not end the test, so that one run shows all that the page has to correct.
+    // Continue after a mismatch, so that one run shows everything that needs correcting on the page.
     let mut mismatches = Vec::new();
     for (command, expected) in steps {
         let script = format!("exec 2>&1; {command}");

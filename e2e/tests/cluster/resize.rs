@@ -1,4 +1,4 @@
-//! More memory for members that go on running.
+//! Tests raising the memory of running members in place.
 
 use std::time::{Duration, Instant};
 

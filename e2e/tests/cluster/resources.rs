@@ -1,11 +1,11 @@
-//! The resources that name a cluster, as a person applies them.
+//! Applies resources that refer to a cluster, such as buckets and backups, with kubectl.
 
 use anyhow::{Result, ensure};
 use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{run_with_input, try_run};
 use serde_json::{Value, json};
 
-/// Those of one kind. They name `cluster` unless their specification names another one.
+/// Resources of one kind. They refer to `cluster` unless their spec names another one.
 pub(crate) struct Resources {
     pub(crate) kind: &'static str,
     pub(crate) cluster: &'static str,
@@ -16,7 +16,7 @@ impl Resources {
         run_with_input("kubectl", &["apply", "-f", "-"], &self.manifest(name, spec)).await.map(drop)
     }
 
-    /// Fails unless the API server refuses the resource with these words.
+    /// Fails unless the API server refuses the resource with an error that contains `message`.
     pub(crate) async fn ensure_refused(&self, name: &str, spec: Value, why: &str) -> Result<()> {
         let (code, _, said) =
             try_run("kubectl", &["apply", "--dry-run=server", "-f", "-"], &self.manifest(name, spec)).await?;

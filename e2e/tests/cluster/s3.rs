@@ -1,4 +1,4 @@
-//! A real S3 server in a pod: `s3/server.yaml`.
+//! Runs a real S3 server in a pod, defined in `s3/server.yaml`.
 
 use anyhow::Result;
 use ringmaster_e2e::bed::Bed;
@@ -6,7 +6,7 @@ use ringmaster_e2e::settings::NAMESPACE;
 use ringmaster_e2e::tools::{kubectl, run_with_input};
 use serde_json::json;
 
-/// Starts it with the empty bucket `backups`. The Secret `s3` has its credentials.
+/// Starts the server with the empty bucket `backups`. The Secret `s3` holds its credentials.
 pub(crate) async fn start(bed: &Bed) -> Result<()> {
     let server = include_str!("s3/server.yaml").replace("IMAGE", &bed.settings.s3_image);
     run_with_input("kubectl", &["-n", NAMESPACE, "apply", "-f", "-"], &server).await?;
@@ -19,7 +19,7 @@ pub(crate) async fn delete() -> Result<()> {
     kubectl(&["-n", NAMESPACE, "delete", "pod/s3", "service/s3", "configmap/s3", "--ignore-not-found"]).await.map(drop)
 }
 
-/// What the S3 server's own shell says to a command.
+/// Runs a command in the SeaweedFS shell, and returns its output.
 pub(crate) async fn weed(command: &str) -> Result<String> {
     let shell = ["-n", NAMESPACE, "exec", "-i", "s3", "--", "/weed", "shell", "-master=127.0.0.1:9333"];
     run_with_input("kubectl", &shell, &format!("{command}\n")).await

@@ -1,5 +1,5 @@
-//! More shards and fewer, as `kubectl scale` asks for them. Slots move while clients write to them: no client may notice it, whatever else
-//! is done to the cluster meanwhile, and after a crash nothing acknowledged may be missing.
+//! Adds and removes shards with `kubectl scale`, so that slots migrate while clients write to them. No client may
+//! notice, even during other maintenance, and a crash must not lose an acknowledged write.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,13 +18,14 @@ use serde_json::{Value, json};
 
 use crate::claim;
 
-/// Two fifths of all slots move there and back.
+/// Scaling from three shards to this number and back migrates two fifths of all slots each way.
 const MORE: u16 = 5;
-/// New members have to start and to be filled, and those that go redirect clients for a while.
+/// New members have to start and sync, and removed members redirect clients for a while.
 const PATIENCE: Duration = Duration::from_secs(240);
-/// Where a shard's sync takes so long, the first move takes 11 s: time enough to see it and to act, also on a busy machine.
+/// With this sync time per shard, the first slot migration takes 11 s. That is enough to detect it and act, even on a
+/// busy machine.
 const SLOW_SYNC_S: u64 = 14;
-/// The load that a cluster is to bear meanwhile. Whether the ledgers reach it is the machine's matter.
+/// The target load during scaling. It is only reported, since reaching it depends on the machine.
 const WRITES_PER_S_GOAL: u64 = 2_000;
 
 #[test]
@@ -90,7 +91,7 @@ fn a_node_is_drained_while_slots_move() {
             let moved = a_move_is_under_way(&bed).await?;
             let source = Victim::Source.pod(&bed, &moved).await?;
             let node = node_of(&source).context("a member without a node")?;
-            // A drain begins so, and the operator acts on it.
+            // A drain starts with a cordon, and the operator already reacts to that.
             kubectl(&["cordon", node]).await?;
             was_in_the_middle(&bed, &moved).await?;
             bed.kubernetes.drain(node, PATIENCE.as_secs()).await?;
@@ -113,7 +114,7 @@ fn an_operator_that_is_killed_while_slots_move_is_not_noticed() {
     });
 }
 
-/// The crash breaks connections, so clients send requests again, which may then have their effect twice.
+/// The crash breaks connections, so clients resend requests, which may then take effect twice.
 #[test]
 fn a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_application() {
     claim("a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_application", |mut bed| async move {
@@ -133,7 +134,7 @@ fn a_member_that_is_killed_while_slots_move_loses_nothing_and_reaches_no_applica
     });
 }
 
-/// Goes to each number of shards in turn, and kills a process on the way there.
+/// Scales to each number of shards in turn, and kills the victim during the slot migration.
 async fn kill_in_moves(bed: &mut Bed, name: &str, kills: &[(Victim, u16)]) -> Result<RunOutcome> {
     bed.needs_nodes_at_hand()?;
     let mut run = with_slow_moves(bed, name).await?;
@@ -151,7 +152,7 @@ async fn kill_in_moves(bed: &mut Bed, name: &str, kills: &[(Victim, u16)]) -> Re
     finish(bed, run).await
 }
 
-/// Whose process ends in the middle of a move.
+/// The process that is killed during a slot migration.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Source,
@@ -177,7 +178,7 @@ impl Victim {
     }
 }
 
-/// Changes the number of shards, and waits until it is reached. Notes how long that took.
+/// Changes the number of shards, waits until it is reached, and records how long that took.
 async fn resize(bed: &Bed, run: &mut Run, shards: u16) -> Result<()> {
     run.phase(&format!("{shards} shards")).await?;
     let began = Instant::now();
@@ -189,7 +190,7 @@ async fn resize(bed: &Bed, run: &mut Run, shards: u16) -> Result<()> {
     Ok(())
 }
 
-/// A run on a cluster whose moves last, after its control.
+/// Starts a run on a cluster with slow slot migrations, and completes its control phase.
 async fn with_slow_moves(bed: &mut Bed, name: &str) -> Result<Run> {
     bed.settings.sync_s = SLOW_SYNC_S;
     bed.preloaded().await?;
@@ -198,7 +199,7 @@ async fn with_slow_moves(bed: &mut Bed, name: &str) -> Result<Run> {
     Ok(run)
 }
 
-/// Of the first moves the largest, which lasts longest.
+/// Waits for slot migrations to start. Returns the largest, which lasts longest.
 async fn a_move_is_under_way(bed: &Bed) -> Result<SlotMove> {
     until("slots to move", Duration::from_secs(120), || async {
         let moves = bed.cache.ring().await?.moves;
@@ -207,7 +208,7 @@ async fn a_move_is_under_way(bed: &Bed) -> Result<SlotMove> {
     .await
 }
 
-/// Only then is there something that whoever follows a killed process has to go on from.
+/// Waits until some data has arrived, so that the successor of a killed process has partial progress to resume from.
 async fn some_has_arrived(bed: &Bed, moved: &SlotMove) -> Result<()> {
     until("a part of the slots to arrive", Duration::from_secs(60), || async {
         let moves = bed.cache.object().await?["status"]["moves"].clone();
@@ -222,7 +223,7 @@ async fn some_has_arrived(bed: &Bed, moved: &SlotMove) -> Result<()> {
     .await
 }
 
-/// Fails if the slots have arrived: then nobody knows whether they were on their way at what was done just now.
+/// Fails if the migration has finished, because the preceding action might then have come too late to overlap it.
 async fn was_in_the_middle(bed: &Bed, moved: &SlotMove) -> Result<()> {
     let ring = until("a ring", Duration::from_secs(10), || async { Ok(Ok(bed.cache.ring().await?)) }).await?;
     let owner = ring.shard_of_slot(moved.slots.first).map(|(shard, _)| shard);
@@ -230,7 +231,7 @@ async fn was_in_the_middle(bed: &Bed, moved: &SlotMove) -> Result<()> {
     Ok(())
 }
 
-/// Ends a run, and notes how hard each phase was.
+/// Finishes a run, and records the load, errors and primary changes of each phase.
 async fn finish(bed: &Bed, run: Run) -> Result<RunOutcome> {
     let outcome = run.finish().await?;
     for phase in outcome.sampled.phases.iter().skip(1) {
@@ -244,7 +245,8 @@ async fn finish(bed: &Bed, run: Run) -> Result<RunOutcome> {
     Ok(outcome)
 }
 
-/// An autoscaler keeps to its bounds before it reads any metric, so this needs no server of metrics.
+/// Sets both bounds of an HPA to `shards`. An HPA enforces its bounds before it reads any metric, so this needs no
+/// metrics server.
 async fn bound_autoscaler(bed: &Bed, shards: u16) -> Result<()> {
     let name = &bed.cache.name;
     let manifest = json!({
@@ -262,7 +264,7 @@ async fn bound_autoscaler(bed: &Bed, shards: u16) -> Result<()> {
     run_with_input("kubectl", &["apply", "-f", "-"], &manifest.to_string()).await.map(drop)
 }
 
-/// An autoscaler takes the average of the pods that the subresource `scale` selects.
+/// Checks that the `scale` subresource selects exactly the primaries, because an HPA averages over the selected pods.
 async fn autoscalers_find_the_primaries(bed: &Bed) -> Result<()> {
     let path =
         format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{NAMESPACE}/cacheclusters/{}/scale", bed.cache.name);

@@ -1,4 +1,5 @@
-//! The Service of a cluster with `clusterMode: false` takes new connections whichever copy is the primary.
+//! Checks that the Service of a cluster with `clusterMode: false` accepts new connections whichever copy is the
+//! primary.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -52,7 +53,6 @@ fn new_connections_survive_a_handover_and_a_failover_without_the_operator() {
     });
 }
 
-/// Promotes the replica while clients connect. Returns the counter.
 #[test]
 fn the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds() {
     claim("the_documented_linger_time_outlasts_a_kube_proxy_that_syncs_every_ten_seconds", |bed| async move {

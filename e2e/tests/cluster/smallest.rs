@@ -1,5 +1,6 @@
-//! The smallest pair, with a sidecar, Service annotations and a NetworkPolicy. The network that `e2e/cluster` assembles
-//! enforces no policies, so this shows only that the API server accepts the policy and that it follows the resource.
+//! Tests the smallest pair, with a sidecar, Service annotations and a NetworkPolicy. The network of `e2e/cluster`
+//! enforces no policies, so this only shows that the API server accepts the policy, and that the policy is updated with
+//! the resource.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ const NAME: &str = "smallest";
 const PATIENCE: Duration = Duration::from_secs(120);
 const ADMISSION: &str = include_str!("smallest/affinity.yaml");
 
-/// Eight clients write 15 times `memory.max`. Only keys with a TTL may be evicted, and the others must all be there.
+/// Eight clients write 15 times `memory.max`. Only keys with a TTL may be evicted, and all others must survive.
 const LOAD: &str = "
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -97,7 +98,7 @@ fn spec(bed: &Bed) -> Value {
     })
 }
 
-/// Returns once the admission policy is in force.
+/// Applies the admission policy, and returns once it is enforced.
 async fn deny_affinity() -> Result<()> {
     run_with_input("kubectl", &["apply", "-f", "-"], ADMISSION).await?;
     let labels = json!({ "app.kubernetes.io/instance": NAME, "ringmaster.dev/shard": "witness" });

@@ -1,4 +1,4 @@
-//! Specs that cannot be: refused where `kubectl apply` shows why, or, when only the cluster can know, without any harm.
+//! Tests invalid specs. `kubectl apply` refuses them with a reason. Those that only fail at run time must do no harm.
 
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ fn a_wrong_spec_is_refused_with_a_message_that_says_what_to_write() {
             "apiVersion": "cache.ringmaster.dev/v1alpha1",
             "kind": "CacheCluster",
             "metadata": { "name": "w" },
-            // As any Deployment takes them.
+            // Quantities as plain numbers, which a Deployment accepts too.
             "spec": {
                 "shards": 1,
                 "copies": 2,
@@ -126,7 +126,8 @@ fn an_image_that_cannot_be_pulled_harms_nothing_and_can_be_taken_back() {
         let mut run = Run::start(&bed, &bed.cache, "bad-image", &[]).await?;
         run.control().await?;
         run.phase("bad image").await?;
-        // With more memory, too: half of that would be refused, and what the members have is not.
+        // Also raise the memory. Cutting it by more than half is normally refused, but reverting to what the members
+        // still have must be allowed.
         let missing = json!({ "image": "localhost/nowhere/ringmaster-node:missing", "memory": { "max": "4Gi" } });
         bed.cache.patch(&missing).await?;
         let said = until("a condition that names the image", Duration::from_secs(90), || async {
@@ -160,7 +161,7 @@ fn what_keeps_the_first_members_from_starting_is_named_with_what_helps() {
         let cache = Cache::new(&bed.kubernetes, "first-day");
         let patience = Duration::from_secs(60);
         run_with_input("kubectl", &["apply", "-f", "-"], &policy_that_demands_a_team(&cache.name).to_string()).await?;
-        // The API server takes some time to heed a new policy.
+        // The API server takes some time to enforce a new policy.
         let labels = json!({ "app.kubernetes.io/instance": cache.name });
         let metadata = json!({ "name": "without-a-team", "namespace": NAMESPACE, "labels": labels });
         let spec = bed.restricted_pod("any");
@@ -197,7 +198,7 @@ fn what_keeps_the_first_members_from_starting_is_named_with_what_helps() {
     });
 }
 
-/// For the pods of one cluster alone.
+/// An admission policy that requires the label `team` on the pods of one cluster only.
 fn policy_that_demands_a_team(cluster: &str) -> Value {
     let pods = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"] });
     let of_cluster = json!({ "matchLabels": { "app.kubernetes.io/instance": cluster } });

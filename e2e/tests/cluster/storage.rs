@@ -1,4 +1,5 @@
-//! Data on volumes: it outlives all pods at once and the node of its only copy, members get other volumes without a copy less, and a full volume grows.
+//! Tests data on volumes. It survives the loss of all pods at once, and a restart of the node with its only copy.
+//! Members can switch volumes without losing a copy, and a full volume can grow.
 
 use std::time::{Duration, Instant};
 
@@ -18,24 +19,26 @@ use crate::volumes::{CLASSES, FOLDER, Medium, claims_of, clear, has_claims, make
 
 const SETTLES: Duration = Duration::from_secs(180);
 const SHARDS: usize = 2;
-/// Of each class on each worker: room for every member.
+/// The number of volumes of each class on each worker, enough for every member.
 const VOLUMES: usize = SHARDS * COPIES;
 
 #[test]
 fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
     claim("all_pods_deleted_by_force_at_once_lose_nothing_acknowledged", |bed| async move {
         let cache = filled(&bed, json!({ "sync": "always" })).await?;
-        // go-redis would take minutes to find a cluster of which it knew only the addresses of pods that are gone.
+        // Wait for stable addresses. go-redis would take minutes to find the cluster if it knew only the addresses of
+        // deleted pods.
         cache.names_addresses_of(SHARDS).await?;
         let (claims, before) = (claims_of(&cache).await?, processes(&cache.pods().await?));
-        // The sampler of a `Run` follows members by their addresses, and all of these change.
+        // Use a `Trial`, because the sampler of a `Run` tracks members by their addresses, all of which change here.
         let mut trial = Trial::start(&bed, &cache.name, "power-cut", &[]).await?;
         trial.control().await?;
         trial.phase("cut").await?;
         let began = Instant::now();
-        // The processes get SIGTERM before they are killed, and the kernel keeps what they wrote: this tries volumes and recovery, not fsync.
+        // The processes get SIGTERM before they are killed, and the kernel keeps what they wrote. This tests volumes
+        // and recovery, not fsync.
         kubectl(&["-n", NAMESPACE, "delete", "pods", "-l", &of(&cache), "--force", "--grace-period=0"]).await?;
-        // A process that is killed before it can withdraw leaves a long lease behind.
+        // A process that is killed before it gives up its long lease delays recovery until that lease expires.
         cache.settled(SETTLES + ringmaster_ring::LONG_LEASE).await?;
         note(&bed.settings, "power-cut", "every copy back after", format!("{} s", began.elapsed().as_secs()))?;
         let score = trial.finish().await?;
@@ -43,7 +46,7 @@ fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
         ensure!(score.acknowledged > 0 && score.lost == 0, "{score}");
         bed.preload_other(&cache, keys(&bed), "check").await?;
         ensure!(before.is_disjoint(&processes(&cache.pods().await?)), "a pod has stayed");
-        // A process that was asked to end may have got a spare, which is taken back.
+        // A terminating member may have been given a spare. Wait until that spare and its PVC are removed again.
         has_claims(&cache, &[CLASSES[0]; VOLUMES]).await?;
         let after = claims_of(&cache).await?;
         ensure!(after == claims, "members have other volumes: {claims:?} -> {after:?}");
@@ -113,7 +116,8 @@ fn the_only_copy_of_a_shard_comes_back_with_its_node() {
         let mut trial = Trial::start(&bed, &cache.name, "node-killed", &[&node]).await?;
         trial.control().await?;
         trial.phase("cut").await?;
-        // The node's processes end without a signal that they could act on. The kernel is the machine's, and keeps what they wrote.
+        // The node's processes die without a signal that they could handle. The kernel belongs to the host, so it keeps
+        // what they wrote.
         node_tool(&bed.settings.root, &["kill", &node]).await?;
         let noticed = cache.condition("Ready", "False", SETTLES).await;
         let began = Instant::now();
@@ -141,7 +145,8 @@ fn a_full_volume_is_named_and_written_again_once_it_has_grown() {
         (spec["shards"], spec["memory"]["max"]) = (json!(1), json!("64Mi"));
         cache.apply(&spec).await?;
         cache.settled(SETTLES).await?;
-        // They fit the memory, but no volume holds them twice, as a snapshot beside the log or beside the next snapshot.
+        // These keys fit into memory, but a volume cannot hold them twice, as it must for a snapshot plus the log or
+        // the next snapshot.
         let keys = (40 << 20) / (bed.settings.value_bytes + 40);
         let before = processes(&cache.pods().await?);
         for _ in 0..3 {
@@ -161,11 +166,12 @@ fn a_full_volume_is_named_and_written_again_once_it_has_grown() {
         let pods = cache.pods().await?;
         ensure!(processes(&pods) == before, "a pod was restarted or replaced");
 
-        // The snapshot lacks these: the log has to take them, within the two seconds of `everySecond`.
+        // These keys are not in the snapshot, so the log must persist them, within the two seconds that `everySecond`
+        // allows.
         let keys = keys + keys / 10;
         bed.preload_other(&cache, keys, "load").await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        // No copy in memory is left, so what comes back was on the volumes.
+        // Kill all copies at once, so that any data that comes back was read from the volumes.
         for signal in ["STOP", "KILL"] {
             for pod in pods.values() {
                 bed.kubernetes.signal(&bed.settings, pod, signal).await?;
@@ -179,7 +185,7 @@ fn a_full_volume_is_named_and_written_again_once_it_has_grown() {
         cache.settled(SETTLES).await?;
         bed.preload_other(&cache, keys, "check").await?;
         clear(&cache).await?;
-        // They hold memory of the machine.
+        // Unmount the tmpfs volumes, which use the machine's memory.
         for node in bed.kubernetes.workers().await? {
             node_tool(&bed.settings.root, &["sh", &node, &format!("umount --lazy {FOLDER}/*")]).await?;
         }
@@ -215,14 +221,14 @@ fn storage_that_cannot_be_is_refused_or_named() {
     });
 }
 
-/// A new cluster with keys in it, on volumes of the first class.
+/// Creates and preloads a cluster on volumes of the first class.
 async fn filled(bed: &Bed, storage: Value) -> Result<Cache> {
     let cache = with_volumes(bed, Medium::Folders).await?;
     fill(bed, &cache, &spec(storage)).await?;
     Ok(cache)
 }
 
-/// A cluster that does not exist yet, and free volumes for it.
+/// Creates free volumes, and returns a handle to a cluster that does not exist yet.
 async fn with_volumes(bed: &Bed, medium: Medium) -> Result<Cache> {
     bed.needs_nodes_at_hand()?;
     bed.with_operator().await?;
@@ -255,7 +261,7 @@ async fn fill(bed: &Bed, cache: &Cache, spec: &Value) -> Result<()> {
     cache.condition("Persistent", "True", SETTLES).await.map(drop)
 }
 
-/// Not a node of the operator, which is to see what happens.
+/// The node of a primary. Avoids the operator's node, because the operator must observe the failure.
 async fn node_of_a_primary(bed: &Bed, cache: &Cache) -> Result<String> {
     let operators = bed.kubernetes.operator_pods().await?;
     let mut nodes = Vec::new();
@@ -266,7 +272,8 @@ async fn node_of_a_primary(bed: &Bed, cache: &Cache) -> Result<String> {
     nodes.into_iter().find(is_apart).context("all primaries stand beside the operator")
 }
 
-/// Does what a provider of storage does once the claims of one shard's members ask for so many MiB. A witness needs no more.
+/// Acts as the storage provider: waits until the PVCs of one shard's members request `mib` MiB, and then expands their
+/// volumes. A witness's volume does not need to grow.
 async fn grow_volumes(bed: &Bed, cache: &Cache, mib: u32) -> Result<()> {
     let size = format!("{mib}Mi");
     let claims = until(&format!("claims of {size}"), Duration::from_secs(60), || async {

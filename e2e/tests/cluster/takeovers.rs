@@ -1,5 +1,6 @@
-//! How long writes wait when a shard gets another primary: in planned handovers, and after `kill -9`. `e2e/run takeovers` runs it by hand, on a machine that
-//! does nothing else. The figures stand beside their goals; a claim fails only if something acknowledged is lost.
+//! Measures how long writes wait when a shard's primary changes: in planned handovers, and after `kill -9`. Run it by
+//! hand with `e2e/run takeovers`, on an otherwise idle machine. Each measurement is printed with its goal, but a test
+//! fails only if an acknowledged write is lost.
 
 use std::time::{Duration, Instant};
 
@@ -17,27 +18,30 @@ use crate::claim;
 
 const HANDOVERS: usize = 20;
 const KILLS: usize = 30;
-/// A kubelet starts a container again at once, the second time after 10 s, and then after twice as long each time. New pods are quicker than that.
+/// A kubelet restarts a container immediately the first time, after 10 s the second time, and then doubles the delay.
+/// Creating a new cluster is faster than waiting for that.
 const KILLS_A_CLUSTER: usize = 10;
-/// For so long after a takeover the claim starts no program, which would take the processor from the members.
+/// For this long after a primary change, the test starts no process, which would take CPU time from the members.
 const UNDISTURBED: Duration = Duration::from_millis(1_000);
 
 #[test]
 fn handovers_under_load_lose_nothing_and_are_measured() {
     claim("handovers_under_load_lose_nothing_and_are_measured", |mut bed| async move {
-        // A ledger drops what it is late for, and deletes nothing in its first seconds.
+        // Aim above the goal of 2,000: a ledger skips writes when it falls behind, and sends no deletes in its first
+        // seconds.
         bed.settings.writes_per_s = 2_200;
         bed.with_no_clusters_but(&[&bed.cache.name]).await?;
         bed.preloaded().await?;
         let proposer = Proposer::at(&bed, bed.cache.ring_leader().await?).await?;
         measure_handovers(&bed, "handovers", async |to| hand_over(&proposer, to).await).await?;
-        // The command starts kubectl and asks every member through the API server, all on the members' processors.
+        // `kubectl ringmaster promote` starts kubectl and queries every member through the API server, all on the
+        // members' CPUs.
         measure_handovers(&bed, "promotions", async |to| bed.cache.promote(to).await).await?;
         bed.preload("check").await
     });
 }
 
-/// As the operator does it in a drain or a roll.
+/// Hands a shard over to `member`, as the operator does in a drain or a rolling update.
 async fn hand_over(proposer: &Proposer, member: MemberId) -> Result<()> {
     let ring = proposer.ring().await?;
     let (id, shard) = ring.shard_of_member(member).context("a copy without a shard")?;
@@ -65,7 +69,7 @@ async fn measure_handovers(bed: &Bed, name: &str, make_primary: impl AsyncFn(Mem
         let began = Instant::now();
         make_primary(replica).await?;
         tokio::time::sleep(UNDISTURBED / 2).await;
-        // The longest write grows with the time in which it is sought, so the control lasts as long.
+        // The maximum latency grows with the observation time, so the control phase must last equally long.
         let took = began.elapsed();
         run.phase(&control).await?;
         tokio::time::sleep(took).await;
@@ -76,7 +80,8 @@ async fn measure_handovers(bed: &Bed, name: &str, make_primary: impl AsyncFn(Mem
     let (mut controls, mut writes, mut pulses, mut rate) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
     let mut beside_others = Vec::new();
     for (shard, handover, control) in &rounds {
-        // What Kubernetes does about a handover takes the processor from all shards.
+        // Kubernetes' reaction to a handover takes CPU time from all shards, so also subtract the other shards' mean
+        // gap.
         let mut of_others = 0.0;
         for other in (0..SHARDS).map(ShardId).filter(|other| other != shard) {
             of_others += outcome.longest_pulse_ms(handover, other)? / f64::from(SHARDS - 1);
@@ -119,23 +124,23 @@ fn killed_primaries_lose_nothing_and_are_measured() {
         note_spread(&bed, "kills", "without a write", all, " (goals: median 400 ms, worst 600 ms)")?;
         note_spread(&bed, "kills", "of these, the ring's leader", leaders, "")?;
         note_spread(&bed, "kills", "of these, other primaries", others, "")?;
-        // Other claims expect the shared cluster as they make it.
+        // Other tests expect the shared cluster to have the fixture's spec.
         bed.cache.delete().await
     });
 }
 
-/// It holds only what the ledger writes, so that a member is soon back in sync.
+/// Starts a run on a new cluster. It holds only the ledger's keys, so a restarted member is soon back in sync.
 async fn on_a_new_cluster(bed: &Bed, name: &str) -> Result<Run> {
     bed.with_no_clusters_but(&[]).await?;
     let mut spec = bed.spec();
-    // No member is replaced while its kubelet waits.
+    // Do not replace a member while its kubelet delays the restart.
     spec["maintenance"] = json!({ "repairAfterSeconds": 300 });
     bed.cache.apply(&spec).await?;
     bed.cache.settled(Duration::from_secs(180)).await?;
     Run::start_light(bed, &bed.cache, name).await
 }
 
-/// Kills a primary that leads the ring, or one that does not, and waits until it is a copy again. Returns its shard.
+/// Kills a primary that is or is not the ring's leader, and waits until it is back in sync. Returns its shard.
 async fn kill_a_primary(bed: &Bed, run: &mut Run, phase: &str, leads: bool) -> Result<ShardId> {
     let leader =
         until("a leader of the ring", Duration::from_secs(30), || async { Ok(Ok(bed.cache.ring_leader().await?)) })
@@ -163,7 +168,7 @@ async fn kill_a_primary(bed: &Bed, run: &mut Run, phase: &str, leads: bool) -> R
     Ok(shard)
 }
 
-/// Whether the ring would bear the next crash: it counts on no process that is gone.
+/// Whether the ring could survive the next crash: no shard and no vote still depends on a dead process.
 fn is_whole(ring: &Ring, dead: Holder) -> bool {
     let has_copies =
         |shard: &Shard| shard.in_sync.len() >= COPIES && !shard.holds(dead) && shard.pending_from.is_none();

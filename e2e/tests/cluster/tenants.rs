@@ -1,5 +1,5 @@
-//! A team with `edit` rights in one namespace, under the rules of whoever runs the Kubernetes: a label that pods must have, a quota, an operator
-//! that looks after this namespace alone.
+//! Tests a team that has `edit` rights in one namespace, under the platform's rules: a required pod label, a quota, and
+//! an operator that watches only this namespace.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn a_team_runs_a_cluster_under_a_policy_and_a_quota() {
     claim("a_team_runs_a_cluster_under_a_policy_and_a_quota", |bed| async move {
         bed.with_operator().await?;
         let verdict = under_rules(&bed).await;
-        // The other claims need the operator in their own namespace.
+        // Restore the default installation, because the other tests need the operator to watch their namespace.
         kubectl(&["-n", TEAM, "delete", "cacheclusters", "--all", "--wait"]).await?;
         run_with_input("kubectl", &["delete", "--ignore-not-found", "-f", "-"], RULES).await?;
         bed.install(&bed.settings.chart(), &[]).await?;
@@ -44,14 +44,14 @@ async fn under_rules(bed: &Bed) -> Result<()> {
         let found = kubectl(&["-n", OPERATOR_NAMESPACE, "get", kind, "-o", "name"]).await?;
         ensure!(found.lines().count() == 1, "{kind}: {found}");
     }
-    // In a namespace that this operator has no rights in.
+    // A cluster in a namespace in which this operator has no rights.
     let elsewhere = Cache::new(&bed.kubernetes, "elsewhere");
     elsewhere.apply(&json!({ "shards": 1, "copies": 2 })).await?;
 
     let maintenance = json!({ "lingerSeconds": LINGER_S });
     let mut spec = json!({ "shards": 1, "copies": 2, "memory": { "max": "64Mi" }, "maintenance": maintenance });
     apply(&spec).await?;
-    // It says what the policy wants, and which field helps.
+    // The condition must quote the policy's demand, and name the field that fixes it.
     let told = wait_for("Degraded", "True").await?;
     ensure!(told.contains("every pod needs the label team") && told.contains("spec.pod.labels"), "{told}");
     spec["pod"] = json!({ "labels": { "team": "shop" } });
@@ -71,27 +71,28 @@ async fn under_rules(bed: &Bed) -> Result<()> {
     kubectl(&["-n", ringmaster_e2e::settings::NAMESPACE, "delete", "cacheclusters", "elsewhere"]).await?;
     let (code, ..) = try_run("kubectl", &["--as=dev", "get", "cacheclusters", "--all-namespaces"], "").await?;
     ensure!(code != 0, "the team sees other namespaces");
-    // Its pods are deleted first, and have ten minutes for spares that cannot be made any more.
+    // The pods are deleted first. They must not spend their ten-minute grace period waiting for spares that can no
+    // longer be created.
     kubectl(&["delete", "namespace", TEAM, "--timeout=90s"]).await?;
     Ok(())
 }
 
-/// `helm install` lets unknown fields pass.
+/// Validates the chart's objects strictly, because `helm install` ignores unknown fields.
 async fn all_objects_are_accepted(bed: &Bed, values: &[&str]) -> Result<()> {
     let folder = bed.settings.chart().folder;
     let folder = folder.to_string_lossy();
     let render = ["template", "ringmaster", &folder, "-n", OPERATOR_NAMESPACE, "--set", "crds.install=false"];
     let rendered = run("helm", &[&render, values].concat()).await?;
-    // With a namespace of its own the command would refuse the roles in others.
+    // Pass no namespace, or kubectl would refuse the roles in other namespaces.
     let strictly = ["create", "--dry-run=server", "--validate=strict", "-f", "-"];
     let (_, _, errors) = try_run("kubectl", &strictly, &rendered).await?;
-    // What the release has installed is there already.
+    // The objects of the installed release already exist.
     let refused: Vec<&str> = errors.lines().filter(|line| !line.contains("already exists")).collect();
     ensure!(refused.is_empty(), "{refused:#?}");
     Ok(())
 }
 
-/// As a person of the team does it.
+/// Runs kubectl as a member of the team.
 async fn as_dev(arguments: &[&str], input: &str) -> Result<String> {
     run_with_input("kubectl", &[&["--as=dev", "-n", TEAM], arguments].concat(), input).await
 }
@@ -106,7 +107,7 @@ async fn object() -> Result<Value> {
     Ok(serde_json::from_str(&as_dev(&["get", "cachecluster", "sessions", "-o", "json"], "").await?)?)
 }
 
-/// Gives the condition's message.
+/// Waits until a condition has the given status, and returns its message.
 async fn wait_for(kind: &str, status: &str) -> Result<String> {
     until(&format!("{kind}={status} of the team's cluster"), Duration::from_secs(120), || async {
         let object = object().await?;
@@ -127,12 +128,12 @@ async fn settled() -> Result<()> {
     .await
 }
 
-/// A client of the team's own writes for some seconds, and reads everything back.
+/// Runs a client in the team's namespace, which writes for some seconds and reads everything back.
 async fn use_it(bed: &Bed, when: &str) -> Result<()> {
     let mut pod = bed.restricted_pod("client");
     pod["restartPolicy"] = json!("Never");
     let container = &mut pod["containers"][0];
-    // It takes the keys of another run for its own.
+    // Use a new prefix, or the ledger would mistake the keys of an earlier run for its own.
     let keys = format!("--keys-prefix={when}");
     container["command"] =
         json!(["python3", "/clients/python/ledger.py", "--host=sessions", "--seconds=3", "--rate=100", keys]);

@@ -1,4 +1,5 @@
-//! TLS comes to a cluster that is written to, is required, gets a renewed certificate, and leaves again: no client notices, with TLS or without.
+//! Enables TLS on a cluster under load, requires it, renews the certificate, and disables TLS again. No client may
+//! notice, with or without TLS.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use crate::claim;
 
 const SECRET: &str = "sessions-tls";
-/// Writes to every shard, as a client that looks for members' names in the certificate.
+/// Writes to every shard, with a client that verifies the members' host names against the certificate.
 const CLIENT: &str = "
 import signal, sys
 signal.alarm(30)
@@ -44,7 +45,7 @@ fn tls_comes_and_goes_while_clients_write() {
         run.finish().await?.must_be_flawless(COPIES)?;
 
         let ledger = require_renew_and_drain(&bed, &first, &second).await;
-        // The claims after this one have clients without TLS, also if it fails.
+        // Do this even after a failure, because later tests use clients without TLS.
         set_mode(&bed, TlsUse::Optional).await?;
         let over_tls = ledger?.finish_flawless().await;
 
@@ -53,7 +54,7 @@ fn tls_comes_and_goes_while_clients_write() {
         let with_certificate = bed.cache.pods().await?;
         bed.cache.patch(&json!({ "tls": Value::Null })).await?;
         in_ring(&bed, TlsUse::Off).await?;
-        // The ring changes first. The status may not tell of the roll yet.
+        // The ring changes first, and the status may not show the rolling update yet.
         until("the members with a certificate to go", ROLLS, || async {
             let left = bed.cache.pods().await?.into_keys().filter(|pod| with_certificate.contains_key(pod)).count();
             Ok(if left == 0 { Ok(()) } else { Err(format!("{left} are left")) })
@@ -65,7 +66,8 @@ fn tls_comes_and_goes_while_clients_write() {
     });
 }
 
-/// Gives the ledger that has written through all of it. The drain fills the time that Kubernetes takes to bring the renewed Secret to the pods.
+/// Requires TLS, renews the certificate and drains a node. Returns the ledger that wrote throughout. The drain uses the
+/// time that Kubernetes needs to deliver the renewed Secret to the pods.
 async fn require_renew_and_drain(bed: &Bed, first: &Certificate, second: &Certificate) -> Result<UnsampledLedgers> {
     let mut ledger = UnsampledLedgers::over_tls(bed, &format!("{}{}", first.pem, second.pem)).await?;
     ledger.phase("TLS is required").await?;
@@ -98,7 +100,8 @@ async fn in_ring(bed: &Bed, wanted: TlsUse) -> Result<()> {
     .await
 }
 
-/// Every member has talked to the others over TLS alone, also to those that it replaced, and tells its metrics without.
+/// Checks that every member has used only TLS for peer connections, including to the members that it replaced, and
+/// still serves metrics without TLS.
 async fn members_use_tls(bed: &Bed) -> Result<()> {
     let ring = bed.cache.ring().await?;
     for (id, _) in ring.members.iter().filter(|(_, member)| member.is_active()) {
@@ -125,7 +128,7 @@ struct Certificate {
 }
 
 impl Certificate {
-    /// Makes one that is its own authority, as the guide does.
+    /// Creates a self-signed certificate, as the guide does.
     async fn new(bed: &Bed, days: u32) -> Result<Self> {
         let cluster = &bed.cache.name;
         let names = format!("subjectAltName=DNS:{cluster},DNS:*.{cluster}-members.{NAMESPACE}.svc");

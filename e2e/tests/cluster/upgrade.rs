@@ -1,5 +1,5 @@
-//! The way from the first release to this version as its users go it: chart, values, manifests and members are those of the release, and change one
-//! after the other. Members of both versions serve one ring, also on the way back.
+//! Upgrades from the first release to this version as a user would. Chart, values, manifests and members start as those
+//! of the release, and change one after the other. Members of both versions serve in one ring, also during a rollback.
 
 use std::time::{Duration, Instant};
 
@@ -16,19 +16,21 @@ use serde_json::json;
 use crate::claim;
 
 const RUN: &str = "release-and-back";
-/// A canary goes through its phases among members of the release, and no time is spent on watching it.
+/// Short, so that a canary passes through its phases among old members without spending time on observation.
 pub(crate) const CANARY_S: u32 = 2;
-/// That of the release's example. Its members tell clients of pods, and go-redis asks a pod for the topology for a minute after it has left the ring. If
-/// nobody answers there, it closes connections to members that it does not know yet, and sends their requests again (docs/use/clients.md).
+/// The linger time of the release's example. Its members advertise pod addresses, and go-redis asks a pod for the
+/// topology for up to a minute after the pod has left the ring. If that pod does not reply, go-redis closes its
+/// connections to members that it does not know yet, and resends their requests (docs/use/clients.md).
 const DEFAULT_LINGER_S: u32 = 60;
 const SETTLES: Duration = Duration::from_secs(120);
-/// A roll takes two minutes on two quiet cores, and has taken more than five on a busy host.
+/// A rolling update takes two minutes on two idle cores, and has taken more than five on a busy host.
 const ROLLS: Duration = Duration::from_secs(600);
 
 #[test]
 fn a_roll_from_the_first_release_and_back_is_not_noticed() {
     claim("a_roll_from_the_first_release_and_back_is_not_noticed", |mut bed| async move {
-        // Two clusters roll, each under ledgers. At the rate of the other claims two cores fall so far behind that members fail over.
+        // Two clusters are updated, each under load. At the other tests' write rate, two cores fall so far behind that
+        // members fail over.
         bed.settings.writes_per_s /= 3;
         let Some(release) = bed.settings.first_release.clone() else {
             bail!("{SKIPPED}: E2E_FIRST_RELEASE names no release");
@@ -64,7 +66,8 @@ fn a_roll_from_the_first_release_and_back_is_not_noticed() {
         bed.install(&new, &values).await?;
         bed.kubernetes.operator_ready().await?;
         for (cache, linger_s) in [&bed.cache, &plain].into_iter().zip(lingers_s) {
-            // It has looked at a cluster when it has observed a change, and this one concerns no member.
+            // Change a field that replaces no member. Once the change is observed, the new operator has reconciled the
+            // cluster.
             cache.patch(&json!({ "maintenance": { "lingerSeconds": linger_s + 1 } })).await?;
             cache.settled(SETTLES).await?;
         }
@@ -87,11 +90,12 @@ fn a_roll_from_the_first_release_and_back_is_not_noticed() {
         begin(&mut runs, "all members new").await?;
         let began = Instant::now();
         for ((cache, shards), linger_s) in [(&bed.cache, SHARDS), (&plain, 1)].into_iter().zip(lingers_s) {
-            // With the time that the manifests say.
+            // Restore the linger time of the manifests.
             let maintenance = json!({ "lingerSeconds": linger_s, "canarySeconds": CANARY_S });
             let to_new = json!({ "image": new.node_image, "maintenance": maintenance });
             cache.patch(&to_new).await?;
-            // One rolls while the other's members linger. The pods of both at once keep members from running for seconds, which is a failure.
+            // Update one cluster while the other's members linger. Starting the pods of both at once starves members of
+            // CPU for seconds, which counts as a member failure.
             served_alone_by(cache, &new.node_image, shards).await?;
         }
         for cache in [&bed.cache, &plain] {
@@ -111,7 +115,7 @@ fn a_roll_from_the_first_release_and_back_is_not_noticed() {
         clustered.finish().await?.must_be_flawless(COPIES)?;
         unclustered.finish().await?.must_be_flawless(COPIES)?;
         bed.preload("check").await?;
-        // Other claims expect the shared cluster as they make it.
+        // Other tests expect the shared cluster to have the fixture's spec.
         bed.cache.delete().await?;
         plain.delete().await
     });
@@ -137,7 +141,7 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
         cache.settled(SETTLES).await?;
 
         bed.install(&release.chart, &["--reset-then-reuse-values", "--set", "crds.install=false"]).await?;
-        // A write would store the resource without the fields that its CRD lacks.
+        // Write once under the old operator. With the old CRD, this would drop the fields that it lacks.
         cache.patch(&json!({ "maintenance": { "lingerSeconds": LINGER_S } })).await?;
         bed.install(&bed.settings.chart(), &["--set", "crds.install=true"]).await?;
         bed.kubernetes.operator_ready().await?;
@@ -151,7 +155,7 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
     });
 }
 
-/// Asks for one more shard, and takes that back once the status says why there is none.
+/// Requests one more shard, and reverts the request once the status explains why it is not fulfilled.
 async fn no_slots_move_among_old_members(cache: &Cache) -> Result<()> {
     cache.patch(&json!({ "shards": SHARDS + 1 })).await?;
     until("the status to say that members are too old", SETTLES, || async {
@@ -176,14 +180,14 @@ async fn begin(runs: &mut [Run], phase: &str) -> Result<()> {
     Ok(())
 }
 
-/// The members that hold data: those from this image, and the others.
+/// The in-sync members, split into those that run this image and the others.
 async fn serving(cache: &Cache, image: &str) -> Result<(Vec<MemberId>, Vec<MemberId>)> {
     let (ring, images) = (cache.ring().await?, cache.images().await?);
     let in_sync = ring.shards.values().flat_map(|shard| shard.in_sync.keys().copied());
     Ok(in_sync.partition(|id| images.get(&cache.pod_name(*id)).is_some_and(|found| found == image)))
 }
 
-/// Waits until two members of this image serve beside others.
+/// Waits until at least two in-sync members run this image, while others do not.
 pub(crate) async fn both_versions_serve(cache: &Cache, image: &str) -> Result<()> {
     until("two members of this version", ROLLS, || async {
         let (new, old) = serving(cache, image).await?;
@@ -193,7 +197,7 @@ pub(crate) async fn both_versions_serve(cache: &Cache, image: &str) -> Result<()
     .await
 }
 
-/// Waits until all copies of so many shards are on members from this image.
+/// Waits until all copies of `shards` shards are on members that run this image.
 pub(crate) async fn served_alone_by(cache: &Cache, image: &str, shards: u16) -> Result<()> {
     until(&format!("members of {image} alone in {}", cache.name), ROLLS, || async {
         let (wanted, others) = serving(cache, image).await?;
@@ -209,7 +213,7 @@ pub(crate) async fn all_run(cache: &Cache, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the ring has the highest feature level that all of its members know.
+/// Waits until the ring has the highest feature level that all its members support.
 pub(crate) async fn highest_level(cache: &Cache) -> Result<FeatureLevel> {
     until("the highest feature level", SETTLES, || async {
         let ring = cache.ring().await?;

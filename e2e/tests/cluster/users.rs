@@ -1,5 +1,5 @@
-//! Users come, change and go, and a password is exchanged, while members are replaced and others write: it holds at all members at once, and nobody
-//! else notices.
+//! Adds, changes and removes users, and rotates a password, while members are replaced and other clients write. Each
+//! change must apply to all members at once, and no other client may notice.
 
 use anyhow::{Context, Result, ensure};
 use ringmaster_e2e::bed::{Bed, COPIES, ROLLS};
@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use crate::claim;
 
 const SECRET: &str = "shop-cache";
-/// From where one member knows a user on, the others have so long.
+/// Once one member has applied a change of a user, the others must apply it within this time.
 const EVERYWHERE_WITHIN_MS: u64 = 2_000;
 
-/// Asks all members whether a password opens a user, until all say the same. Prints for how many ms they did not agree. The first argument after the
-/// host is what to execute before, if anything.
+/// Tries a user's password at all members until all give the expected result, and prints for how many ms they
+/// disagreed. The first argument after the host is an optional command to run first.
 const AGREE: &str = "
 import signal, sys, time
 signal.alarm(120)
@@ -57,7 +57,7 @@ while True:
         break
 ";
 
-/// Writes as a user until a key is there. Any error ends it.
+/// Writes as a user until a stop key exists. Exits on any error.
 const WRITE: &str = "
 import itertools, signal, sys
 signal.alarm(900)
@@ -72,7 +72,7 @@ for at in itertools.count():
         break
 ";
 
-/// The key is gone before somebody repeats the test.
+/// Sets the stop key, with a TTL so that it is gone before the test is run again.
 const STOP: &str = "
 import sys
 sys.path.insert(0, '/clients/python')
@@ -91,7 +91,7 @@ fn users_hold_everywhere_at_once_while_members_are_replaced() {
         let mut run = Run::start(&bed, &bed.cache, "users", &[]).await?;
         run.control().await?;
         run.phase("a user comes").await?;
-        // The clients that write give no name, and go on without a password.
+        // The ledgers do not log in, so the default user must keep working without a password.
         let everybody = json!({ "name": "default", "rules": "nopass ~* &* +@all" });
         let shop = json!({ "name": "shop", "rules": "~shop:* &* +@all", "passwordSecret": { "name": SECRET } });
         bed.cache.patch(&json!({ "auth": { "users": [everybody, shop] } })).await?;
@@ -131,7 +131,7 @@ fn users_hold_everywhere_at_once_while_members_are_replaced() {
 
 struct Users<'a> {
     bed: &'a Bed,
-    /// Where clients run.
+    /// The pod in which clients run.
     pod: &'a str,
 }
 
@@ -145,7 +145,7 @@ impl Users<'_> {
         self.agree_on("shop", what, command, password, wanted).await
     }
 
-    /// All members come to the same answer in time.
+    /// Checks that all members reach the expected login result in time.
     async fn agree_on(&self, user: &str, what: &str, command: &str, password: &str, wanted: &str) -> Result<()> {
         let took = self.python(AGREE, &[command, user, password, wanted]).await?;
         let took_ms: u64 = took.trim().parse().with_context(|| took.clone())?;
@@ -158,12 +158,12 @@ impl Users<'_> {
         self.python(WRITE, &[password]).await.map(drop)
     }
 
-    /// Ends the writes of who has this password.
+    /// Stops the writer that uses this password.
     async fn stop(&self, password: &str) -> Result<()> {
         self.python(STOP, &[password]).await.map(drop)
     }
 
-    /// The operator reads Secrets each half minute, and at once after the resource has changed.
+    /// Makes the operator reread Secrets. It does so every 30 s, and immediately after the resource changes.
     async fn look_again(&self) -> Result<()> {
         let now = format!("exchanged={}", std::time::UNIX_EPOCH.elapsed()?.as_millis());
         kubectl(&["-n", NAMESPACE, "annotate", "--overwrite", "cachecluster", &self.bed.cache.name, &now])

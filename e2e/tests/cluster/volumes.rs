@@ -1,6 +1,7 @@
-//! Volumes for members, and their PVCs.
+//! Creates volumes for members, and inspects their PVCs.
 //!
-//! The volumes are folders of the workers, each tied to its node. Those of the cluster's own class are not: they would be empty on the next node.
+//! The volumes are folders on the workers, each bound to its node by affinity. Volumes of the cluster's default class
+//! are not bound, and would be empty on another node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,19 +15,19 @@ use serde_json::json;
 
 pub(crate) const CLASSES: [&str; 2] = ["e2e-first", "e2e-second"];
 pub(crate) const FOLDER: &str = "/var/ringmaster-e2e-volumes";
-/// On the classes and volumes that are made here.
+/// The label on the storage classes and volumes that this module creates.
 const LABEL: &str = "e2e.ringmaster.dev/storage";
 
-/// What the volumes are made of.
+/// What backs the volumes.
 #[derive(Clone, Copy)]
 pub(crate) enum Medium {
-    /// Folders of the node's disk, which outlive a restart of the node. They claim 1Gi, and nothing holds them to it.
+    /// Folders on the node's disk, which survive a restart of the node. Their nominal size of 1Gi is not enforced.
     Folders,
-    /// File systems in memory, which have exactly so many MiB.
+    /// tmpfs mounts of exactly this many MiB.
     Limited(u32),
 }
 
-/// Makes `count` volumes of each of these classes on each worker. None is used twice.
+/// Creates `count` volumes of each of these classes on each worker. No volume is reused.
 pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, count: usize) -> Result<()> {
     let (size, make_one) = match medium {
         Medium::Folders => ("1Gi".to_owned(), "true".to_owned()),
@@ -57,7 +58,7 @@ pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, co
             }));
             paths.push(path);
         }
-        // They are root's, as a new disk is: members can write to them only by their fsGroup.
+        // Root owns the folders, as on a new disk, so members can write to them only through their fsGroup.
         let make = format!(
             "umount {FOLDER}/* 2>/dev/null; rm -rf {FOLDER} && for path in {}; do mkdir -p -m 755 $path && {make_one} || exit; done",
             paths.join(" ")
@@ -68,19 +69,19 @@ pub(crate) async fn make_volumes(bed: &Bed, classes: &[&str], medium: Medium, co
     run_with_input("kubectl", &["apply", "-f", "-"], &list.to_string()).await.map(drop)
 }
 
-/// Takes away the cluster, its claims, and what `make_volumes` has made in Kubernetes.
+/// Deletes the cluster, its PVCs, and the Kubernetes objects that `create_volumes` created.
 pub(crate) async fn clear(cache: &Cache) -> Result<()> {
     cache.delete().await?;
     kubectl(&["-n", NAMESPACE, "delete", "pvc", "-l", &of(cache), "--timeout=60s"]).await?;
     kubectl(&["delete", "pv,storageclass", "-l", LABEL, "--timeout=60s"]).await.map(drop)
 }
 
-/// Selects the objects of a cluster, and of earlier ones of its name.
+/// The label selector for the objects of a cluster, including those of earlier clusters with its name.
 pub(crate) fn of(cache: &Cache) -> String {
     format!("app.kubernetes.io/component=cache,app.kubernetes.io/instance={}", cache.name)
 }
 
-/// The class of each claim, by its UID.
+/// The storage class of each PVC, by the PVC's UID.
 pub(crate) async fn claims_of(cache: &Cache) -> Result<BTreeMap<String, String>> {
     let each = r#"jsonpath={range .items[*]}{.metadata.uid} {.spec.storageClassName}{"\n"}{end}"#;
     let listed = kubectl(&["-n", NAMESPACE, "get", "pvc", "-l", &of(cache), "-o", each]).await?;
@@ -88,7 +89,7 @@ pub(crate) async fn claims_of(cache: &Cache) -> Result<BTreeMap<String, String>>
     Ok(claims.map(|(uid, class)| (uid.to_owned(), class.to_owned())).collect())
 }
 
-/// Waits until there is one claim for each of these classes, and no other.
+/// Waits until there is exactly one PVC for each entry of `classes`.
 pub(crate) async fn has_claims(cache: &Cache, classes: &[&str]) -> Result<()> {
     until(&format!("claims of {classes:?}"), Duration::from_secs(60), || async {
         let claims = claims_of(cache).await?;

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::claim;
 
 const NAME: &str = "zones";
-/// What one run of the client reads. All of them are misses.
+/// How many keys one run of the client reads. All reads are misses.
 const READS: u64 = 100;
 
 #[test]
@@ -52,7 +52,7 @@ async fn read_in(cache: &Cache, client: &str, zone: &str) -> Result<()> {
     Ok(())
 }
 
-/// Zones are read from the labels of nodes.
+/// The keyspace misses of all members, summed by the zone label of their nodes.
 async fn misses_by_zone(cache: &Cache) -> Result<BTreeMap<String, u64>> {
     const ZONE: &str = r"jsonpath={.metadata.labels.topology\.kubernetes\.io/zone}";
     let mut misses = BTreeMap::new();

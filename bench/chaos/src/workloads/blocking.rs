@@ -49,7 +49,7 @@ impl Workload for Blocking<'_> {
             let timeout_s = u8::from(self.may_be_evicted);
             self.worker.send(vec![request!("BLPOP jobs:{} {timeout_s}", self.job)])?;
         }
-        // The worker stays blocked between steps, so that events meet it there.
+        // The worker stays blocked between steps, so that events hit a blocked client.
         if self.rng.gen_ratio(1, 3) {
             self.is_blocked = false;
             self.push()?;

@@ -1,8 +1,9 @@
 //! Sends generated commands for all data types, and compares each reply and the data with a reference.
 //!
-//! The reference is a single node in this process, without a ring, limits or faults. The differential test holds that
-//! node to Valkey. It executes exactly what the cluster has executed, in the order in which the client sent it.
-//! Where keys may be evicted, each request is a transaction that first asks which of its keys still exist.
+//! The reference is a single node in this process, without a ring, limits or faults. The differential test checks that
+//! node against Valkey. The reference executes exactly the requests that the cluster has executed, in the order in
+//! which the client sent them. If keys may be evicted, each request is a transaction that first checks which of its
+//! keys still exist.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -36,19 +37,19 @@ struct Commands<'a> {
     session: Session<'a>,
     rng: StdRng,
     generator: Generator<'static>,
-    /// Each stands for a hash tag.
+    /// The numbers from which hash tags are built.
     tags: [u16; 3],
     reference: Server,
     _node: Node,
 }
 
-/// A request, with what is needed to judge its reply.
+/// A request, with the information needed to check its reply.
 #[derive(Clone)]
 struct Case {
     request: Request,
     /// The request's commands without the scripts around them.
     commands: Vec<Command>,
-    /// How many of the first commands only ask whether a key still exists.
+    /// The number of leading `EXISTS` commands, which detect evicted keys.
     probes: usize,
 }
 
@@ -149,7 +150,7 @@ impl Commands<'_> {
         Case { request, probes: probes.len(), commands: [probes, commands].concat() }
     }
 
-    /// Sends a pipeline. Its first transaction may be behind a `WATCH`.
+    /// Sends a pipeline. If it starts with a transaction, a `WATCH` is randomly sent first.
     fn send(&mut self, cases: &[Case]) -> anyhow::Result<Vec<Outcome>> {
         let watched = cases.first().filter(|case| matches!(case.request, Request::Transaction(_)) && self.rng.r#gen());
         let watch = watched.map(|case| Request::Single(command(&[b"WATCH", keys_of(&case.commands[0])[0]])));
@@ -157,7 +158,7 @@ impl Commands<'_> {
         Ok(self.session.pipeline(requests.collect())?.split_off(usize::from(watched.is_some())))
     }
 
-    /// Has the reference execute a request that the cluster has executed, and compares their replies.
+    /// Executes on the reference a request that the cluster has executed, and compares the two replies.
     fn judge(&mut self, case: &Case, reply: &Reply) -> anyhow::Result<()> {
         let is_transaction = matches!(case.request, Request::Transaction(_));
         let replies = if is_transaction { reply.elements() } else { std::slice::from_ref(reply) };

@@ -1,6 +1,7 @@
-//! Has the copies compare themselves again and again, so that the comparison meets every other workload and event.
+//! Runs the copy check repeatedly, so that it overlaps with every other workload and event.
 //!
-//! In some rounds it first alters a value at one copy. Only a repair makes the digests at the end equal again.
+//! In some rounds the workload first corrupts a value on one copy. The final digests are then equal only if that copy
+//! was repaired.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub fn start<'a>(client: &'a Client<'a>, _: StdRng) -> NewWorkload<'a> {
     session.call(request!("SET {ALTERED_KEY} {INTACT}"))?;
     let exists = !session.retry(&request!("GET {ALTERED_KEY}"))?.is_null();
     if exists && client.cluster.scenario.alters_a_copy && client.cluster.has_copy_checks() {
-        // The first request leads a cluster client to the key's shard.
+        // The first request routes a cluster client to the key's shard.
         let requests = vec![request!("EXISTS {ALTERED_KEY}"), request!("DEBUG ALTER-COPY {ALTERED_KEY}")];
         Session::new(client, Route::Replica, Protocol::Resp2).pipeline(requests)?[1].reply()?;
     }
@@ -36,7 +37,7 @@ impl Workload for CopyChecks<'_> {
     fn step(&mut self) -> anyhow::Result<()> {
         // Events interrupt checks, so a failure means nothing. The monitor finds false reports in the members' logs.
         self.client.history.record(format_args!("{:?}", self.client.cluster.check_copies()));
-        // No replacement repairs a primary. The runbook tells people to delete the key.
+        // Replacing a replica cannot repair a corrupted primary. The runbook's remedy is to delete the key.
         let mut session = self.client.proxy_session();
         let value = session.retry(&request!("GET {ALTERED_KEY}"))?;
         if !value.is_null() && value.text() != INTACT.as_bytes() {

@@ -1,6 +1,6 @@
-//! Fills a tenant with strings, and keeps it full. Every value must be whole, and the last one acknowledged.
+//! Fills a tenant with strings, and keeps it full. Every value read must be intact and be the last one acknowledged.
 //!
-//! A second workload reads the same keys at replicas, where a value may be old but must be whole.
+//! A second workload reads the same keys from replicas, where a value may be stale but must be intact.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,11 @@ use crate::scenario::Tenant;
 use crate::session::{Route, Session};
 
 const VALUE_BYTES_MEAN: usize = 32 << 10;
-/// The keys of a tenant that is not to be full.
+/// The number of keys for a tenant that the round does not fill.
 const FEW_KEYS: usize = 24;
 const BATCH: usize = 4;
 const BULK_BATCH: usize = 64;
-/// A replica stops a script that blocks replication for 100 ms, as any script does if the process is paused meanwhile.
+/// A replica stops a script that blocks replication for 100 ms. Any script can take that long if the process is paused.
 const SCRIPT_STOPPED: &str = "ERR The script takes too long for a member that has to follow its primary";
 
 struct Writer<'a> {
@@ -62,7 +62,7 @@ fn value(key: usize, version: usize) -> Vec<u8> {
     unit.repeat(1 + version * 7_919 % (2 * VALUE_BYTES_MEAN) / unit.len()).into()
 }
 
-/// Checks that a value is whole, and returns its version.
+/// Checks that a value is intact, and returns its version.
 fn version_of(key: usize, reply: &Reply) -> anyhow::Result<Option<usize>> {
     let version = number(reply)?;
     ensure!(version.is_none_or(|version| reply.text() == value(key, version)), "fill:{key} has a damaged value");
@@ -122,7 +122,7 @@ impl Workload for Writer<'_> {
     fn step(&mut self) -> anyhow::Result<()> {
         let [written, deleted, read] = std::array::from_fn(|_| self.random_keys());
         if self.set(&written)? {
-            // Other clients of a tenant that does not evict need room now and then.
+            // If the tenant does not evict, free some memory occasionally so that its other clients can write.
             self.write(&deleted.map(|key| (key, None)))?;
         }
         // Keys and fields that expire during the round test the comparison of copies.

@@ -55,7 +55,7 @@ impl Workload for Tracking<'_> {
         }
         self.serial += 1;
         let key = format!("{{{}}}tracked{}", self.hash_tag, self.serial);
-        // The first request leads a cluster client to the key's shard.
+        // The first request routes a cluster client to the key's shard.
         let requests = vec![request!("EXISTS {key}"), request!("CLIENT TRACKING ON"), request!("GET {key}")];
         let outcomes = self.reader.pipeline(requests)?;
         self.cached_key = (outcomes[1].is_acknowledged()? && outcomes[2].is_acknowledged()?).then_some(key);

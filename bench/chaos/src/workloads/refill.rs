@@ -35,7 +35,7 @@ impl Workload for Refill<'_> {
         sessions.shuffle(rng);
         let [first, second] = sessions;
         if first.is_cluster_client() {
-            // A flush is only sure to cover the shards that its client knows.
+            // A cluster client flushes only the shards that it knows, so refresh its topology first.
             wait_for("the topology", || Ok(client.cluster.refresh_topology()))?;
             first.reconnect();
         }

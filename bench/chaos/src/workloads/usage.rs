@@ -1,4 +1,4 @@
-//! A key that nobody reads stays idle, wherever maintenance and failovers take it.
+//! Checks that the idle time of an unread key survives maintenance and failovers.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +11,14 @@ use crate::events::Event;
 use crate::request::request;
 use crate::session::Session;
 
-/// Each new copy dates a key from its arrival, so a key loses the time that it spends in transit.
+/// A new copy measures idle time from a key's arrival, so the time that the key spends in transit is not counted.
 const TRANSIT_TIME: Duration = Duration::from_secs(5);
 
 struct IdleKey<'a> {
     session: Session<'a>,
     written_at: Instant,
     may_be_evicted: bool,
-    /// By how much the idle time may fall short. `None` if nothing can be expected of it.
+    /// How much lower than the true idle time the reported one may be. `None` if the idle time cannot be checked.
     shortfall_max: Option<Duration>,
 }
 

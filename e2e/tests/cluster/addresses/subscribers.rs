@@ -1,4 +1,5 @@
-//! Cluster subscribers whose libraries have their defaults. Most of them never read the topology again, so they depend on addresses that stay.
+//! Tests cluster subscribers with default library settings. Most of them never refresh the topology, so they depend on
+//! stable addresses.
 
 use anyhow::ensure;
 use ringmaster_e2e::figures::note;
@@ -30,7 +31,7 @@ fn subscribers_in_their_defaults_hear_on_after_every_member_was_replaced() {
         }
         let former = side.roll().await?;
         side.has_replaced(&former, SETTLES).await?;
-        // A retired member passes messages on for as long as its pod is there.
+        // Wait until the old pods are gone, because a retired member forwards messages until then.
         side.cache.settled(SETTLES).await?;
         let deaf = side.silent(&bed, "subscribers", GOES_ON).await?;
         for application in &mut side.applications {

@@ -1,5 +1,5 @@
-//! How long a node takes to follow when a Service is to lead to another member: from the change of its selector, as the operator makes it, to the first
-//! new connection that arrives there.
+//! Measures how long a node takes to route a Service to another member: from the selector change, made as the operator
+//! makes it, to the first new connection that reaches that member.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -18,12 +18,13 @@ use crate::claim;
 
 const SERVICE: &str = "swapped";
 const SWAPS: u32 = 8;
-/// Longer than the second that kube-proxy lets pass between two changes, and no multiple of it.
+/// The time between swaps. It exceeds the one second that kube-proxy waits between updates, and is not a multiple of
+/// it.
 const APART: Duration = Duration::from_millis(2_300);
-/// Until the client runs, and the Service leads somewhere.
+/// Time for the client to start and for the Service to get an endpoint.
 const STARTS: Duration = Duration::from_secs(6);
 
-/// Connects again and again for some seconds, and prints the time whenever another member answers than before.
+/// Reconnects in a loop for some seconds, and prints the time whenever a different member replies.
 const CLIENT: &str = r"
 import socket, sys, time
 last, end = None, time.time() + float(sys.argv[2])

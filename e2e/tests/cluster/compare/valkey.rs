@@ -1,4 +1,4 @@
-//! A plain Valkey cluster in a StatefulSet, as `valkey.yaml` says.
+//! A plain Valkey cluster in a StatefulSet, defined in `valkey.yaml`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,14 +65,16 @@ impl Contestant for Valkey {
 }
 
 impl Valkey {
-    /// Leaves nothing of a former cluster. Its disks outlast it, and a node that finds its `nodes.conf` joins no new cluster.
+    /// Removes an earlier cluster and its disks. The disks outlive the cluster, and a node that finds an old
+    /// `nodes.conf` does not join a new one.
     pub(super) async fn clear_away(bed: &Bed) -> Result<()> {
         remove().await?;
         let worker = bed.kubernetes.workers().await?.into_iter().next().context("no worker")?;
         node_tool(&bed.settings.root, &["sh", &worker, "rm -rf /disks/valkey-[0-9]"]).await.map(drop)
     }
 
-    /// As its own guide has it: primaries first, on nodes of their own, then for each a replica that stands on another node.
+    /// Forms the cluster as Valkey's guide describes: first the primaries, on separate nodes, then a replica for each
+    /// on a different node.
     async fn form(&self) -> Result<()> {
         let pods = until("the pods of valkey", Duration::from_secs(120), || async {
             let pods = self.pods().await?;
@@ -95,7 +97,7 @@ impl Valkey {
         let first = addresses.first().context("no primary")?;
         let ids: BTreeMap<String, String> = self.nodes().await?.into_iter().map(|node| (node.host, node.id)).collect();
         let replicas: Vec<&Pod> = pods.iter().filter(|pod| !addresses.contains(&port_of(pod))).collect();
-        // Some turn has each of them on another node than its primary.
+        // Find a rotation of the primaries that puts each replica on a different node than its primary.
         let stand_apart = |turn: &usize| {
             let primaries = primaries.iter().cycle().skip(*turn);
             replicas.iter().zip(primaries).all(|(replica, primary)| node_of(replica) != node_of(primary))
@@ -152,13 +154,14 @@ fn has_started(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
 }
 
-/// The claim of the volume goes only after the pods that use it, so these have ended then.
+/// Deletes the manifest's objects. A PVC is deleted only after the pods that use it, so the pods have exited when this
+/// returns.
 async fn remove() -> Result<()> {
     let delete = ["-n", NAMESPACE, "delete", "--ignore-not-found", "--wait", "--timeout=180s", "-f", "-"];
     run_with_input("kubectl", &delete, MANIFEST).await.map(drop)
 }
 
-/// In a pod of the cluster.
+/// Runs `valkey-cli` in a pod of the cluster.
 async fn cli(arguments: &[&str]) -> Result<String> {
     let mut words = vec!["-n", NAMESPACE, "exec", "valkey-0", "--", "valkey-cli"];
     words.extend(arguments);

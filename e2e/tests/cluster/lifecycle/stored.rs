@@ -1,4 +1,5 @@
-//! What the release stored opens in this version: a bucket with its Secret, the files on volumes, and a backup.
+//! Checks that this version can read what the release stored: a bucket with its Secret, the files on volumes, and a
+//! backup.
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ impl StoredData {
         Ok(Self { cache, credential, backup_url })
     }
 
-    /// Needs this version's operator. Deletes all that it has checked.
+    /// Requires this version's operator. Deletes everything that it has checked.
     pub(super) async fn check(self, bed: &Bed) -> Result<()> {
         eprintln!("    lifecycle: the release's bucket");
         ensure!(buckets::credential(BUCKET).await? == self.credential, "the upgrade changed the bucket's Secret");
@@ -59,8 +60,8 @@ impl StoredData {
         clear(bed).await
     }
 
-    /// A rolling update gives each spare a new volume. To have this version read the old ones, this changes the image of the running pods and
-    /// kills all their processes, so that no copy in memory is left.
+    /// Makes this version read the old volumes. A rolling update would give each spare a new volume, so this changes
+    /// the image of the running pods instead, and kills all their processes so that no copy survives in memory.
     async fn restart_with_this_version(&self, bed: &Bed) -> Result<()> {
         let cache = &self.cache;
         cache.settled(SETTLES).await?;
@@ -91,7 +92,7 @@ impl StoredData {
     }
 }
 
-/// Makes the cluster with these fields, and its bucket.
+/// Creates the cluster with these spec fields, and its bucket.
 async fn create(bed: &Bed, mut spec: Value) -> Result<(Cache, Credential)> {
     (spec["copies"], spec["memory"]) = (json!(2), json!({ "max": "64Mi" }));
     (spec["auth"], spec["maintenance"]) = (buckets::admin_password().await?, json!({ "lingerSeconds": LINGER_S }));

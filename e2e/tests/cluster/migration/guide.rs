@@ -1,4 +1,4 @@
-//! Takes manifests and commands from the migration guide.
+//! Extracts manifests and commands from the migration guide.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use ringmaster_e2e::tools::run;
 
 use super::PASSWORD;
 
-/// The guide's own timeouts are meant for large data.
+/// Shorter than the guide's own timeouts, which are meant for large data sets.
 const COMMAND_LIMIT_S: u32 = 180;
 
 pub(super) struct Guide {
@@ -37,14 +37,14 @@ impl Guide {
         find().with_context(|| format!("the guide has no manifest under {heading}"))
     }
 
-    /// Saves it for `kubectl apply`, with one more line that makes rolling updates quicker.
+    /// Saves the manifest after `heading` for `kubectl apply`, with an extra line that speeds up rolling updates.
     pub(super) fn save_manifest(&self, heading: &str) -> Result<()> {
         let manifest =
             format!("{}  maintenance: {{lingerSeconds: {LINGER_S}, maxSurge: 3}}\n", self.manifest(heading)?);
         Ok(fs::write(self.folder.join("sessions.yaml"), manifest)?)
     }
 
-    /// Runs the first line of the page that begins like this, in the tests' namespace.
+    /// Runs the first line of the page that starts with `prefix`, in the tests' namespace.
     pub(super) async fn run(&self, beginning: &str) -> Result<()> {
         let command = self.page.lines().map(str::trim).find(|line| line.starts_with(beginning));
         let command = command.with_context(|| format!("the guide has no `{beginning}`"))?;

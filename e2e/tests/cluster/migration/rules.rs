@@ -1,4 +1,4 @@
-//! What the API server accepts of `spec.follow`, `spec.restoreFrom` and `spec.sentinel`.
+//! Tests the API server's validation of `spec.follow`, `spec.restoreFrom` and `spec.sentinel`.
 
 use anyhow::{Result, ensure};
 use ringmaster_e2e::settings::NAMESPACE;

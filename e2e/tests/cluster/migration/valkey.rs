@@ -59,7 +59,7 @@ async fn form_sentinel_group(primary: &str) -> Result<()> {
     Ok(())
 }
 
-/// Every primary refuses writes, and every replica would after a failover.
+/// Checks that every primary refuses writes, and that every replica would after a failover.
 pub(super) async fn must_be_fenced(is_cluster: bool) -> Result<()> {
     // The slots of these keys are in the first, second and third shard.
     for (pod, key) in PODS.into_iter().zip(["b", "c", "a"]) {
@@ -73,7 +73,7 @@ pub(super) async fn must_be_fenced(is_cluster: bool) -> Result<()> {
     Ok(())
 }
 
-/// Loads an RDB file into an empty Valkey, which must then hold what the CacheCluster holds.
+/// Loads an RDB file into an empty Valkey, and checks that it then holds the same data as the CacheCluster.
 pub(super) async fn load_and_compare(file: &Path) -> Result<String> {
     client("compare", "sessions", file).await
 }

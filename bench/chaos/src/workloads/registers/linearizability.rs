@@ -62,8 +62,9 @@ impl Registers {
 }
 
 fn is_linearizable(operations: &[Operation]) -> bool {
-    // An operation in doubt matters only if a client has read its value, or if it may have deleted the key. Of the
-    // latter the earliest suffice, because they can take effect at any later time. Others would multiply the search.
+    // An operation in doubt matters only if a client has read its value, or if it may have deleted the key. Among the
+    // possible deletions, the earliest few suffice, because they can take effect at any later time. Including more
+    // would multiply the search space.
     let was_read = |value: usize| operations.iter().any(|other| other.read == Some(Some(value)));
     let mut deletions = 0..DELETIONS_IN_DOUBT_MAX;
     let relevant = operations.iter().filter(|Operation { ended, write, may_vanish, .. }| {
@@ -103,8 +104,8 @@ mod tests {
 
     use super::*;
 
-    /// Operations one after another: `w1` writes 1, `?1` does so in doubt, `r1` reads 1, and `r-` finds no key.
-    /// `!1` is in doubt too, and may have deleted the key instead.
+    /// Checks a sequential history: `w1` writes 1, `?1` is a write of 1 that is in doubt, `r1` reads 1, and `r-` finds
+    /// no key. `!1` is like `?1`, but may have deleted the key instead.
     fn accepts(history: &str, may_vanish: bool) -> bool {
         let start = Instant::now();
         let operations = history.split(' ').zip(0..).map(|(word, at)| {
