@@ -1,10 +1,12 @@
-//! The work of backups and restores, between members and object storage. Jobs and the playground run it; the controller does not.
+//! Moves the data of backups and restores between members and object storage. Jobs and the playground run this code;
+//! the controller does not.
 //!
 //! ```text
 //! take:     member ─ snapshot ─ zstd ─ parts ─▶ folder ─ read back ─ backup.json ─ prune
 //! restore:  folder ─ parts ─ zstd ─ snapshot ─ cut to a shard's slots ─ pieces ─▶ its primary
 //! ```
-//! Memory holds some parts of [`SHARDS_AT_A_TIME`] shards, and their longest records, however large the backup is.
+//! However large the backup is, memory holds only a few parts and the longest record of each of [`CONCURRENT_SHARDS`]
+//! shards.
 
 mod folder;
 mod job;
@@ -34,10 +36,11 @@ pub(crate) use storage::Credentials;
 pub(crate) use take::{Occasion, take};
 
 const SHARDS_AT_A_TIME: usize = 2;
-/// How often a shard is begun. The pauses between add up to a minute, which outlasts a failover and the restart of a member.
+/// How often an operation on members is attempted. The delays add up to a minute, which outlasts a failover or the
+/// restart of a member.
 const ATTEMPTS: u32 = 12;
 
-/// Why a backup or a restore has failed, as its status says it.
+/// Why a backup or a restore has failed, as shown in its status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}: {message}")]
 pub(crate) struct Failure {
@@ -55,7 +58,7 @@ impl Failure {
         Self::new("BackupDamaged", message)
     }
 
-    /// A shard's primary has not taken a piece.
+    /// Converts the error with which a shard's primary rejected a piece of restore data.
     pub(crate) fn of_piece(shard: ShardId, error: MemberError) -> Self {
         match error {
             MemberError::Unexpected { status: StatusCode::INSUFFICIENT_STORAGE, body, .. } => Self::new(
@@ -69,7 +72,7 @@ impl Failure {
         }
     }
 
-    /// A member cannot do its part now. Another member or another moment may.
+    /// A transient failure of a member. A retry, possibly with another member, may succeed.
     pub(crate) fn of_member(why: &impl ToString) -> Self {
         Self::new(MEMBER_FAILED, why.to_string())
     }
@@ -77,7 +80,7 @@ impl Failure {
 
 pub(crate) const MEMBER_FAILED: &str = "MemberFailed";
 
-/// Repeats what fails at members. `work` gets the number of its attempt.
+/// Retries `work` while it fails with `MEMBER_FAILED`. `work` gets the number of the attempt.
 pub(crate) async fn with_attempts<T, F>(work: impl Fn(u32) -> F) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,

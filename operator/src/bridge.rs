@@ -35,12 +35,12 @@ use crate::backup::{Credentials, Failure, Reach};
 
 const POLL: Duration = Duration::from_millis(250);
 
-/// What a bridge is started for.
+/// The parameters of one run of the bridge.
 pub(crate) struct Task {
     pub(crate) origin: Origin,
     /// Glob patterns of the keys to leave out.
     pub(crate) skip_keys: Vec<String>,
-    /// The longest lifetime of a key from memcached.
+    /// The maximum TTL of a key that is copied from memcached.
     pub(crate) max_ttl_s: u32,
     /// A folder for temporary files.
     pub(crate) spool: PathBuf,
@@ -51,17 +51,18 @@ pub(crate) enum Origin {
     Local(PathBuf),
     /// The `s3://` URL of an RDB file, or of a folder of them.
     Bucket(String, Credentials),
-    /// A running server, and the folder of its Secret. It is followed if the ring says so, and otherwise copied once.
+    /// A running server, and the folder of its Secret. It is followed if the ring's settings have `following`, and
+    /// otherwise copied once.
     Server(SourceUrl, Option<PathBuf>),
 }
 
-/// What all parts of one run share.
+/// The state that all tasks of one run share.
 struct Bridge {
     reach: Arc<Reach>,
     task: Task,
-    /// The value of `Settings::restoring`. Primaries take nothing from earlier runs.
+    /// This run's value of `Settings::restoring`. Primaries reject data from earlier runs.
     run: u32,
-    /// Read again every [`POLL`].
+    /// Refreshed every [`POLL_INTERVAL`].
     ring: watch::Sender<Arc<Ring>>,
     report: watch::Sender<BridgeReport>,
     warnings: Mutex<warnings::Warnings>,
@@ -77,7 +78,7 @@ impl Bridge {
         Ok(self.ring())
     }
 
-    /// What the resource asks for. `None` after the cut-over, and for a single copy.
+    /// The user's requests from the CacheCluster. `None` after the cut-over, and for a one-time import.
     fn wanted(&self) -> Option<FollowRequests> {
         let following = self.ring.borrow().settings.following.clone()?;
         (!following.stage.is_serving()).then_some(following.wanted)
@@ -108,12 +109,12 @@ impl Bridge {
     }
 }
 
-/// A request to the copier. It answers once it has seen every shard commit all that the source had acknowledged when
-/// the request arrived. It drops the request if it cannot tell.
+/// A request to the copier to catch up. The copier replies once every shard has committed all writes that the source
+/// had acknowledged when the request arrived. It drops the request if it cannot confirm that.
 struct Barrier {
-    /// For a verification or the cut-over. Otherwise it only measures the lag, and may leave out costly steps.
+    /// True for a verification or the cut-over. Otherwise the barrier only measures the lag, and may skip costly steps.
     is_exact: bool,
-    /// Keys that differ, and are copied again first.
+    /// Keys that differ from the source. They are copied again before the reply.
     repairs: Vec<KeyName>,
     reached: oneshot::Sender<()>,
 }

@@ -1,4 +1,4 @@
-//! Clients know the same addresses, whoever is behind them.
+//! Tests of stable addresses: clients keep using the same Services while the members behind them change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,7 +102,7 @@ fn a_new_cluster_that_cannot_get_all_its_services_does_without_them() {
     assert_eq!(plan(&world.observed(), world.now).status.state, "Settled");
 }
 
-/// Until the nodes have followed, nobody would answer there.
+/// A new Service is unreachable until its routing rules have propagated to the nodes.
 #[test]
 fn clients_are_told_of_a_service_once_it_has_been_there_for_a_while() {
     let mut world = settled("{shards: 2, copies: 2, addresses: Pods}");
@@ -166,7 +166,7 @@ fn a_cluster_comes_to_these_addresses_and_back_without_another_member() {
         (0..20).for_each(|_| drop(world.turn(|| true)));
         assert_eq!((counts(&world).iter().sum::<usize>(), world.addresses.len()), (told, 3));
     }
-    // Clients that know the Services have gone, and a person deletes them.
+    // An administrator deletes the Services once no client uses them.
     world.addresses.clear();
     world.settle(5);
     assert!(world.addresses.is_empty());

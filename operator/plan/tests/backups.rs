@@ -1,4 +1,4 @@
-//! Backups and restores as the planner sees them: their Jobs, their statuses, and what they hold up.
+//! Tests of how backups and restores are planned: their Jobs, their statuses, and the operations that they block.
 
 use crate::world::World;
 use k8s_openapi::api::batch::v1::Job;
@@ -237,7 +237,7 @@ fn a_cluster_is_restored_when_it_is_created_and_never_after_a_loss() {
     assert_eq!(lose_ring(&mut world), (Generation(2), None));
 }
 
-/// Returns the generation of the next ring, and whether that waits for a restore.
+/// Kills every pod. Returns the generation and the `restoring` setting of the ring that is formed next.
 fn lose_ring(world: &mut World) -> (Generation, Option<u32>) {
     world.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| world.kill_pod(id));
     turns(world, 200);

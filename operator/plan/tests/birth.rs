@@ -1,4 +1,4 @@
-//! What is planned while nobody can tell of a ring that there is.
+//! Tests of what is planned while no member reports a ring: at bootstrap, after restarts, and after a ring is lost.
 
 use crate::world::World;
 use ringmaster_plan::{Observed, Step, plan};
@@ -6,7 +6,7 @@ use ringmaster_ring::{Command, FeatureLevel, Generation, LONG_LEASE, MemberId, V
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
-/// Its number would be that of a member which the ring makes later, perhaps for another shard.
+/// The ring could later assign the same member number to another member, possibly in another shard.
 #[test]
 fn no_member_is_made_beside_a_ring_whose_members_have_all_just_restarted() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
@@ -19,7 +19,7 @@ fn no_member_is_made_beside_a_ring_whose_members_have_all_just_restarted() {
     assert!(!steps.iter().any(|note| matches!(note.step, Step::CreateMember(_))), "{steps:?}");
 }
 
-/// It was made while every member was silent, and the ring has given out its number since.
+/// Such a member was created while no member responded, and the ring has since assigned its number to another shard.
 #[test]
 fn a_member_that_runs_for_another_shard_than_the_rings_is_deleted() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
@@ -46,7 +46,8 @@ fn a_lost_ring_is_followed_by_another_although_no_disk_tells_of_it() {
     lose_ring(&[]);
 }
 
-/// A power cut takes the disks of all voters but these. The founder has not found a node since.
+/// Simulates a power cut that destroys the disks of all voters except `with_disks`, and leaves the founder's pod
+/// unscheduled. Asserts that a new generation is planned.
 fn lose_ring(with_disks: &[MemberId]) {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);
@@ -95,7 +96,7 @@ fn the_generation_after_a_lost_ring_outwaits_the_long_lease_unless_shards_have_o
     }
 }
 
-/// An operator that has just started decides by it whether a member may be shown the ring's token in plain.
+/// A newly started operator uses this level to decide whether it may send the ring's token to a member in plaintext.
 #[test]
 fn the_status_keeps_the_rings_level_whatever_members_say() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
@@ -110,7 +111,8 @@ fn the_status_keeps_the_rings_level_whatever_members_say() {
     assert_eq!((status.level_of(Generation(1)), status.level_of(Generation(2))), (Some(reached), None));
 }
 
-/// The leader delays that while a shard is down, which would otherwise outwait a long lease (rule L12).
+/// The leader postpones raising the level while a shard is down. Otherwise that shard would have to wait for a long
+/// lease to expire (rule L12).
 #[test]
 fn the_operator_leaves_raising_the_feature_level_to_the_rings_leader() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);

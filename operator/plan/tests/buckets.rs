@@ -1,4 +1,5 @@
-//! The ring's buckets follow their resources, and what cannot be is refused with its cause.
+//! Tests that the ring's buckets match their CacheBucket resources, and that an invalid bucket is rejected with a
+//! reason.
 
 use crate::world::World;
 use k8s_openapi::api::core::v1::Service;
@@ -42,7 +43,8 @@ fn wanted(name: &str, spec: &str) -> WantedBucket {
 }
 
 impl Bed {
-    /// Has the ring take what is planned. Returns the state of each bucket then, and whether it is ready.
+    /// Applies the planned change to the ring. Returns each bucket's `Ready` status and its state, such as `True
+    /// Served`.
     fn follow(&mut self, wanted: &[WantedBucket]) -> Vec<String> {
         if let Some(change) = plan_buckets(&self.observed, wanted, &self.services, self.now).change {
             let ring = self.observed.ring.take().unwrap().apply(&change).unwrap();
@@ -209,7 +211,7 @@ fn in_a_new_ring_no_service_leads_into_another_bucket() {
     let mut bed = bed(CLOSED);
     let all = ["a", "b", "c", "d"].map(|name| wanted(name, if name == "c" { "" } else { "memcached: Open" }));
     bed.follow(&all);
-    // The Service of a is still there after its bucket was deleted.
+    // The Service of bucket `a` still exists after the bucket was deleted.
     let of = |it: &WantedBucket| {
         service(&it.resource, &bed.observed.cluster, bed.bucket(it.resource.metadata.name.as_ref().unwrap()))
     };
@@ -294,7 +296,7 @@ fn on_one_shard(name: &str, mebibytes: u32) -> WantedBucket {
     wanted(name, &format!("placement: OneShard, memory: {mebibytes}Mi"))
 }
 
-/// The shard of each bucket on one shard, in the order of their names.
+/// The shard of each bucket with `placement: OneShard`, in the order of the buckets' names.
 fn shards_of(ring: Option<&Ring>) -> Vec<u16> {
     let ring = ring.unwrap();
     let slots = ring.buckets.buckets.values().filter_map(|bucket| bucket.database().slot());
@@ -322,7 +324,7 @@ fn scaling_moves_a_bucket_only_to_a_shard_with_room_for_it() {
     let Some(Command::Buckets(mut change)) = plan_buckets(&world.observed(), &all, &[], world.now).change else {
         panic!()
     };
-    // The slots of these numbers are among the last of their shards, which a third shard would get.
+    // Buckets 30 and 31 have slots near the end of their shards' ranges, which would migrate to a third shard.
     change.buckets.values_mut().zip([30, 31]).for_each(|(bucket, number)| bucket.db = number);
     world.ring = Some(world.ring.take().unwrap().apply(&Command::Buckets(change)).unwrap());
     for shards in [3, 2] {

@@ -1,4 +1,5 @@
-//! A canary's verdict depends on its image, whatever else happens meanwhile. `cases/canary_*` show the steps.
+//! Tests that a canary passes or fails because of its image alone, whatever else happens to the cluster.
+//! `cases/canary_*` record the individual steps.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +34,7 @@ fn until(world: &mut World, phase: CanaryPhase) -> CanaryReport {
     found.unwrap_or_else(|| panic!("never {phase:?}:\n{}", world.log.join("\n")))
 }
 
-/// The canary, and the member that it is to replace.
+/// Returns the canary and the member that it replaces.
 fn pair(world: &World) -> (MemberId, MemberId) {
     let (id, canary) = world.ring.as_ref().unwrap().members.last_key_value().unwrap();
     (*id, canary.replaces.as_ref().unwrap().member)
@@ -43,7 +44,7 @@ fn node_of(world: &World, id: MemberId) -> String {
     world.node_of(id).unwrap().to_owned()
 }
 
-/// Comes to rest with every copy, each of this image.
+/// Asserts that the cluster settles with all of its copies and no data loss, and that every member runs `image`.
 fn ends_with(world: &mut World, image: &str) {
     let status = world.settle(900).status;
     let (ring, log) = (world.ring.as_ref().unwrap(), world.log.join("\n"));
@@ -55,7 +56,8 @@ fn ends_with(world: &mut World, image: &str) {
     assert_eq!(status.canary.map(|canary| canary.phase), expected, "{log}");
 }
 
-/// Does something to the canary or its member in each phase, for a good image and a bad one.
+/// Runs `disrupt` once in each phase of a canary, for a good and a bad image, and checks the verdict. `disrupt` gets
+/// the canary and the member that it replaces.
 fn at_any_time(shapes: &[(u8, u8)], is_planned: bool, deed: impl Fn(&mut World, MemberId, MemberId)) {
     let times = [(SLOW, Starting, 1), (SLOW, Following, 3), (SLOW, Serving, 5), (SLOW, Aborted, 0), (GOOD, Serving, 5)];
     for (shape, (image, phase, turns)) in shapes.iter().flat_map(|shape| times.map(|time| (*shape, time))) {
@@ -89,7 +91,7 @@ fn deleted_pods_do_not_wait_for_a_canary() {
     at_any_time(&SHAPES, true, |world, _, member| delete(world, member));
 }
 
-/// Such a canary may have its member's vote, and then needs a spare of its own.
+/// The canary may already hold the vote of the member that it replaces, and then needs a spare of its own.
 #[test]
 fn a_deleted_pod_goes_although_only_the_nodes_of_its_shard_have_room() {
     at_any_time(&[(1, 3)], true, |world, _, member| {
@@ -218,7 +220,7 @@ fn a_drain_that_waits_for_room_does_not_bring_the_refused_image_in() {
     ends_with(&mut world, OLD);
 }
 
-/// Keeps a member out of sync for five turns, for which Kubernetes may give a reason.
+/// Keeps a member out of sync for five turns by restarting it. `reason` is the problem that its pod reports meanwhile.
 fn keep_behind(world: &mut World, id: MemberId, reason: Option<&str>) {
     let report = |world: &mut World, reason: Option<&str>| {
         if let Some(pod) = world.workloads.get_mut(&id).and_then(|workload| workload.pod.as_mut()) {

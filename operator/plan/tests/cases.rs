@@ -1,5 +1,8 @@
-//! Each file of `cases/` is a claim with a script that shows it. What the planner did is kept beside it, in `.snap`.
-//! `RINGMASTER_RECORD=1 cargo test -p ringmaster-plan` records anew: commit a change only if you know what caused it.
+//! Snapshot tests of the planner. Each YAML file in `cases/` states an expected behavior and a script that demonstrates
+//! it. The `.snap` file next to it records what the planner did.
+//!
+//! `RINGMASTER_RECORD=1 cargo test -p ringmaster-plan` updates the snapshots. Commit a change only if you know its
+//! cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -16,10 +19,10 @@ use serde::Deserialize;
 #[serde(deny_unknown_fields)]
 struct Case {
     claim: String,
-    /// No shard is ever below its copies.
+    /// Whether the script is planned maintenance, during which no shard may drop below `copies`.
     planned: bool,
     spec: serde_yaml::Value,
-    /// Names and zones. Default: four in three zones.
+    /// The zone of each node, by name. Default: four nodes in three zones.
     #[serde(default)]
     nodes: BTreeMap<String, String>,
     /// The feature level that members support. Default: the newest.
@@ -30,105 +33,105 @@ struct Case {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Act {
-    /// Until nothing is under way, at most so many turns.
+    /// Runs until no work is in progress, for at most this many turns.
     Settle(u32),
     Turns(u32),
     Cordon(String),
     Uncordon(String),
     Taint(String),
-    /// As `kubectl drain`, which ends within two hundred turns.
+    /// Like `kubectl drain`. The drain must finish within 200 turns.
     Drain(String),
-    /// Asks every member of a node to end, whatever the budgets say.
+    /// Deletes every pod on a node, bypassing the PDBs.
     DeletePodsOn(String),
     DeletePod(u32),
-    /// A primary hands its shard over to this member without being told to.
+    /// A primary hands its shard over to this member on its own initiative.
     HandOver(u32),
     KillPod(u32),
-    /// The same, and its StatefulSet makes another pod before the operator looks.
+    /// Like `KillPod`, but the StatefulSet creates a new pod before the operator's next reconcile.
     ReplacePod(u32),
     RestartProcess(u32),
     LoseNode(String),
-    /// Its kubelet is silent, and its members go on.
+    /// The node's kubelet stops reporting, but its members keep running.
     NotReady(String),
-    /// A node that was drained is no more.
+    /// Removes a drained node from the cluster.
     RemoveNode(String),
     RefusePods(bool),
     FillNode(String),
     /// How many pods each node has room for.
     Room(usize),
     EmptyNode(String),
-    /// The registry does not have it any more.
+    /// Removes an image from the registry.
     LoseImage(String),
     FindImage(String),
-    /// What members of these images support.
+    /// Sets the feature level that each image supports.
     Levels(BTreeMap<String, FeatureLevel>),
     /// How many turns a kubelet takes to report that a container runs.
     ReportsTake(u32),
-    /// How many turns a container takes to be made; null: it never is, as where a volume cannot be mounted.
+    /// How many turns it takes to create a container. Null means never, as when a volume cannot be mounted.
     StartTakes(Option<u32>),
-    /// It starts no container any more, and is ready.
+    /// The node stays ready, but starts no more containers.
     BreakNode(String),
     HoldHandovers(bool),
-    /// Each member holds so many MiB of data.
+    /// Each member holds this many MiB of data.
     HoldData(u64),
-    /// The same for the members of some shards. Those of others hold nothing.
+    /// Like `HoldData`, with the MiB given by shard. The members of other shards hold no data.
     HoldDataIn(BTreeMap<u16, u64>),
-    /// Whether every key expires, or none.
+    /// Sets whether all keys have a TTL, or none.
     KeysExpire(bool),
-    /// So many moves of slots are under way.
+    /// Asserts that this many slot migrations are in progress.
     ExpectMoves(usize),
-    /// Some client reads the topology once and never again.
+    /// A client reads the topology once and never refreshes it.
     NeverRefresh(bool),
-    /// Somebody deletes the ring's Secret, or restores it.
+    /// Deletes the ring's Secret, or restores it.
     HideIdentity(bool),
-    /// The operator is replaced by one whose own release is this image.
+    /// Upgrades the operator to a release with this default image.
     UpgradeOperator(String),
-    /// Members on these nodes do not answer the operator, while they serve. Those on others do.
+    /// Members on exactly these nodes keep serving, but do not respond to the operator.
     Hide(Vec<String>),
-    /// Members on these nodes do not hear each other, while they answer the operator.
+    /// Members on these nodes are partitioned from the other members, but still respond to the operator.
     CutOff(Vec<String>),
     RestartEveryProcess,
-    /// As `kubectl rollout restart statefulset`.
+    /// Like `kubectl rollout restart statefulset`.
     AskForRestart(Vec<u32>),
     KillEveryPod,
-    /// As `kubectl delete statefulsets,pods --force`.
+    /// Like `kubectl delete statefulsets,pods --force`.
     KillEveryMember,
-    /// As `kubectl delete pvc`, for the volumes of this member.
+    /// Like `kubectl delete pvc`, for the volumes of this member.
     DeleteVolumes(u32),
-    /// How many turns a process takes to read its data.
+    /// How many turns a process takes to load its data from disk.
     LoadTakes(i64),
-    /// The disks of these members have these problems, and no other has one.
+    /// Sets the disk problem of each listed member, and clears those of all others.
     DiskProblems(BTreeMap<u32, StorageCause>),
-    /// Each member has written so many MiB.
+    /// Each member has written this many MiB to its volume.
     FillVolumes(u64),
-    /// A Node object is deleted, and with it the pods that it had.
+    /// Deletes a Node object and its pods.
     DeleteNode(String),
-    /// What the Secrets of these users hold. Null: there is none.
+    /// Sets the contents of each user's password Secret. Null means that the Secret is missing.
     Passwords(BTreeMap<String, Option<String>>),
-    /// `ringmaster recover --yes`.
+    /// Runs `ringmaster recover --yes`.
     Recover,
-    /// The same is refused, with these words among others.
+    /// Asserts that `ringmaster recover --yes` fails with a message that contains this text.
     RefuseToRecover(String),
-    /// Somebody restores the resource from a backup.
+    /// Clears the status, as when the resource is restored from a backup.
     WipeStatus,
     /// Replaces these fields of the specification.
     Spec(serde_yaml::Mapping),
-    /// A condition has this status and reason.
+    /// Asserts that a condition has this status and reason.
     Expect {
         condition: String,
         status: String,
         reason: String,
     },
     ExpectMembers(Vec<u32>),
-    /// There are these volumes: `member:size`, and a `+` if it goes with the cluster.
+    /// Asserts which volumes exist. Each is written `member:size`, with a `+` if it is deleted with the cluster.
     ExpectVolumes(String),
-    /// Every member is of this image.
+    /// Asserts that every member runs this image.
     ExpectImage(String),
-    /// To how much memory the specification may go back.
+    /// Asserts the value of `status.memory`, to which the spec's memory can be reverted.
     ExpectMemory(String),
 }
 
-/// Every case, and the file that it is from.
+/// Loads every case, together with the path of its file.
 fn cases() -> Vec<(PathBuf, Case)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
     let mut files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -165,8 +168,8 @@ fn every_case_goes_as_recorded() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// The operator remembers nothing but its last status. Whenever that is lost, a cluster comes to the same end: with as many
-/// copies, and without another loss. It may take longer.
+/// The last status is the operator's only memory. Whenever it is lost, the cluster must still reach the same final
+/// state: the same number of copies, and no additional data loss. It may take longer.
 #[test]
 fn a_status_that_is_wiped_costs_neither_a_copy_nor_an_end() {
     let mut failures = Vec::new();
@@ -174,7 +177,7 @@ fn a_status_that_is_wiped_costs_neither_a_copy_nor_an_end() {
         let name = name_of(&file);
         let (kept, turns) = end_of(&name, &case, BTreeSet::new());
         for seed in 1..=WIPED_RUNS {
-            // Three turns of the case, spread by a generator of Lehmer's.
+            // Picks three turns of the case with a Lehmer random number generator.
             let wiped: BTreeSet<u32> = (1..=3).map(|nth| (seed * 3 + nth) * 48_271 % 65_521 % turns).collect();
             let (end, _) = end_of(&name, &case, wiped.clone());
             if end != kept {
@@ -186,10 +189,11 @@ fn a_status_that_is_wiped_costs_neither_a_copy_nor_an_end() {
 }
 
 const WIPED_RUNS: u32 = 2;
-/// Turns that a case may take in addition.
+/// How many more turns a step may take when the status is wiped.
 const PATIENCE: u32 = 1_000;
 
-/// How a case ends once everything had its time, and how many turns that took.
+/// Runs a case until it settles, wiping the status after the given turns. Returns a summary of the final state, and the
+/// number of turns that the script took.
 fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) {
     let mut world = world_of(case);
     world.wiped_after = wiped_after;
@@ -197,7 +201,7 @@ fn end_of(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, u32) 
         match act {
             Act::Settle(turns) => drop(world.settle(turns + PATIENCE)),
             Act::Drain(node) => world.drain(node, PATIENCE),
-            // What is true at one turn may come later.
+            // Skips assertions, because a wiped status may delay the state that they expect.
             Act::Expect { .. } | Act::ExpectMembers(_) | Act::ExpectMemory(_) | Act::ExpectImage(_) => {}
             Act::ExpectVolumes(_) | Act::ExpectMoves(_) => {}
             act => perform(name, &mut world, case, act),

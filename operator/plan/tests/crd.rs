@@ -1,5 +1,5 @@
-//! The CustomResourceDefinition that users install is the one that this source makes.
-//! `just generate` writes it anew, and so does this test with `RINGMASTER_RECORD=1`.
+//! Tests of the CustomResourceDefinitions, including that the checked-in files match this source. `just generate`
+//! regenerates the files, and so does this test with `RINGMASTER_RECORD=1`.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,8 @@ fn the_generated_resource_definition_is_up_to_date() {
     }
 }
 
-/// An autoscaler multiplies what it wants by the number of pods that it finds.
+/// An autoscaler multiplies its scaling ratio by the number of selected pods, so the selector must match one pod per
+/// shard.
 #[test]
 fn an_autoscaler_finds_the_shards_and_one_pod_of_each() {
     let definition = serde_json::to_value(CacheCluster::crd()).unwrap();
@@ -47,7 +48,7 @@ fn an_autoscaler_finds_the_shards_and_one_pod_of_each() {
     assert!(members.iter().all(|id| ring.is_primary(*id)), "{selector}");
 }
 
-/// GitOps tools would report them as drift for ever.
+/// GitOps tools would report the dropped values as permanent drift.
 #[test]
 fn no_keyword_has_a_value_that_the_api_server_drops() {
     let text = serde_yaml::to_string(&definitions()).unwrap();

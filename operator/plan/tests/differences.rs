@@ -1,4 +1,4 @@
-//! What the ring and the operator do about a copy that differs from its primary.
+//! Tests of how the ring and the operator handle a replica whose data differs from its primary's.
 
 use ringmaster_plan::{Step, plan};
 use ringmaster_ring::{CheckResult, Command, Holder, REPAIRS_MAX, Rejection, Ring, Shard, ShardChange, ShardId};
@@ -22,7 +22,7 @@ fn shard(world: &World) -> &Shard {
     &ring(world).shards[&SHARD]
 }
 
-/// Records a result for the newest in-sync replica.
+/// Records the result of a copy check for the newest in-sync replica.
 fn record(world: &mut World, differs: bool) -> CheckResult {
     let Shard { in_sync, primary, epoch, .. } = shard(world);
     let replica = in_sync.iter().map(|(&member, &boot)| Holder { member, boot }).rfind(|it| it != primary).unwrap();

@@ -1,4 +1,4 @@
-//! Clusters that follow a source or import one: their ring, Job, pods and status.
+//! Tests of clusters that follow or import a source: their ring, Job, pods and status.
 
 use ringmaster_plan::backups::{JobSettings, Schedule, needs_restore_job, restore_job};
 use ringmaster_plan::crd::{Follow, FollowStatus, Serve, Stage};
@@ -35,13 +35,13 @@ fn report(world: &mut World, report: Value) {
     turns(world, 1);
 }
 
-/// Does what the bridge does. The operator has not seen it yet.
+/// Performs the bridge's steps of a cut-over. The operator has not observed the result yet.
 fn cut_over(world: &mut World) {
     edit(world, |follow| follow.serve = Serve::Here);
     let ring = world.ring.clone().unwrap();
     let (if_version, settings) = (ring.settings_version, ring.settings.with_stage(FollowStage::Holding));
     world.take(&Step::Propose(Command::Configure { if_version, settings })).unwrap();
-    // The planner must leave the settings alone during the hold.
+    // The planner must not change the ring's settings while the bridge holds requests.
     turns(world, 1);
     let command = Command::CutOver { if_version: if_version.next(), if_epochs: ring.epochs(), writes: [].into() };
     world.take(&Step::Propose(command)).unwrap();
@@ -69,7 +69,7 @@ fn members(world: &World) -> Vec<MemberId> {
     world.workloads.keys().copied().collect()
 }
 
-/// The Job, or the reason why a running one is left alone.
+/// Returns the bridge's Job, or the reason why the operator leaves a running Job unchanged.
 fn job(world: &World) -> Value {
     let job = restore_job(&world.observed(), &JobSettings { image: "ringmaster:1".to_owned(), logs_json: false });
     job.map_or_else(|why| json!(why.reason), |job| json!(job))

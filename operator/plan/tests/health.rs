@@ -1,4 +1,5 @@
-//! The conditions that deployment tools wait on. `e2e/tests/cluster/gitops.rs` gives them to the tools' own code.
+//! Tests of the conditions that deployment tools wait for. `e2e/tests/cluster/gitops.rs` checks them with those tools'
+//! own code.
 
 use ringmaster_plan::crd::{BackupPhase, CacheBackup, CacheClusterStatus};
 use ringmaster_plan::{Blocker, Timestamp, backups};
@@ -27,7 +28,7 @@ fn health(status: &CacheClusterStatus) -> String {
     }
 }
 
-/// Applies a spec with these fields, and returns the states that the cluster goes through in so many seconds.
+/// Applies a spec with these fields, and returns the health states that the cluster passes through within `seconds`.
 fn states(world: &mut World, fields: &str, seconds: usize) -> Vec<String> {
     world.cluster.spec = serde_yaml::from_str(&format!("{{shards: 1, copies: 2, {fields}}}")).unwrap();
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;

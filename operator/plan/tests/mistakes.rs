@@ -1,4 +1,5 @@
-//! What administrators do by mistake, and clusters without room for a spare: no data is lost, and there is a way on.
+//! Tests of administrators' mistakes, and of clusters without room for a spare. No data may be lost, and the cluster
+//! must be able to make progress again.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +33,7 @@ fn members(world: &World) -> Vec<MemberId> {
     world.workloads.keys().copied().collect()
 }
 
-/// Status, reason and message.
+/// Formats a condition's status, reason and message.
 fn condition(world: &World, kind: &str) -> String {
     let found = world.cluster.status.as_ref().unwrap().conditions.iter().find(|it| it.type_ == kind).unwrap();
     format!("{} {}: {}", found.status, found.reason, found.message)
@@ -189,7 +190,7 @@ fn a_pair_that_lost_both_copies_starts_empty_although_its_witness_survives() {
     assert!(condition(&world, "DataLost").starts_with("True"));
     assert!(!condition(&world, "Degraded").contains("--force"));
     pass(&mut world, 5);
-    // A witness that led the ring goes on saying so.
+    // A witness that was the ring's leader still reports itself as the leader.
     let mut observed = world.observed();
     observed.statuses.values_mut().for_each(|status| status.ring_leader = Some(MemberId(3)));
     let later = plan(&observed, world.now + SignedDuration::from_secs(10));
@@ -273,7 +274,7 @@ fn budgets_admit_no_eviction_while_the_operator_makes_no_spares() {
     assert_eq!([open, paused, invalid].map(|plan| plan.closes_budgets), [false, true, true]);
 }
 
-/// What a careless administrator does.
+/// An action of a careless administrator.
 #[derive(Clone, Debug)]
 enum Mistake {
     Scale(usize, u8),
@@ -331,7 +332,7 @@ fn commit(world: &mut World, mistake: &Mistake) {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 8, ..ProptestConfig::with_cases(ProptestConfig::default().cases / 8) })]
 
-    /// Every grace period runs out before anybody makes room again.
+    /// The quota stays full until every pod's grace period has expired.
     #[test]
     fn a_careless_administrator_loses_no_data(
         (shards, copies) in prop::sample::select(&[(1, 2), (1, 3), (2, 2)][..]),

@@ -1,4 +1,4 @@
-//! What is rendered for Kubernetes.
+//! Tests of the Kubernetes objects that the operator builds.
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::CacheCluster;
@@ -115,20 +115,20 @@ fn an_address_for_all_shards_is_made_once_every_member_knows_it() {
     let balanced = made(balanced, level).unwrap();
     assert_eq!(balanced["spec"]["type"], json!("LoadBalancer"));
     assert_eq!(balanced["metadata"]["annotations"]["scheme"], json!("internal"));
-    // By this it shows that an annotation is wanted no more.
+    // This annotation changes with `spec.expose`, so the operator can detect that the user has removed an annotation.
     let made_from = |service: &Value| service["metadata"]["annotations"]["ringmaster.dev/expose"].clone();
     assert_ne!(made_from(&plain), made_from(&balanced));
     let ports = &stateful_set("{shards: 3, copies: 2}", Some(0))["spec"]["template"]["spec"]["containers"][0]["ports"];
     assert!(ports.as_array().unwrap().iter().any(|port| port["containerPort"] == json!(6378)), "{ports}");
 }
 
-/// The restricted profile of the pod security standards, and no way to the API server.
+/// Members meet the restricted Pod Security Standard, and have no token for the API server.
 #[test]
 fn members_are_confined() {
     let pod = &stateful_set("{shards: 1, copies: 2}", Some(0))["spec"]["template"]["spec"];
     assert_eq!(pod["automountServiceAccountToken"], json!(false));
     assert_eq!(pod["securityContext"]["runAsNonRoot"], json!(true));
-    // OpenShift refuses ids that it has not given out itself.
+    // OpenShift rejects user and group IDs that it has not assigned itself.
     assert_eq!(
         (&pod["securityContext"]["runAsUser"], &pod["securityContext"]["fsGroup"]),
         (&Value::Null, &Value::Null)
@@ -146,14 +146,15 @@ fn a_member_that_was_asked_to_end_has_time_to_be_replaced() {
     assert_eq!(pod["terminationGracePeriodSeconds"], json!(600));
 }
 
-/// Its pod has ten minutes for a replacement. A member that hangs would be down for as long.
+/// The pod's grace period of ten minutes is meant for a replacement. If it applied to a failed liveness probe, a hung
+/// member would be down for that long.
 #[test]
 fn a_member_that_hangs_is_killed_soon() {
     let container = &stateful_set("{shards: 1, copies: 1}", Some(0))["spec"]["template"]["spec"]["containers"][0];
     assert_eq!(container["livenessProbe"]["terminationGracePeriodSeconds"], json!(10));
 }
 
-/// Karpenter takes preferences for demands. Six members that would rather be alone get six nodes.
+/// Karpenter treats preferred anti-affinity as required, so six members that prefer separate nodes would get six nodes.
 #[test]
 fn members_share_nodes_that_are_made_for_them_and_no_node_has_most() {
     let pod = |packs| {
@@ -185,7 +186,7 @@ fn a_member_requests_processor_time() {
     };
     assert_eq!(requested("{}"), json!("100m"));
     assert_eq!(requested("{requests: {cpu: 500m}, limits: {cpu: 750m}}"), json!("500m"));
-    // Above its limit it would be refused.
+    // Kubernetes would reject the default request, because it exceeds this limit.
     assert_eq!(requested("{limits: {cpu: 50m}}"), Value::Null);
 }
 
@@ -222,7 +223,7 @@ fn amounts_are_taken_as_people_type_them() {
     let typed = "{shards: 1, copies: 2, memory: {max: 268435456}, resources: {requests: {cpu: 0.5}, limits: {cpu: 2}}}";
     let container = |yaml| stateful_set(yaml, Some(0))["spec"]["template"]["spec"]["containers"][0].clone();
     let made = container(typed);
-    // Data, a quarter of it, 64Mi of log, 128Mi each for clients and the program.
+    // The sum of the data, a quarter of the data, 64Mi for the log, and 128Mi each for clients and the program.
     assert_eq!(
         made["resources"],
         json!({"requests": {"cpu": "0.5", "memory": "640Mi"}, "limits": {"cpu": "2", "memory": "640Mi"}})
@@ -298,7 +299,7 @@ fn a_spare_is_drawn_to_the_zone_that_it_keeps() {
     assert!(draws["requiredDuringSchedulingIgnoredDuringExecution"].is_object(), "what the resource says stays");
     let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
     assert_eq!(draws[preferred], json!([{"weight": 100, "preference": in_zone}]));
-    // Where the last one was lost, the zone counts for less than the node.
+    // If a previous spare was lost on a node, avoiding that node outweighs the zone preference.
     let elsewhere =
         json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "NotIn", "values": ["n1"]}]});
     let both = json!([{"weight": 50, "preference": in_zone}, {"weight": 100, "preference": elsewhere}]);
@@ -334,8 +335,8 @@ fn a_member_that_takes_long_to_copy_has_as_long_to_end() {
     assert_eq!(grace(slow), json!(300 + 2 * 2 * 1024), "both copies may have to be replaced, and share the limit");
 }
 
-/// See the rule in `build/stateful_set.rs`. `WRITE_GOLDEN=1` writes the files anew: that is right only where images of every
-/// release start with what is written then.
+/// See the rule in `build/stateful_set.rs`. `WRITE_GOLDEN=1` regenerates the golden files. Do that only if the images
+/// of every release can start with the new StatefulSet.
 #[test]
 fn an_image_of_any_release_is_started_as_the_first_was() {
     for (name, shard) in [("copy", Some(0)), ("witness", None)] {

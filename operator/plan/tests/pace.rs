@@ -1,4 +1,4 @@
-//! How many members are replaced at a time, and how long retired ones stay.
+//! Tests of how many members are replaced at a time, and how long retired members linger.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ fn spares(world: &World) -> Vec<ShardId> {
     active.filter_map(|(id, _)| ring.spare_of(*id)?.1.shard).collect()
 }
 
-/// The most spares that there are at once in these turns. No shard has two.
+/// Runs `turns` turns, and returns the highest number of simultaneous spares. Asserts that no shard has two.
 fn most_spares(world: &mut World, turns: u32) -> usize {
     let counts = (0..turns).map(|_| {
         world.turn(|| true);
@@ -38,7 +38,7 @@ fn most_spares(world: &mut World, turns: u32) -> usize {
     counts.max().unwrap()
 }
 
-/// The shards that still have one of their first members.
+/// The shards that still have one of their founding members.
 fn not_replaced(world: &World) -> BTreeSet<ShardId> {
     let founders = u32::try_from(world.cluster.spec.shards * world.cluster.spec.copies).unwrap();
     ring(world).members.range(..=MemberId(founders)).filter_map(|(_, member)| member.shard).collect()
@@ -60,7 +60,7 @@ fn a_rolling_update_replaces_a_quarter_of_the_members_at_a_time_unless_max_surge
     }
 }
 
-/// A rolling update that has reached three of eight members, and the first updated one.
+/// Returns a cluster whose rolling update has reached three of eight members, and the first updated member.
 fn begun_update() -> (World, MemberId) {
     let mut world = born("{shards: 4, copies: 2, maintenance: {maxSurge: 1}}");
     let first = ring(&world).next_serial;
@@ -113,7 +113,7 @@ fn a_retired_member_is_deleted_early_only_with_automatic_lingering_and_an_image_
     }
 }
 
-/// A cluster on three nodes that EKS has marked for an update. The other two are the new ones.
+/// A cluster on three nodes that EKS has tainted for an update. Two more nodes are their replacements.
 fn in_eks_update() -> World {
     let mut world = World::new(serde_yaml::from_str("{shards: 4, copies: 2}").unwrap(), &NODES);
     let mut new = world.nodes.split_off("n4");

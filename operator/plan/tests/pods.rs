@@ -1,4 +1,4 @@
-//! What members request, what users add to their pods and Services, and who may connect.
+//! Tests of members' resource requests, of users' additions to pods and Services, and of the NetworkPolicy.
 
 use ringmaster_plan::observed::{PodProblem, Taint};
 use ringmaster_plan::{NewMember, Spec, SpecProblem, build, names};

@@ -1,4 +1,4 @@
-//! What holds whatever happens: to the world, to the operator, and to what it sees.
+//! Property tests of the planner, with random maintenance, operator crashes and incomplete observations.
 
 use crate::world::World;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use ringmaster_ring::{Command, Feature, MemberId, Shard, SlotRange};
 const NODES: [(&str, &str); 5] =
     [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3"), ("node5", "zone-1")];
 
-/// What people do in planned work.
+/// An administrator's action during planned maintenance.
 #[derive(Clone, Debug)]
 enum Deed {
     Cordon(usize),
@@ -53,8 +53,8 @@ fn perform(world: &mut World, deed: &Deed, mut takes: impl FnMut() -> bool) {
         Deed::Cordon(node) => world.cordon(NODES[*node].0, true),
         Deed::Uncordon(node) => world.cordon(NODES[*node].0, false),
         Deed::DeletePod(nth) => {
-            // Of spares under way only in `cases/spare_asked_to_end.yaml`: where one had its member's vote already, the
-            // replacement waits until the spare's grace period is over, which this world does not know.
+            // Only `cases/spare_asked_to_end.yaml` deletes the pod of a spare. If the spare already holds its member's
+            // vote, the replacement waits for the spare's grace period to expire, which this test does not model.
             let ring = world.ring.as_ref().unwrap();
             let is_spare = |id: &MemberId| ring.members.get(id).is_some_and(|member| member.replaces.is_some());
             let ids: Vec<MemberId> = world.workloads.keys().copied().filter(|id| !is_spare(id)).collect();
@@ -95,8 +95,8 @@ fn holds_as_planned(world: &World, copies: i32) -> Result<(), TestCaseError> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Planned work of any kind in any order, by an operator that dies between any two steps and loses its status now and then:
-    /// no copy is ever missing, and in the end everything is as the specification says.
+    /// Runs any planned maintenance in any order, while the operator dies between any two steps and sometimes loses its
+    /// status. No copy is ever missing, and the cluster finally matches its spec.
     #[test]
     fn planned_work_keeps_every_copy_and_ends(
         (shards, copies) in shape(),
@@ -116,7 +116,7 @@ proptest! {
         holds_as_planned(&world, copies)?;
     }
 
-    /// Two operators act on the same picture, and one of them on one that is some turns old.
+    /// Two operators act on the same cluster, and one of them on an observation that is several turns old.
     #[test]
     fn a_second_operator_with_an_old_picture_does_no_harm(
         (shards, copies) in shape(),
@@ -130,7 +130,8 @@ proptest! {
             pictures.push(world.observed());
             let old = &pictures[pictures.len().saturating_sub(age + 1)];
             for note in plan(old, world.now).steps {
-                // A serial is given out for one who expects it; a StatefulSet of a forgotten member would be made anew.
+                // A stale step may be rejected: a serial is assigned only if the proposal expects that serial. A stale
+                // step may also recreate the StatefulSet of a member that the ring has removed.
                 let _refused = world.take(&note.step);
             }
             world.turn(|| true);
@@ -139,7 +140,7 @@ proptest! {
         holds_as_planned(&world, copies)?;
     }
 
-    /// Whatever is missing from the picture, a plan is made, and the same one each time.
+    /// Whatever the observation lacks, `plan` returns a plan, and the same one each time.
     #[test]
     fn a_plan_is_total_and_remembers_nothing(
         (shards, copies) in shape(),
@@ -168,11 +169,11 @@ proptest! {
         prop_assert_eq!(plan(&observed, world.now), plan(&observed, world.now));
     }
 
-    /// A settled cluster is left alone: no step, and a status that stays word for word.
+    /// A settled cluster is left alone: the plan has no steps, and the status does not change.
     #[test]
     fn a_settled_cluster_stays_as_it_is((shards, copies) in shape()) {
         let mut world = born(shards, copies);
-        // The last votes move without the operator, and each move is a new version of the ring.
+        // The last votes move without the operator, and each such change creates a new version of the ring.
         (0..5).for_each(|_| drop(world.turn(|| true)));
         let status = world.cluster.status.clone();
         for _ in 0..5 {

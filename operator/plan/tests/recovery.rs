@@ -1,4 +1,4 @@
-//! `ringmaster recover` where what is left may not be all that there was.
+//! Tests of `ringmaster recover` when the surviving members may have stale or incomplete data.
 
 use crate::world::World;
 use ringmaster_plan::{RecoveryStep, StaleCopies, recover};
@@ -6,7 +6,8 @@ use ringmaster_ring::{FeatureLevel, MemberId, ShardId, SlotMove, SlotRange};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
-/// A replica on node 2 is cut off, and taken out of the in-sync set. Then the other nodes are lost for good, and it comes back.
+/// The replica on `node2` is partitioned and removed from the in-sync set. Then the other nodes are lost permanently,
+/// and the replica returns.
 fn replica_that_missed_its_removal() -> World {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);
     world.settle(60);
@@ -44,7 +45,7 @@ fn a_copy_that_missed_its_removal_is_used_with_consent_alone_and_counts_as_a_los
     assert_eq!(condition(&world, "Ready").0, "True");
 }
 
-/// The status is written anew from the ring that is left, which does not tell what the others knew.
+/// The status is rebuilt from the survivor's ring, which does not show whether the lost members had a newer one.
 #[test]
 fn without_the_status_the_outlook_says_what_cannot_be_known() {
     let mut world = replica_that_missed_its_removal();
@@ -54,7 +55,8 @@ fn without_the_status_the_outlook_says_what_cannot_be_known() {
     assert!(recovery.outcome.contains("does not show whether"), "{}", recovery.outcome);
 }
 
-/// Its primary has given slots away and emptied them, and neither the copy nor the operator has heard of that ring.
+/// The copy's primary has migrated slots away and deleted their data. Neither the copy nor the operator has received
+/// the ring that records the migration.
 #[test]
 fn a_copy_whose_data_is_newer_than_every_ring_is_used_with_consent_alone() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 2}").unwrap(), &NODES);
@@ -123,7 +125,7 @@ fn a_process_that_the_ring_knows_may_live_although_its_kubelet_has_not_reported_
     assert!(refusal.contains("may still be running") && refusal.contains("sessions-4 on"), "{refusal}");
 }
 
-/// In a roll that was under way. Members 1 and 3 are lost with their disks, and so is the majority.
+/// During a rolling update, members 1 and 3 are lost with their disks, and the quorum with them.
 #[test]
 fn an_older_member_that_holds_data_is_named_before_anybody_begins_anew() {
     let mut world = World::new(serde_yaml::from_str("{shards: 2, copies: 2}").unwrap(), &NODES);
@@ -144,7 +146,7 @@ fn an_older_member_that_holds_no_data_is_left_out() {
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
     pass(&mut world, 5);
     let mut observed = world.observed();
-    // It was started since, and has heard of the ring.
+    // Member 1 has restarted empty since, and has received the ring.
     let ring_epoch = observed.statuses[&MemberId(2)].ring_epoch;
     let started = observed.statuses.get_mut(&MemberId(1)).unwrap();
     (started.ring_epoch, started.presence.feature_level) = (ring_epoch, FeatureLevel::FIRST);

@@ -1,4 +1,4 @@
-//! What the status says of steps that were refused.
+//! Tests of how the status reports steps that were refused.
 
 use crate::world::World;
 use ringmaster_plan::{Blocker, plan, plan_refused};
@@ -24,7 +24,7 @@ fn a_refused_step_is_told_in_the_conditions_and_changes_no_step() {
     }
 }
 
-/// Or a cluster that waits for a quota would have its status written at each look.
+/// Otherwise every reconcile would write the status of a cluster that waits for quota.
 #[test]
 fn the_same_refusal_leaves_the_status_as_it_is() {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);

@@ -1,11 +1,12 @@
-//! More memory comes to members that run where their pods can grow, and by spares elsewhere.
+//! Tests of raising the memory limit. Running pods are resized in place where possible, and replaced by spares
+//! otherwise.
 
 use crate::world::World;
 use ringmaster_plan::{Bytes, Spec, Step, build};
 use ringmaster_ring::MemberId;
 use serde_json::Value;
 
-/// Two copies and a witness, which have 1Gi and are to have 2Gi.
+/// Two copies and a witness, whose `memory.max` has just been raised from 1Gi to 2Gi.
 fn raised() -> World {
     let nodes = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
     let spec = "{shards: 1, copies: 2, maintenance: {canarySeconds: 15}}";
@@ -85,7 +86,7 @@ fn the_next_pod_of_a_resized_member_has_the_size_of_a_new_one() {
     assert_eq!(patched["spec"], large["spec"]);
 }
 
-/// Applies a strategic merge patch whose lists are merged by name, if their items have one.
+/// Applies a strategic merge patch. Lists of objects are merged by `name`.
 fn merge(into: &mut Value, patch: &Value) {
     match (into, patch) {
         (into, Value::Object(fields)) => fields.iter().for_each(|(key, value)| merge(&mut into[key], value)),

@@ -1,4 +1,4 @@
-//! A copy is lost just when a member is to be retired.
+//! Tests in which a copy is lost just before another member would be retired.
 
 use crate::world::World;
 use ringmaster_plan::{Step, plan};
@@ -11,7 +11,7 @@ fn proposals(world: &World) -> Vec<Command> {
     steps.filter_map(|note| if let Step::Propose(command) = note.step { Some(command) } else { None }).collect()
 }
 
-/// A drain whose next step is the retirement, and the primary, which stays.
+/// Returns a cluster in a drain whose next step retires a member, and the primary, which is not being drained.
 fn before_a_retirement() -> (World, Holder) {
     let mut world = World::new(serde_yaml::from_str("{shards: 1, copies: 3}").unwrap(), &NODES);
     world.settle(60);

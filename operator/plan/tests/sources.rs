@@ -1,4 +1,4 @@
-//! What the operator reads comes from sources that are late, or date things by clocks of their own.
+//! Tests with observations that are stale, or that carry timestamps from skewed clocks.
 
 use crate::world::World;
 use ringmaster_plan::{Observed, Step, plan};
@@ -13,7 +13,7 @@ fn born(copies: u32) -> World {
     world
 }
 
-/// Whatever waits for some seconds waits for as long as ever.
+/// Clock skew must not lengthen any of the planner's waits.
 #[test]
 fn clocks_that_are_ahead_hold_up_no_roll() {
     let mut world = born(3);
@@ -35,7 +35,7 @@ fn clocks_that_are_behind_leave_a_spare_the_time_to_find_a_node() {
     assert!(world.log.iter().all(|line| !line.contains("Removing the spare")), "{:?}", world.log);
 }
 
-/// Members are asked before the ring is read: the process may have been asked to end in between.
+/// The operator polls the members before it reads the ring, and a pod may be deleted in between.
 #[test]
 fn an_answer_from_before_a_deletion_withdraws_nothing() {
     let mut world = born(3);

@@ -1,4 +1,5 @@
-//! `spec.storage`: what is rendered for it, what is refused, and that no order of events costs a volume that is needed.
+//! Tests of `spec.storage`: the objects that are built, validation, and that no order of events deletes a needed
+//! volume.
 
 use crate::world::World;
 use proptest::prelude::*;
@@ -44,7 +45,7 @@ fn storage_variables(set: &Value) -> Vec<String> {
     variables.filter_map(told).collect()
 }
 
-/// Name, size and class of each.
+/// The name, size and storage class of each PVC template.
 fn claims(set: &Value) -> Value {
     let claims = set["spec"]["volumeClaimTemplates"].as_array().into_iter().flatten();
     let tell = |it: &Value| {
@@ -80,7 +81,7 @@ fn a_tier_is_told_to_members_with_data_and_their_volumes_have_room_for_it() {
     assert_eq!(storage_variables(&sets[2]), ["LASTS=true"]);
 }
 
-/// What a member writes at most is taken from docs/internals/storage-files.md. All figures are in MiB.
+/// The formula for a member's maximum disk usage is from docs/internals/storage-files.md. All figures are in MiB.
 #[test]
 fn the_smallest_volume_that_gets_no_advice_holds_a_full_tier() {
     for (memory, tier) in [(64, 64), (1_024, 4_096), (10_240, 40_960), (102_400, 1_024), (1_024, 1_024_000)] {
@@ -208,7 +209,7 @@ fn a_cluster_without_storage_has_no_condition_for_it() {
     assert!(status.conditions.iter().all(|condition| condition.type_ != PERSISTENT));
 }
 
-/// Without the record of its birth a ring looks like one that was never formed.
+/// Without its bootstrap record, a ring looks as if it had never been formed.
 #[test]
 fn no_volume_goes_because_objects_were_deleted() {
     let mut world = unborn("{type: Volume}");
@@ -247,7 +248,7 @@ fn deed() -> impl Strategy<Value = Deed> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
-    /// The world itself refuses to delete the volume of an active member.
+    /// `World` also panics if the planner deletes the volume of an active member.
     #[test]
     fn power_cuts_in_any_planned_work_lose_nothing_and_leave_one_volume_a_member(
         deeds in prop::collection::vec(deed(), 1..10),

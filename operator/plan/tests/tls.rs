@@ -1,4 +1,4 @@
-//! TLS comes to a cluster and leaves it, and no client is told of a member that it cannot use.
+//! Tests of enabling and disabling TLS. No client may be directed to a member that it cannot connect to.
 
 use crate::world::World;
 use ringmaster_plan::crd::{Tls, TlsMode};
@@ -72,7 +72,7 @@ fn tls_stays_until_no_client_uses_it() {
     world.hidden.remove(&silent);
     world.turn(|| true);
     assert_eq!(in_ring(&world), TlsUse::Off, "before the first member goes");
-    // Whoever comes now is too late.
+    // A TLS client that connects from now on no longer delays the change.
     world.clients_over_tls = 1;
     world.settle(400);
     assert!(members(&world).iter().all(|id| !with_tls.contains(id)));
@@ -139,7 +139,8 @@ fn no_client_is_sent_to_a_member_whose_name_dns_may_still_deny() {
     }
 }
 
-/// Older members drop the setting when they read the ring. Whoever wanted it all the same would change the ring at each look.
+/// Older members drop the setting when they read the ring. If the planner still requested it, every reconcile would
+/// change the ring.
 #[test]
 fn what_older_members_do_not_know_is_not_asked_of_the_ring_again_and_again() {
     let mut world = World::new(
@@ -161,7 +162,7 @@ fn tls_is_not_required_while_a_retired_member_without_it_runs() {
     ask(&mut world, Some(TlsMode::Required));
     let mut modes = Vec::new();
     while world.observed().statuses.keys().any(|id| before.contains(id)) {
-        // The last one that is replaced keeps a client for a while.
+        // The last member to be replaced lingers for a while, because it still has a client.
         world.never_refreshes = members(&world).contains(&MemberId(6)) && !modes.ends_with(&[TlsUse::Optional; 5]);
         modes.push(in_ring(&world));
         world.turn(|| true);

@@ -1,4 +1,4 @@
-//! The users and settings of the whole cluster follow the resource and its Secrets.
+//! Tests that the cluster's users and settings match the resource and its Secrets.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ fn ask(world: &mut World, more: &str) {
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
 }
 
-/// The Secret of the user `shop` holds this.
+/// Sets the contents of the password Secret of the user `shop`.
 fn hold(world: &mut World, passwords: Result<&str, PasswordProblem>) {
     let passwords = passwords.map(|text| PasswordDigests::of(text.as_bytes()).unwrap());
     world.surroundings.passwords_of_users = Some(BTreeMap::from([("shop".to_owned(), passwords)]));
@@ -169,7 +169,7 @@ fn no_member_is_open_while_the_password_of_everybody_moves() {
     assert_eq!(users(&world), [("default", "on off")]);
     let before = members(&world);
     ask(&mut world, "auth: {passwordSecret: {name: everybody}}");
-    // Retired members take clients in, too.
+    // Retired members also accept clients.
     while world.observed().statuses.keys().any(|id| before.contains(id)) {
         assert_eq!(users(&world), [("default", "on off")], "a member without the file would ask for no password");
         world.turn(|| true);
@@ -189,7 +189,7 @@ fn members_are_made_with_the_password_until_the_ring_has_the_user() {
     ask(&mut world, "auth: {users: [{name: default, rules: '~* +@all', passwordSecret: {name: late}}]}");
     world.settle(30);
     assert_eq!((members(&world), password(&world).as_deref()), (before.clone(), Some("everybody")));
-    // Members of a later version are made with it, too.
+    // Members of a newer version are still created with the old password.
     world.level = FeatureLevel::SUPPORTED;
     world.cluster.spec.image = "ringmaster-node:2".to_owned();
     world.settle(600);

@@ -1,4 +1,4 @@
-//! What the status says early, of nodes, autoscalers and kubelets.
+//! Tests of the status's early warnings about nodes, autoscalers and kubelets.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ fn a_sync_that_ends_after_its_drain_is_told_of_at_its_begin() {
     };
     assert_eq!(degraded(&world, 1), is("False", "AsExpected"));
     assert_eq!(degraded(&world, 60), is("True", "SyncTooSlow"));
-    // Its pod has ten minutes.
+    // 20 GiB syncs in time for a drain, but not within the ten-minute grace period of a deleted pod.
     assert_eq!(degraded(&world, 20), is("False", "AsExpected"));
     world.delete_pod(MemberId(1));
     assert_eq!(degraded(&world, 20), is("True", "SyncTooSlow"));

@@ -1,9 +1,9 @@
-//! Where a spare is asked to go.
+//! Tests of which zone a spare is assigned to.
 
 use crate::world::World;
 use ringmaster_plan::Step;
 
-/// The zone of the spare for the copy on node1, which is drained. The other copy is in zone-2.
+/// Drains `node1`, and returns the zone of the spare for its copy. The other copy is in `zone-2`.
 fn zone_of_spare(more_nodes: &[(&str, &str)]) -> Option<String> {
     let spec = serde_yaml::from_str("{shards: 1, copies: 2}").unwrap();
     let nodes = [&[("node1", "zone-1"), ("node2", "zone-2")], more_nodes].concat();

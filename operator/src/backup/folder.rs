@@ -1,4 +1,5 @@
-//! The folder of one backup: `begun.json` comes first and says whose it is, then the parts, and `backup.json` last.
+//! The folder of one backup in object storage. `begun.json` is written first and names the owner, then the parts
+//! follow, and `backup.json` is written last.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,11 +18,11 @@ const OWNER: &str = "begun.json";
 pub(super) const INDEX: &str = "backup.json";
 const DELETED_AT_A_TIME: usize = 16;
 
-/// Who has begun a backup. Nobody else writes or deletes in its folder.
+/// The cluster and run that started a backup. No other run writes to or deletes from its folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) cluster: ClusterUuid,
-    /// `schedule`, or what tells one run by hand from another.
+    /// The schedule's name from `schedule_run_name`, or the unique ID of a manual backup.
     pub(super) run: String,
 }
 
@@ -36,7 +37,8 @@ impl Folder {
         Ok(Self { storage: Storage::open(&at.bucket, credentials, retried_for)?, at: at.clone() })
     }
 
-    /// Makes the folder this run's, unless it is already. One that holds anything else is left alone.
+    /// Claims the folder for `owner`, unless `owner` has it already. Fails without a change if the folder holds other
+    /// objects.
     pub(super) async fn claim(&self, owner: &Owner) -> Result<(), Failure> {
         if self.owner().await?.as_ref() == Some(owner) {
             return Ok(());
@@ -48,7 +50,7 @@ impl Folder {
         self.storage.put(&self.at.child(OWNER), serde_json::json!(owner).to_string().into()).await
     }
 
-    /// None also where that cannot be read.
+    /// Returns `None` if `begun.json` is missing or cannot be parsed.
     pub(super) async fn owner(&self) -> Result<Option<Owner>, Failure> {
         Ok(self.storage.get(&self.at.child(OWNER)).await?.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
@@ -58,7 +60,7 @@ impl Folder {
     }
 
     /// # Errors
-    /// There is no backup, or none that this version can restore.
+    /// The backup is missing, incomplete or damaged, or this version cannot restore it.
     pub(super) async fn index(&self) -> Result<BackupIndex, Failure> {
         let at = self.at.child(INDEX);
         let Some(bytes) = self.storage.get(&at).await? else {
@@ -81,7 +83,7 @@ impl Folder {
         self.storage.put(&self.at.child(INDEX), Bytes::from(index.encode())).await
     }
 
-    /// Deletes the parts that are not `wanted`.
+    /// Deletes all parts except those in `keep`.
     pub(super) async fn delete_parts(&self, wanted: &[&BackupPart]) -> Result<(), Failure> {
         let wanted: BTreeSet<&String> = wanted.iter().map(|part| &part.name).collect();
         let mut names = self.storage.list(&self.at).await?.objects;
@@ -90,7 +92,8 @@ impl Folder {
         deleted.buffer_unordered(DELETED_AT_A_TIME).try_collect().await
     }
 
-    /// Deletes what a backup consists of, and nothing else. If that breaks off, the rest is an incomplete backup whose owner is known.
+    /// Deletes the backup's own objects, and nothing else. An interrupted deletion leaves an incomplete backup whose
+    /// owner is still known.
     pub(super) async fn delete(&self) -> Result<(), Failure> {
         self.storage.delete(&self.at.child(INDEX)).await?;
         self.delete_parts(&[]).await?;

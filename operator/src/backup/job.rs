@@ -1,4 +1,5 @@
-//! What a Job runs, and the check of a backup. Both take the credentials for object storage from their environment.
+//! Entry points of the backup and restore Job, and of the command that verifies a backup. Both read the credentials for
+//! object storage from the environment.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -115,7 +116,7 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// Restores a backup. Everything else is the bridge's work.
+/// Restores a backup, or runs the bridge if the URL names files or a server.
 async fn fill(reach: Reach, credentials: Credentials, options: RestoreOptions) -> Result<Figures, Failure> {
     let RestoreOptions { url, bucket, skip_keys, max_ttl_seconds: max_ttl_s, secret_dir, spool_dir: spool } = options;
     let origin = match url {
@@ -167,7 +168,7 @@ pub(crate) fn verify(Verify { url }: &Verify) -> anyhow::Result<()> {
 fn run<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let outcome = runtime.block_on(work);
-    // A reader that is still blocked must not hold up the report.
+    // A reader thread that is still blocked must not delay the report.
     runtime.shutdown_background();
     Ok(outcome)
 }

@@ -1,4 +1,5 @@
-//! Files to import from S3. Other programs wrote them, so they have any name and any size.
+//! Finds and reads the RDB and append-only files to import from S3. Other programs wrote them, so they may have any
+//! name and size.
 
 use std::time::Duration;
 
@@ -16,12 +17,12 @@ use super::{Credentials, Failure};
 const RANGE_BYTES: usize = 4 << 20;
 const RANGES_AT_A_TIME: usize = 4;
 
-/// Whether a URL names files to import rather than a backup. If it names nothing, its ending decides.
+/// Whether a URL names files to import rather than a backup. If nothing exists at the URL, its file extension decides.
 pub(crate) async fn holds_rdb(url: &str, credentials: &Credentials) -> Result<bool, Failure> {
     let Ok(at) = url.parse::<Location>() else { return Ok(true) };
     match Storage::open(&at.bucket, credentials, RETRIED_BRIEFLY_FOR)?.get(&at.child(INDEX)).await {
         Ok(Some(_)) => Ok(false),
-        // The credentials may be good for this one object alone.
+        // The credentials may allow reading only this one object.
         _ if is_data_name(url) => Ok(true),
         Ok(None) => {
             let has_data = |file: &RdbObject| file.at.to_string() == url || is_data_name(&file.at.to_string());
@@ -31,14 +32,14 @@ pub(crate) async fn holds_rdb(url: &str, credentials: &Credentials) -> Result<bo
     }
 }
 
-/// The last part of a path in lower case, without the ending of a compression.
+/// Returns the last component of a path in lower case, without a compression suffix such as `.gz`.
 pub(crate) fn plain_name(path: &str) -> String {
     let name = path.rsplit('/').next().unwrap_or_default().to_ascii_lowercase();
     [".gz", ".gzip", ".zst", ".zstd"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name).to_owned()
 }
 
-/// Whether a file is named like an RDB file, an append-only file or its manifest. A server writes `temp-PID.rdb` and
-/// others like it while it saves.
+/// Whether a file is named like an RDB file, an append-only file or its manifest. Excludes the temporary files that a
+/// server writes while it saves, such as `temp-PID.rdb`.
 pub(crate) fn is_data_name(path: &str) -> bool {
     let name = plain_name(path);
     let is_temporary = |rest: &str| rest.starts_with(|c: char| c.is_ascii_digit()) || !rest.ends_with(".rdb");
@@ -58,7 +59,8 @@ pub(crate) struct RdbObject {
 }
 
 impl RdbObject {
-    /// The object at `url`; or else those in that folder and in its `appendonlydir`, with the names of its other folders.
+    /// Returns the object at `url`. If `url` is a folder, returns the objects in it and in its `appendonlydir`, and the
+    /// names of its other subfolders.
     pub(crate) async fn find(url: &str, credentials: &Credentials) -> Result<(Vec<Self>, Vec<String>), Failure> {
         let invalid = || Failure::new("InvalidSpec", "the URL must have the form s3://bucket/path");
         let rest = url.strip_prefix("s3://").ok_or_else(invalid)?;
@@ -75,7 +77,7 @@ impl RdbObject {
                 Err(error) if is_data_name(url) && !matches!(error, object_store::Error::NotFound { .. }) => {
                     return Err(failure("read", &at, &error));
                 }
-                // A policy for `folder/*` does not cover `folder`.
+                // An IAM policy for `folder/*` does not cover `folder` itself, so continue with a listing.
                 Err(_) => {}
             }
         }
@@ -99,7 +101,7 @@ impl RdbObject {
         self.meta.last_modified.timestamp()
     }
 
-    /// The contents, in order. It fails if the object is replaced meanwhile.
+    /// Streams the object's contents in order. Fails if the object is replaced during the read.
     pub(crate) fn read(&self) -> BoxStream<'_, Result<Bytes, Failure>> {
         let starts = stream::iter((0..self.bytes()).step_by(RANGE_BYTES));
         starts.map(|start| self.read_range(start)).buffered(RANGES_AT_A_TIME).boxed()

@@ -1,4 +1,4 @@
-//! A shard's snapshot as compressed parts in a folder: on its way there, and back.
+//! Writes a shard's snapshot to a backup folder as compressed parts, and reads it back.
 
 use std::io::{self, Read, Write};
 
@@ -13,13 +13,13 @@ use super::Failure;
 use super::folder::Folder;
 use crate::members::SnapshotBody;
 
-/// A part ends once it has so many bytes. The member's log has to keep what clients write while one is stored.
+/// A part ends once it reaches this size. While a part is uploaded, the member's log has to retain the clients' writes.
 const PART_BYTES: usize = 16 << 20;
 const ZSTD_LEVEL: i32 = 1;
-/// A piece of a restore ends once it has so many bytes.
+/// A piece, the unit in which restore data is sent to a primary, ends once it reaches this size.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Stores a snapshot. One part is filled while the one before is on its way.
+/// Uploads a snapshot. One part is compressed while the previous one is uploaded.
 pub(super) async fn write(
     folder: &Folder,
     shard: ShardId,
@@ -32,7 +32,7 @@ pub(super) async fn write(
         while let Some(bytes) = snapshot.next().await.map_err(|error| Failure::of_member(&error))? {
             encoder.write_all(&bytes).map_err(failed)?;
             if encoder.get_ref().len() >= PART_BYTES {
-                // The receiver ends only by a failure, which ends this, too.
+                // A send fails only if the upload has failed, and `try_join!` then cancels this future too.
                 drop(hand_on.send(std::mem::take(encoder.get_mut()).into()).await);
             }
         }
@@ -52,7 +52,8 @@ pub(super) async fn write(
     tokio::try_join!(fill, store).map(|((), parts)| parts)
 }
 
-/// Reads a snapshot back, checks all of it, and sends on the pieces that `cut` makes of it. Without a receiver they are dropped.
+/// Downloads and verifies a whole snapshot, and sends the pieces that `cut` extracts from it to `pieces`. If `pieces`
+/// is `None`, they are discarded.
 pub(super) async fn read(
     folder: &Folder,
     shard: ShardId,
@@ -72,7 +73,7 @@ pub(super) async fn read(
         let end = decode(Fetched { parts: fetched, rest: Bytes::new() }, shard, &mut cut, pieces.as_ref())?;
         anyhow::Ok((end, cut))
     });
-    // A part that cannot be fetched is the cause, and the snapshot that ends early only its effect.
+    // Report a failed download first: it also makes the decoder fail with a truncated snapshot.
     let (fetched, decoded): (Result<(), Failure>, _) = tokio::join!(fetch, decoding);
     fetched?;
     let decoded = decoded.unwrap_or_else(|ended| Err(ended.into()));
@@ -118,7 +119,7 @@ fn decode(
     }
 }
 
-/// The parts one behind another, for a thread that may block.
+/// Reads the downloaded parts as one stream, on a thread that may block.
 struct Fetched {
     parts: mpsc::Receiver<Bytes>,
     rest: Bytes,

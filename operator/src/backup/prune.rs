@@ -1,12 +1,15 @@
-//! Deletes the backups that a schedule keeps no longer.
+//! Deletes scheduled backups that exceed the retention count.
 
 use ringmaster_plan::backups::Location;
 
 use super::Failure;
 use super::folder::{Folder, Owner};
 
-/// Of the folders before `newest` that the same schedule of the same cluster has begun, it leaves `keep - 1` complete ones. Those of a
-/// namesake, of runs by hand and of anybody else are not touched. Returns the oldest one that stays.
+/// Keeps `keep - 1` complete backups older than `newest`, and deletes the other older ones. Returns the oldest backup
+/// that remains.
+///
+/// It considers only folders that the same schedule of the same cluster started. Manual backups, those of an earlier
+/// cluster with the same name, and all other folders are not touched.
 pub(super) async fn older(newest: &Folder, owner: &Owner, keep: usize) -> Result<Location, Failure> {
     let (above, own_name) = newest.at.split();
     let mut names = newest.storage.list(&above).await?.folders;

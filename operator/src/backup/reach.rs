@@ -1,4 +1,5 @@
-//! How a backup or a restore finds the members of its cluster, while they come and go. It needs no API server for that.
+//! The client with which a Job finds the members of its cluster and reads or changes the ring, even while members are
+//! replaced. It does not use the API server.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +11,8 @@ use ringmaster_ring::{ClusterUuid, Command, MemberId, Ring, Settings, ShardId};
 use super::Failure;
 use crate::members::{Endpoint, Members};
 
-/// The newest ring of so many answers counts. Whatever is done by an outdated one is refused, and tried again.
+/// How many members' rings are collected. The newest one is used. If even that is outdated, the members reject any
+/// request based on it, and the request is retried.
 const ANSWERS: usize = 5;
 const ASKED_AT_A_TIME: usize = 16;
 
@@ -18,7 +20,7 @@ pub(crate) struct Reach {
     pub(crate) cluster: ClusterUuid,
     pub(crate) token: String,
     pub(crate) members: Members,
-    /// `host:port` of members' HTTP. A name may stand for many.
+    /// The members' HTTP addresses, as `host:port`. One name may resolve to many members.
     seeds: Vec<String>,
     has_tls: bool,
     newest: Mutex<Option<Arc<Ring>>>,
@@ -27,12 +29,12 @@ pub(crate) struct Reach {
 impl Reach {
     pub(crate) fn new(cluster: ClusterUuid, token: &str, seeds: Vec<String>, has_tls: bool) -> Self {
         let (members, token) = (Members::new(), token.trim().to_owned());
-        // No member that knows backups is too old for TLS.
+        // Every member that supports backups also supports TLS.
         members.note_level(&token, ringmaster_ring::Feature::Backups.level());
         Self { cluster, token, members, seeds, has_tls, newest: Mutex::default() }
     }
 
-    /// The ring as members tell it now.
+    /// Asks the members for the ring, and returns the newest one seen so far.
     pub(crate) async fn ring(&self) -> Result<Arc<Ring>, Failure> {
         let (endpoints, mut problem) = self.candidates().await;
         let asked = futures::stream::iter(endpoints).map(|endpoint| self.ring_of(endpoint));
@@ -86,7 +88,8 @@ impl Reach {
         Ok(ring.filter(|ring| ring.cluster == self.cluster))
     }
 
-    /// Where members may answer, and why a name stands for none. The addresses in the last ring serve where the seeds have been replaced.
+    /// Returns the endpoints to ask, and the last DNS error, if any. The in-sync members of the last ring are included,
+    /// in case the seeds have been replaced.
     async fn candidates(&self) -> (Vec<Endpoint>, String) {
         let (mut endpoints, mut problem) = (BTreeSet::new(), String::new());
         for seed in &self.seeds {

@@ -1,7 +1,8 @@
-//! Fills a cluster that waits for the data of a backup, and then has it serve.
+//! Restores a backup into a cluster that is waiting for it, and then lets the cluster serve.
 //!
-//! A run first raises the ring's `restoring`, after which primaries take nothing from any earlier run. Each shard is emptied and filled within
-//! one of its epochs, or else anew. So a run may end at any instruction, and the next one begins from nothing.
+//! A run first increments the ring's `restoring` setting, after which primaries reject data from earlier runs. Each
+//! shard is emptied and filled within one of its epochs, or else filled again. A run may therefore be killed at any
+//! point, and the next one starts from scratch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,18 +20,19 @@ use super::shard_writer::{ShardWriter, check_run};
 use super::storage::RETRIED_BRIEFLY_FOR;
 use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, with_attempts};
 
-/// Buckets that were applied with their cluster are in its ring within so long.
+/// How long to wait for CacheBuckets that were applied together with their cluster to appear in its ring.
 const BUCKETS_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
-/// Restores the backup in the folder `at`. `renamed` says for a bucket of the backup which one gets its keys; none if that name is empty.
+/// Restores the backup in the folder `location`. `renamed` maps a bucket of the backup to the bucket that gets its
+/// keys. An empty name skips the bucket.
 pub(crate) async fn restore(
     reach: &Reach,
     credentials: &Credentials,
     at: &Location,
     renamed: &BTreeMap<String, String>,
 ) -> Result<Figures, Failure> {
-    // A restore that fails is started again. Failing early costs nothing and puts the cause into the status.
+    // A failed restore is restarted anyway, so failing early costs nothing and shows the cause in the status.
     let index = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?.index().await?;
     let folder = Folder::open(at, credentials, Duration::MAX)?;
     let figures = Figures { bytes: index.bytes(), keys: index.keys(), ..Figures::default() };
@@ -45,7 +47,7 @@ pub(crate) async fn restore(
     Ok(figures)
 }
 
-/// Returns the number of this run; none if the cluster has its data.
+/// Registers this run in the ring and returns its number. Returns `None` if the cluster is already restored.
 async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, String>) -> Result<Option<u32>, Failure> {
     let began = Instant::now();
     loop {
@@ -68,7 +70,7 @@ async fn begin(reach: &Reach, index: &BackupIndex, renamed: &BTreeMap<String, St
     }
 }
 
-/// For the database of each bucket in the backup, that of the bucket in `ring` which gets its keys.
+/// Maps the database of each bucket in the backup to the database of the bucket in `ring` that gets its keys.
 fn databases(
     index: &BackupIndex,
     renamed: &BTreeMap<String, String>,
@@ -109,7 +111,8 @@ struct Run<'a> {
     number: u32,
 }
 
-/// What a shard was filled for. Where any of it has changed since, the shard may lack data.
+/// A shard's epoch, slots and bucket mapping at the time it was filled. If any of them has changed since, the shard may
+/// lack data.
 #[derive(Debug, PartialEq, Eq)]
 struct Filled {
     epoch: ShardEpoch,
@@ -118,7 +121,8 @@ struct Filled {
 }
 
 impl Run<'_> {
-    /// Has the cluster serve if every shard is filled. Otherwise it returns those that are not.
+    /// If every shard is filled, lets the cluster serve and returns `None`. Otherwise returns the shards that still
+    /// need filling.
     async fn end_if_filled(&self, filled: &BTreeMap<ShardId, Filled>) -> Result<Option<Vec<ShardId>>, Failure> {
         let ring = self.reach.ring().await?;
         if ring.settings.restoring.is_none() {
@@ -153,7 +157,8 @@ impl Run<'_> {
         let mut writer = ShardWriter::begin(self.reach, &ring, self.number, id).await?;
         for source in &self.index.shards {
             let common = SlotRange::difference(&source.slots, &SlotRange::difference(&source.slots, &due.slots));
-            // A bucket on one shard changes its slot with its number.
+            // The slot of a `OneShard` bucket depends on its number, which may differ between the backup and this
+            // cluster.
             let is_in = |slots: &[SlotRange], db: &Database| match db.slot() {
                 Some(slot) => slots.iter().any(|range| range.contains(slot)),
                 None => !common.is_empty(),

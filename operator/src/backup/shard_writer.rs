@@ -9,10 +9,11 @@ use ringmaster_ring::{Ring, ShardId};
 use super::{Failure, Reach};
 use crate::members::Endpoint;
 
-/// A primary begins again only for a higher attempt. Every process has run numbers of its own.
+/// A primary restarts a shard's restore only for a higher attempt number. A per-process counter is enough, because
+/// every process has its own run numbers.
 static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
 
-/// After a failure, only a new writer can go on.
+/// A writer cannot be used after a failure. Create a new one.
 pub(crate) struct ShardWriter {
     pub(crate) shard: ShardId,
     primary: Endpoint,
@@ -39,7 +40,7 @@ impl ShardWriter {
     }
 }
 
-/// Whether primaries take pieces from this run.
+/// Checks that primaries accept pieces from this run.
 pub(super) fn check_run(ring: &Ring, run: u32) -> Result<(), Failure> {
     match ring.settings.restoring {
         Some(number) if number == run => Ok(()),

@@ -1,4 +1,5 @@
-//! Objects in an S3 bucket. Each error says in the user's terms what is wrong: credentials, rights, bucket or network.
+//! Access to objects in an S3 bucket. Each error names its cause in the user's terms: credentials, permissions, bucket
+//! or network.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +13,13 @@ use ringmaster_plan::backups::Location;
 use super::Failure;
 use super::transport::Transport;
 
-/// Authorities to trust beside those of the system, in PEM.
+/// The variable with certificate authorities to trust in addition to the system's, in PEM.
 const AUTHORITIES: &str = "RINGMASTER_S3_CA";
-/// The region in a Job's Secret, in order of precedence. It overrides the one that EKS injects.
+/// The variables that hold the region from a Job's Secret, in order of precedence. They override the region that EKS
+/// injects.
 const REGIONS_OF_SECRET: [&str; 2] = ["RINGMASTER_AWS_REGION", "RINGMASTER_AWS_DEFAULT_REGION"];
-/// The ways to sign requests, each by the variables that it needs. Without any of them `object_store` would ask the machine for its role,
-/// which is not this namespace's to use.
+/// The variables that each authentication method needs. Without any of them, `object_store` would use the node's
+/// instance role, which this namespace is not entitled to.
 const WAYS_TO_SIGN: [[&str; 2]; 3] = [
     ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
     ["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"],
@@ -25,14 +27,14 @@ const WAYS_TO_SIGN: [[&str; 2]; 3] = [
 ];
 const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a request is retried, unless the caller sets less.
+/// How long a request is retried, unless the caller sets a shorter timeout.
 const RETRIED_FOR: Duration = Duration::from_secs(300);
-/// The same where somebody is waiting to learn that the endpoint is wrong.
+/// The retry timeout for requests that should report a wrong endpoint quickly.
 pub(super) const RETRIED_BRIEFLY_FOR: Duration = Duration::from_secs(10);
-/// No pause is shorter than 100 ms, so the time always runs out first.
+/// High enough that the timeout always expires first, since no retry delay is shorter than 100 ms.
 const RETRIES: usize = 3_000;
 
-/// The variables that say where S3 is and who asks it.
+/// The environment variables with the S3 endpoint, region and credentials.
 #[derive(Clone)]
 pub(crate) struct Credentials(BTreeMap<String, String>);
 
@@ -41,14 +43,15 @@ impl Credentials {
         Self::of(std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())))
     }
 
-    /// A Secret that was made from files has a line's end behind each value.
+    /// Trims the values, because a Secret that was created from files has a newline after each one.
     pub(crate) fn of(variables: impl Iterator<Item = (String, String)>) -> Self {
         let trimmed = variables.map(|(name, value)| (name, value.trim().to_owned()));
         let mut all: BTreeMap<_, _> = trimmed.filter(|(_, value)| !value.is_empty()).collect();
         if let Some(region) = REGIONS_OF_SECRET.iter().find_map(|name| all.remove(*name)) {
             all.insert("AWS_REGION".to_owned(), region);
         }
-        // Object Lock demands a checksum. Only AWS gets one unasked, because other servers may reject the header.
+        // Object Lock requires a checksum. It is sent by default only to AWS, because other servers may reject the
+        // header.
         if ENDPOINTS.iter().all(|name| !all.contains_key(*name)) {
             all.entry("AWS_CHECKSUM_ALGORITHM".to_owned()).or_insert_with(|| "sha256".to_owned());
         }
@@ -61,7 +64,7 @@ impl Credentials {
             let message = "no credentials found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the ServiceAccount a role";
             return Err(Failure::new("CredentialsMissing", message));
         }
-        // These go into the headers and addresses of requests, where `object_store` takes them for granted.
+        // `object_store` puts these values into request headers and URLs without validating them.
         let is_wrong = |name: &str, value: &str| match name {
             _ if ENDPOINTS.contains(&name) => !value.parse::<hyper::Uri>().is_ok_and(|url| {
                 matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some_and(|host| !host.is_empty())
@@ -86,18 +89,18 @@ fn invalid(name: &str, why: &dyn std::fmt::Display) -> Failure {
     Failure::new("CredentialsInvalid", format!("{name} cannot be used: {why}"))
 }
 
-/// One bucket.
+/// A client for one S3 bucket.
 #[derive(Clone)]
 pub(super) struct Storage(pub(super) AmazonS3);
 
-/// The names of what lies right in a folder.
+/// The names of a folder's direct children.
 pub(super) struct Listing {
     pub(super) folders: Vec<String>,
     pub(super) objects: Vec<String>,
 }
 
 impl Storage {
-    /// Sends no request yet. Each request is retried for `retried_for`, and for five minutes at most.
+    /// Sends no request yet. Each request is retried for `retry_timeout`, but for five minutes at most.
     pub(super) fn open(bucket: &str, credentials: &Credentials, retried_for: Duration) -> Result<Self, Failure> {
         credentials.check()?;
         let transport = Transport::new(credentials.0.get(AUTHORITIES).map(String::as_str));
@@ -105,7 +108,7 @@ impl Storage {
         let mut builder = AmazonS3Builder::new()
             .with_http_connector(transport.map_err(|error| invalid(AUTHORITIES, &error))?)
             .with_retry(RetryConfig { backoff, max_retries: RETRIES, retry_timeout: retried_for.min(RETRIED_FOR) })
-            // Not every server that speaks S3 deletes in bulk.
+            // Not every S3-compatible server supports bulk deletion.
             .with_disable_bulk_delete(true);
         for (name, value) in &credentials.0 {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
@@ -119,7 +122,7 @@ impl Storage {
         self.0.put(&path(at), bytes.into()).await.map(drop).map_err(|error| failure("write", at, &error))
     }
 
-    /// None if the bucket has no such object.
+    /// Returns `None` if the bucket has no such object.
     pub(super) async fn get(&self, at: &Location) -> Result<Option<Bytes>, Failure> {
         match async { self.0.get(&path(at)).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -153,12 +156,14 @@ fn is_absent(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. }) && element(&error.to_string(), "Code") != Some("NoSuchBucket")
 }
 
-/// The text of an element in the XML by which S3 refuses a request. `object_store` passes it on as a part of its message alone.
+/// Extracts an element's text from an S3 XML error response. `object_store` exposes the response only as part of its
+/// error message.
 fn element<'a>(said: &'a str, name: &str) -> Option<&'a str> {
     Some(said.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
-/// Of a refusal only code and message are told: the rest repeats the request, with its token.
+/// Converts an `object_store` error. Of an S3 error response, it reports only the code and message, because the rest
+/// echoes the request and its token.
 pub(super) fn failure(verb: &str, at: &Location, error: &object_store::Error) -> Failure {
     let said = error.to_string();
     let code = element(&said, "Code");
@@ -228,7 +233,7 @@ mod tests {
         assert!(failure.message.contains("AWS_CHECKSUM_ALGORITHM=sha256"), "{failure}");
     }
 
-    /// A server that answers 503 until `away` has passed.
+    /// Connects to a mock server that returns 503 for the duration of `outage`.
     async fn flaky_storage(away: Duration, retried_for: Duration) -> Storage {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());

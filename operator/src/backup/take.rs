@@ -1,4 +1,5 @@
-//! Takes one backup: a snapshot of each shard while no slots move, read back before it counts.
+//! Takes one backup: a snapshot of each shard, while no slots are migrating. The backup is complete only after it has
+//! been read back and verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,22 +17,23 @@ use super::folder::{Folder, Owner};
 use super::storage::RETRIED_BRIEFLY_FOR;
 use super::{Credentials, Failure, Reach, SHARDS_AT_A_TIME, parts, prune, with_attempts};
 
-/// A copy of the shards that ends for this reason is begun anew once the slots stand still.
+/// If copying the shards fails with this reason, it restarts once the slot migrations have finished.
 const SLOTS_MOVE: &str = "SlotsMove";
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// How long a run may go on beyond its deadline to delete what it has written in vain, or older backups.
+/// How long a run may continue past its deadline to delete its own incomplete backup, or older backups.
 const TIDY_LIMIT: Duration = Duration::from_secs(20);
 
 /// Why a backup is taken.
 #[derive(Clone, Debug)]
 pub(crate) enum Occasion {
-    /// By hand. The text tells this run from all others, and stays the same if it is begun again.
+    /// A manual backup. The ID distinguishes this run from all others, and stays the same when the Job is restarted.
     Once(String),
-    /// By a schedule that keeps so many.
+    /// A schedule that retains `keep` backups.
     Schedule { keep: usize },
 }
 
-/// Takes a backup into the folder `at`. If the same run has completed it before, that one is told of.
+/// Takes a backup into the folder `location`. If the same run has already completed it, returns the statistics of that
+/// backup.
 pub(crate) async fn take(
     reach: &Reach,
     credentials: &Credentials,
@@ -39,7 +41,7 @@ pub(crate) async fn take(
     occasion: &Occasion,
     limit: Duration,
 ) -> Result<Figures, Failure> {
-    // A wrong endpoint is reported as such, well before the deadline.
+    // Retry for only half of the time, so that a wrong endpoint is reported as such and not as a missed deadline.
     let folder = Folder::open(at, credentials, limit / 2)?;
     let run = match occasion {
         Occasion::Once(run) => run.clone(),
@@ -77,8 +79,8 @@ pub(crate) async fn take(
     Ok(figures)
 }
 
-/// A schedule deletes only what has its own name, and each loss of data gives it another one: else backups of the emptied cluster would push the
-/// good ones out.
+/// The run name that marks a schedule's backups. A schedule deletes only backups with its own name, and the name
+/// changes with each data loss. Otherwise backups of the emptied cluster would displace the good ones.
 fn run_of_schedule(ring: &Ring) -> String {
     match (ring.generation.0, ring.shards.values().map(|shard| shard.losses).sum::<u32>()) {
         (1, 0) => "schedule".to_owned(),
@@ -96,7 +98,8 @@ async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
         tokio::time::sleep(LOOK_AGAIN).await;
     };
     let last = with_attempts(|_| reach.ring()).await?;
-    // Attempts that broke off have left some. Who may not delete still gets a backup.
+    // Interrupted attempts have left parts behind. The backup still succeeds if the credentials do not allow deleting
+    // them.
     if let Err(failure) = folder.delete_parts(&copied.iter().flat_map(|(_, parts)| parts).collect::<Vec<_>>()).await {
         tracing::warn!("parts of earlier attempts were not deleted: {}", failure.message);
     }
@@ -114,7 +117,8 @@ async fn fill(reach: &Reach, folder: &Folder) -> Result<BackupIndex, Failure> {
     folder.index().await
 }
 
-/// Only of a bucket that was there all the time is it known that the keys in its database are its own.
+/// The buckets that existed during the whole backup. Only for those is it certain that the keys in their databases
+/// belong to them.
 fn lasting_buckets<'a>(first: &'a Ring, last: &'a Ring) -> impl Iterator<Item = (String, Database)> + 'a {
     let buckets = first.buckets.buckets.iter();
     let lasting =
@@ -143,7 +147,8 @@ async fn copy_all(
     copies.buffered(SHARDS_AT_A_TIME).try_collect().await
 }
 
-/// Replicas are asked first, so that the primary's clients notice nothing. Each attempt turns to the next copy.
+/// Copies one shard. Replicas are tried first, so that the primary's clients are not affected. Each attempt uses the
+/// next in-sync copy.
 async fn copy(
     reach: &Reach,
     folder: &Folder,
@@ -164,7 +169,7 @@ async fn copy(
     parts::write(folder, id, snapshot.map_err(|error| Failure::of_member(&error))?).await
 }
 
-/// Also returns the databases that have keys.
+/// Reads a shard's snapshot back to verify it. Returns its index entry, and the databases that have keys.
 async fn read_back(
     folder: &Folder,
     WantedSnapshot { shard, slots }: WantedSnapshot,

@@ -1,4 +1,4 @@
-//! HTTP for `object_store`, by the client and the TLS that the program has anyway.
+//! An HTTP transport for `object_store`, built on the HTTP client and TLS stack that the program already contains.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use ringmaster_store::PART_BYTES_MAX;
 use ringmaster_tls::Authorities;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// How long a request may take with its answer: a part needs about 1 Mbit/s.
+/// Covers a request and its response. Transferring a part within this time needs about 1 Mbit/s.
 const REQUEST_LIMIT: Duration = Duration::from_secs(120);
 /// S3 closes a connection after about 20 idle seconds.
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(10);
 pub(super) struct Transport(Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);
 
 impl Transport {
-    /// It trusts the system's authorities, of which there may be none, and those in `authorities` (PEM).
+    /// Trusts the system's certificate authorities, if there are any, and those in `authorities` (PEM).
     pub(super) fn new(authorities: Option<&str>) -> anyhow::Result<Self> {
         let given = authorities.map(|bundle| Authorities::parse(bundle.as_bytes())).transpose()?;
         let trusted = given.unwrap_or_default().with_system(rustls_native_certs::load_native_certs().certs);
@@ -42,7 +42,7 @@ impl Transport {
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.0.request(request).await.map_err(|error| {
             let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Request };
-            // Its own text does not say what has gone wrong.
+            // Include the error's sources, because hyper's own message does not name the cause.
             HttpError::new_boxed(kind, format!("{:#}", anyhow::Error::new(error)).into())
         })?;
         let (head, body) = response.into_parts();

@@ -1,4 +1,5 @@
-//! Finds what will change for the applications. Only what is certain to break the copy is a failure.
+//! Compatibility checks: finds differences between the source and this cluster that applications would notice. Most
+//! findings are warnings. A finding is a failure only if it is certain to break the copy.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,19 +22,20 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Servers often disable these, so that no application can run them by mistake.
 const OFTEN_DISABLED: [&str; 4] = ["flushall", "flushdb", "keys", "swapdb"];
 const LISTED_MAX: usize = 20;
-/// Valkey's default.
+/// The default `repl-backlog-size` of Valkey.
 const BACKLOG_BYTES_MIN: u64 = 10 << 20;
-/// Every Valkey 9.1 or Redis 8 lists one of these. The use of vector sets shows in the commands.
+/// Every Valkey 9.1 or Redis 8 lists one of these modules. Use of vector sets is detected from the command statistics
+/// instead.
 const BUILT_IN_MODULES: [&str; 2] = ["lua", "vectorset"];
 /// Replicas, Sentinels and operators send these commands; applications do not need them.
 const ADMINISTRATION: &str = "acl bgrewriteaof bgsave cluster commandlog config debug failover hotkeys latency lolwut \
     memory migrate module pfdebug pfselftest psync replconf replicaof save shutdown slaveof slowlog sync trimslots";
 const BULK_LENGTH: &str = "proto-max-bulk-len";
-/// Settings that applications notice, with their defaults in Redis and here.
+/// Settings that applications notice, with the default that Redis and Ringmaster share.
 const SETTINGS: [(&str, &str); 4] =
     [("notify-keyspace-events", ""), ("timeout", "0"), (BULK_LENGTH, "536870912"), ("busy-reply-threshold", "5000")];
 
-/// Keeps the warnings current. The copier reports failures.
+/// Repeats the checks to keep the warnings current. It ignores failures, because the copier reports them.
 pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
     let mut servers = BTreeMap::new();
     loop {
@@ -44,7 +46,8 @@ pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
     }
 }
 
-/// Puts its findings into the report. Returns those that are losses, also if the user has accepted them.
+/// Runs the checks and puts the warnings into the report. Returns the findings that would cause a loss at the cut-over,
+/// even those that the user has accepted.
 pub(super) async fn run(bridge: &Bridge, source: &Source) -> Result<Vec<Failure>, Failure> {
     run_with(bridge, source, &mut BTreeMap::new()).await
 }
@@ -89,7 +92,8 @@ async fn run_with(
     databases.map(|()| check.losses)
 }
 
-/// A shard takes a little more than its limit while it follows, and would give that up after the cut-over.
+/// Reports shards that hold more than `memory.max`. A shard may exceed its limit a little while it follows the source,
+/// but would evict the excess after the cut-over.
 pub(super) fn excess(bridge: &Bridge, ours: &[Summary]) -> Option<Failure> {
     let shards = bridge.ring().epochs().into_keys().zip(ours);
     let full = shards.filter(|(_, shard)| shard.limits.is_some_and(|limits| limits.excess_bytes > 0));
@@ -104,7 +108,8 @@ fn loss(loss: Loss, message: &str) -> Failure {
     Failure::new(loss.name(), format!("{message}, or cut over with --accept {}.", loss.name()))
 }
 
-/// A resource that is created again after its cut-over must not return to the data from before it.
+/// Rejects a source that an earlier cut-over has fenced. Otherwise a CacheCluster that is recreated after its cut-over
+/// would return to the source's outdated data.
 async fn check_fence(bridge: &Bridge, server: &Server) -> Result<(), Failure> {
     let is_fenced = server.setting(MIN_REPLICAS).await?.is_some_and(|value| value.parse() == Ok(FENCED));
     if !is_fenced || bridge.ring().settings.following.is_none() {
@@ -131,7 +136,7 @@ impl Check<'_> {
         }
     }
 
-    /// A single copy has no cut-over.
+    /// Records a loss that a cut-over would cause. Does nothing for a one-time import, which has no cut-over.
     fn lose(&mut self, loss: Option<Failure>) {
         if let Some(loss) = loss.filter(|_| self.bridge.wanted().is_some()) {
             self.warn(loss.message.clone());
@@ -153,7 +158,7 @@ impl Check<'_> {
 
     async fn settings(&mut self, server: &Server) -> Result<(), Failure> {
         let (mut changed, mut is_readable) = (Vec::new(), false);
-        // A Ringmaster derives its limit from memory.clients.
+        // A Ringmaster source derives `proto-max-bulk-len` from `memory.clients`, so that setting is not compared.
         for (name, default) in SETTINGS.into_iter().filter(|(name, _)| !server.is_ringmaster || *name != BULK_LENGTH) {
             let value = server.setting(name).await?;
             is_readable |= value.is_some();
@@ -198,7 +203,7 @@ impl Check<'_> {
         if info.number("aof_enabled") == Some(1) && !ring.members.values().any(|member| member.has_disk()) {
             self.warn("The source has an append-only file, but this cluster has no spec.storage.".into());
         }
-        // The field is there only while min-replicas-to-write is in force.
+        // This INFO field exists only while `min-replicas-to-write` is in effect.
         if info.text("min_slaves_good_slaves").is_some() {
             self.warn(
                 "The source sets min-replicas-to-write, and counts the bridge as a replica although it cannot take \
@@ -232,7 +237,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// The same data takes another amount of memory here, so the source's figure only brings a warning.
+    /// The same data needs a different amount of memory here, so the source's memory usage only causes a warning.
     fn memory(&mut self, infos: &[Info], ours: &[Summary]) {
         let data_bytes = |info: &Info| {
             let other = ["used_memory_startup", "mem_replication_backlog", "mem_clients_slaves", "mem_clients_normal"];
@@ -301,7 +306,8 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// A source without cluster mode lets a script use any key, so forwarding proves nothing about scripts.
+    /// Warns if the source runs scripts. Without cluster mode a script may use any key, so a script that works while it
+    /// is forwarded to the source may fail after the cut-over.
     async fn scripts(&mut self, infos: &[Info]) -> Result<(), Failure> {
         let is_script = |name: &str| lookup(name.as_bytes()).is_some_and(|spec| spec.flags.has(Flags::SCRIPT));
         let has_run = infos.iter().flat_map(Info::calls).any(|(name, _)| is_script(name));
@@ -326,7 +332,7 @@ fn is_lacking(name: &str) -> bool {
     !is_known && !ADMINISTRATION.split(' ').any(|known| known == command)
 }
 
-/// The items in order and without repeats, or `None` if there are none.
+/// Formats the items as a sorted, comma-separated list without duplicates. Returns `None` if there are none.
 pub(super) fn listed<T: Ord + ToString>(items: impl IntoIterator<Item = T>) -> Option<String> {
     let all: BTreeSet<T> = items.into_iter().collect();
     let mut shown: Vec<_> =

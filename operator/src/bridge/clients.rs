@@ -18,7 +18,7 @@ use super::server::Info;
 const LISTED_MAX: usize = 20;
 /// `CLIENT LIST` stalls a server with many clients for some milliseconds.
 const LIST_EVERY: Duration = Duration::from_secs(5);
-/// A younger connection that has not touched a key is taken for a health probe.
+/// A connection younger than this counts as a health probe, unless its last command used a key.
 const PROBE_AGE_S: u64 = 2;
 const COUNT_FOR: Duration = Duration::from_secs(1);
 /// `MONITOR` slows a busy server, so it ends after this time or this much output.
@@ -36,15 +36,15 @@ pub(super) async fn watch(bridge: &Bridge, source: &Source) -> Infallible {
     }
 }
 
-/// Their hosts, with their names if they have any.
+/// Returns the host of each connected application, with its client name if it has one.
 pub(super) async fn list(servers: &Servers) -> RedisResult<Vec<String>> {
     let lists = try_join_all(servers.all.values().map(client_list)).await?;
     let found: BTreeSet<String> = lists.iter().flat_map(|list| list.lines()).filter_map(application).collect();
     Ok(found.into_iter().take(LISTED_MAX).collect())
 }
 
-/// The hosts of applications that connect for each request, which a list hardly ever shows. A server that forbids the
-/// commands for this shows none.
+/// Returns the hosts of applications that open a connection per request, which `CLIENT LIST` rarely shows. A server
+/// that forbids the necessary commands contributes none.
 pub(super) async fn list_brief(source: &Source, servers: &Servers) -> Vec<String> {
     let found = join_all(servers.all.iter().map(|(address, server)| watch_brief(source, address, server))).await;
     found.into_iter().flatten().flatten().collect::<BTreeSet<_>>().into_iter().take(LISTED_MAX).collect()
@@ -56,7 +56,7 @@ async fn watch_brief(source: &Source, address: &str, server: &Connection) -> Opt
     if unnamed_connections(server).await? <= before {
         return None;
     }
-    // Only their commands tell applications from health probes.
+    // Only their commands distinguish applications from health probes.
     let (mut listed, mut output) = (client_list(server).await.ok()?, Vec::new());
     let mut stream = source.open(address).await.ok()?;
     stream.write_all(&cmd("MONITOR").get_packed_command()).await.and(stream.flush().await).ok()?;
@@ -65,14 +65,15 @@ async fn watch_brief(source: &Source, address: &str, server: &Connection) -> Opt
     Some(brief_applications(&String::from_utf8_lossy(&output), &listed))
 }
 
-/// How many connections a server has accepted, without ours, which all set a name.
+/// How many connections a server has accepted, not counting those that set a name, as all of ours do.
 async fn unnamed_connections(server: &Connection) -> Option<u64> {
     let info = Info::read(server, &["ALL"]).await.ok()?;
     let named = info.calls().find(|(name, _)| *name == "client|setname").map_or(0, |(_, calls)| calls);
     Some(info.number("total_connections_received")?.saturating_sub(named))
 }
 
-/// Reads lines such as `+1.5 [0 10.0.0.9:4312] "incr" "orders"`, except those of the connections in `listed`.
+/// Finds applications in `MONITOR` lines such as `+1.5 [0 10.0.0.9:4312] "incr" "orders"`. Ignores the connections in
+/// `listed`, which is `CLIENT LIST` output.
 fn brief_applications(monitored: &str, listed: &str) -> Vec<String> {
     let lines = monitored.lines().filter_map(|line| line.split_once(" [")?.1.split_once(' ')?.1.split_once("] \""));
     let mut known: BTreeSet<&str> = listed.split(' ').filter_map(|field| field.strip_prefix("addr=")).collect();
@@ -86,7 +87,8 @@ async fn client_list(server: &Connection) -> RedisResult<String> {
     cmd("CLIENT").arg("LIST").query_async(&mut server.clone()).await
 }
 
-/// The bridge's own check sends `MEMORY USAGE` and `STRLEN`, and Redis 6 does not show that it has set our name.
+/// Ignores `MEMORY USAGE` and `STRLEN`, which the bridge's own checks send. On Redis 6, `MONITOR` does not show the
+/// command that sets our client name, so the name cannot identify us.
 fn uses_keys(command: &str) -> bool {
     lookup(command.as_bytes()).is_some_and(|spec| spec.keys != Keys::None && !matches!(spec.name, "memory" | "strlen"))
 }

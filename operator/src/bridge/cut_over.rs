@@ -1,4 +1,5 @@
-//! One attempt to make the cluster serve its own data. `model/src/cut_over.rs` checks the order of these steps.
+//! One attempt at a cut-over, after which the cluster serves its own data. `model/src/cut_over.rs` checks the order of
+//! these steps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,11 +15,11 @@ use super::{Barriers, Bridge, check, clients, empty, inspect, millis, sink};
 use crate::backup::Failure;
 use crate::migration::{CANNOT_FENCE, CLIENTS_AT_SOURCE};
 
-/// The lag may be at most this part of the hold.
+/// The lag may be at most `1 / LAG_DIVISOR` of the hold, the time for which clients' requests may wait.
 const LAG_DIVISOR: u64 = 4;
-/// The source stays paused this much longer than the hold may last, which leaves time to fence it.
+/// How much longer than the hold timeout the source's writes stay paused. This leaves time to fence it.
 const FENCE_WITHIN: Duration = Duration::from_secs(1);
-/// How long a source must stay out of reach to count as lost.
+/// How long a source must stay unreachable to count as lost.
 const LOST_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) struct CutOver<'a> {
@@ -29,7 +30,7 @@ pub(super) struct CutOver<'a> {
 }
 
 impl CutOver<'_> {
-    /// Checks the conditions that cost little.
+    /// Runs the cheap checks for a cut-over, and returns the connections to the source.
     pub(super) async fn check(&self) -> Result<Servers, Failure> {
         let lag_max = u64::from(self.wanted.hold_ms) / LAG_DIVISOR;
         if self.bridge.lag_ms().is_none_or(|lag| lag > lag_max) {
@@ -40,7 +41,7 @@ impl CutOver<'_> {
         Ok(servers)
     }
 
-    /// Everything that refuses a cut-over unless the user allows it.
+    /// Returns every obstacle that would block a cut-over unless the user allows it.
     pub(super) async fn dry_run(&self) -> Result<Vec<Failure>, Failure> {
         let servers = Servers::connect(self.source).await?;
         Ok(self.obstacles(&servers).await?.into_iter().chain(self.brief_clients(&servers).await).collect())
@@ -89,13 +90,13 @@ impl CutOver<'_> {
         self.commit(&ring, &servers, self.barriers.reach(true)).await
     }
 
-    /// Whether the user has agreed to serve the copy as it is, and the source cannot bring it up to date.
+    /// Whether the user has agreed to serve the copy as it is, and the source can no longer bring it up to date.
     pub(super) async fn is_source_lost(&self) -> bool {
         let problem = self.bridge.report.borrow().problem.clone();
         match problem.as_ref().map(|problem| problem.reason.as_str()) {
             _ if !self.wanted.accepts(Loss::SourceLost.name()) => false,
             Some(empty::EMPTY | empty::REWOUND) => true,
-            // A broken connection to a source that runs has this reason too.
+            // A broken connection to a running source has this reason too, so confirm it by connecting twice.
             Some("SourceUnreachable") if Servers::connect(self.source).await.is_err() => {
                 sleep(LOST_AFTER).await;
                 Servers::connect(self.source).await.is_err()
@@ -128,7 +129,8 @@ impl CutOver<'_> {
         Ok(())
     }
 
-    /// Holds requests, and cuts over once `is_current` has shown that the copy has all that it will get.
+    /// Holds clients' requests, and cuts over once `is_current` has confirmed that the copy has every write that it
+    /// will get.
     async fn commit(
         &self,
         ring: &Ring,
@@ -148,7 +150,8 @@ impl CutOver<'_> {
             timeout(limit, self.switch(ring, servers, limit, is_current)).await.unwrap_or_else(|_| Err(late()));
         if let Err(failure) = switched {
             tracing::warn!("{failure}");
-            // A commit whose answer was lost may have won. Only one of these two can.
+            // The cut-over may have been committed although its reply was lost. It requires the same settings version
+            // as this command, so only one of the two can succeed.
             let resume =
                 Command::Configure { if_version: ring.settings_version.next(), settings: ring.settings.clone() };
             if reach.propose(ring, &resume).await.is_ok()
@@ -169,7 +172,8 @@ impl CutOver<'_> {
         Ok(())
     }
 
-    /// Waits until no former primary can pass on a reply of the source. Returns the ring in which that holds.
+    /// Waits until no former primary can still forward a reply from the source. Returns the ring for which that is
+    /// true.
     async fn settle(&self) -> Result<Arc<Ring>, Failure> {
         let ring = self.bridge.fresh_ring().await?;
         if ring.epochs().values().any(|epoch| epoch.0 > 1) || ring.generation.0 > 1 {
@@ -192,7 +196,7 @@ impl CutOver<'_> {
         }
     }
 
-    /// The steps during the hold. `ring` is from just before it.
+    /// The steps that run while requests are held. `ring` is the ring from just before the hold.
     async fn switch(
         &self,
         ring: &Ring,
@@ -203,7 +207,7 @@ impl CutOver<'_> {
         let (reach, if_version, if_epochs) = (&self.bridge.reach, ring.settings_version.next(), ring.epochs());
         try_join_all(if_epochs.clone().into_iter().map(|(shard, epoch)| async move {
             let (primary, hold) = (reach.primary(ring, shard)?, (if_version, epoch));
-            // Each call waits for a second.
+            // Each call waits up to a second for the primary to hold requests.
             while !reach
                 .members
                 .call::<bool>(&primary, &reach.token, "/v1/held", &hold)
@@ -219,13 +223,13 @@ impl CutOver<'_> {
         reach.propose(ring, &Command::CutOver { if_version, if_epochs, writes }).await
     }
 
-    /// Tolerates a command that the source forbids, if the user has agreed to that.
+    /// Ignores that the source forbids a command, if the user has allowed an unfenced cut-over.
     fn unless_unfenced<T: Default>(&self, result: redis::RedisResult<T>) -> Result<T, Failure> {
         result.or_else(|error| self.refuse([cannot_fence(error)?]).map(|()| T::default()))
     }
 }
 
-/// Fails if the source has not answered at all.
+/// Converts a rejected fencing command into an obstacle. Returns `Err` if the source did not respond at all.
 fn cannot_fence(error: redis::RedisError) -> Result<Failure, Failure> {
     let message = format!(
         "the source refuses a command that fences it ({error}). Make sure that no application writes to it, and use --unfenced"

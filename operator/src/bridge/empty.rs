@@ -1,4 +1,4 @@
-//! Keeps a source that has lost its data from erasing our copy, which may be the last one.
+//! Prevents a source that has lost its data from erasing our copy, which may be the last one.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ pub(super) async fn primary_info(source: &Source, address: &str) -> Result<Info,
     Err(Failure::new("SourceUnreachable", format!("the source at {address} {why}")))
 }
 
-/// To be called before the slots of `shard` are erased for a full copy. Returns what its primary says.
+/// Fails if the source's `shard` has lost data that our copy has. Otherwise returns the `INFO` of its primary. Call it
+/// before erasing the shard's slots for a full copy.
 pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Info, Failure> {
     let sinks = Sink::open_all(bridge, &shard.slots).await?;
     let server = primary_info(source, &shard.primary).await?;
@@ -53,7 +54,7 @@ pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceS
         }
         return Ok(server);
     }
-    // The verdict must outlast this bridge, and the writes that refill the source.
+    // Store the decision in our shards, so that it survives a restart of the bridge and writes that refill the source.
     for (shard, from) in held {
         let to = SourcePosition { empty_server: id.clone(), ..from.clone() };
         sink::send(bridge, shard, FollowSteps::default().into_piece(Some(&from), &to)).await?;
@@ -71,8 +72,8 @@ pub(super) async fn guard(bridge: &Arc<Bridge>, source: &Source, shard: &SourceS
     Err(Failure::new(reason, message))
 }
 
-/// Whether a server has loaded a snapshot of our history that lacks some of our writes. A promoted replica may lack
-/// some too, but a failover must not stop the migration.
+/// Whether a server has loaded a snapshot of the replication history that we follow, but without some writes that we
+/// have. A promoted replica may lack writes too, but is excluded because a failover must not stop the migration.
 fn is_rewound(server: &Info, at: &SourcePosition) -> bool {
     server.was_never_replica()
         && server.text("master_replid2") == Some(&at.history)
@@ -95,7 +96,7 @@ async fn has_lost(
     if held.is_empty() {
         return Ok(has_few_keys);
     }
-    // A process that is still a primary has deleted or migrated its keys on purpose.
+    // If the process that we copied from is still a primary, it has deleted or migrated its keys on purpose.
     held.retain(|at| server.text("run_id") != Some(&at.server));
     for other in source.discover().await?.shards {
         if !held.is_empty() && other.primary != shard.primary {
@@ -107,18 +108,19 @@ async fn has_lost(
     Ok(held.iter().any(|at| has_few_keys || started_empty(server) && !histories.contains(&Some(&at.history))))
 }
 
-/// At its proxy port a Ringmaster looks like one process, also after one of its shards has restarted empty.
+/// Detects a loss from the key count. At its proxy port, a Ringmaster looks like one process, even after one of its
+/// shards has restarted empty.
 fn has_lost_a_shard(server: &Info, ours: u64) -> bool {
     const MISSING_KEYS_MIN: u64 = 100;
     let has_flushed = server.calls().any(|(command, _)| command.starts_with("flush"));
     !has_flushed && ours.saturating_sub(server.keys()) > MISSING_KEYS_MIN.max(ours / 10)
 }
 
-/// Whether a server began without data, however many keys clients have given it since.
+/// Whether a server started without data, however many keys clients have written since.
 fn started_empty(server: &Info) -> bool {
-    // A cluster's new node is given the keys of another.
+    // A new node of a Redis Cluster starts empty too, but imports its keys from another node.
     let has_imported = server.calls().any(|(command, _)| matches!(command, "restore-asking" | "cluster|syncslots"));
-    // The count leaves out the commands in an append-only file.
+    // `rdb_last_load_keys_loaded` does not count the commands of an append-only file.
     server.number("rdb_last_load_keys_loaded") == Some(0)
         && server.number("aof_enabled") == Some(0)
         && !has_imported

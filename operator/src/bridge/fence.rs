@@ -1,4 +1,5 @@
-//! Keeps the source from acknowledging writes that the cluster would not get: paused during the cut-over, fenced after it.
+//! Prevents the source from acknowledging writes that the cluster would not get. Its writes are paused during the
+//! cut-over, and fenced (rejected permanently) afterwards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +14,11 @@ use super::server::Info;
 use super::{Bridge, millis};
 use crate::backup::Failure;
 
-/// With more required replicas than it has, a server answers writes with `NOREPLICAS`.
+/// The setting that implements the fence. If it requires more replicas than a server has, writes fail with
+/// `NOREPLICAS`.
 pub(super) const MIN_REPLICAS: &str = "min-replicas-to-write";
 pub(super) const FENCED: u32 = 99;
-/// The value 0 turns that check off.
+/// Setting this to 0 disables the check of `min-replicas-to-write`.
 const MAX_LAG: &str = "min-replicas-max-lag";
 const DEFAULT_MAX_LAG: u32 = 10;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,7 +29,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Servers {
     primaries: Vec<Connection>,
     pub(super) all: BTreeMap<String, Connection>,
-    /// The addresses of replicas at which no such replica answers.
+    /// The addresses of replicas that did not respond, or at which an unrelated server responded.
     pub(super) silent: Vec<String>,
     pub(super) is_ringmaster: bool,
 }
@@ -41,7 +43,7 @@ impl Servers {
         let mut servers = Self { primaries, ..Self::default() };
         let first = servers.infos().await?.into_iter().next();
         servers.is_ringmaster = first.as_ref().is_some_and(Info::is_ringmaster);
-        // Behind NAT, the address that a standalone server sees of its replica may lead to an unrelated server.
+        // Behind NAT, the address that a standalone primary reports for its replica may belong to an unrelated server.
         let is_standalone = !topology.is_cluster && source.url().kind == SourceKind::Redis;
         let history = first.as_ref().and_then(|info| info.text("master_replid"));
         for (index, (address, opened)) in topology.servers().zip(opened).enumerate() {
@@ -55,7 +57,7 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Tries the commands of a cut-over in forms that change nothing.
+    /// Checks that the source allows the commands of a cut-over, by sending them in forms that change nothing.
     pub(super) async fn check_rights(&self) -> RedisResult<()> {
         for server in &mut self.primaries.clone() {
             let value = setting(server, MIN_REPLICAS).await?;
@@ -68,7 +70,7 @@ impl Servers {
         run_on_all(&self.primaries, cmd("CLIENT").arg("PAUSE").arg(millis(time)).arg("WRITE")).await
     }
 
-    /// If this fails, the pause ends by itself.
+    /// Errors are ignored, because the pause expires anyway.
     pub(super) async fn unpause(&self) {
         drop(run_on_all(&self.primaries, cmd("CLIENT").arg("UNPAUSE")).await);
     }
@@ -95,7 +97,8 @@ impl Servers {
     }
 }
 
-/// Fences servers again that restart, and reports writes that got through. Returns when `spec.follow` is removed.
+/// After the cut-over, fences restarted servers again and reports writes that got through. Returns when `spec.follow`
+/// is removed.
 pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
     let Some(FollowStage::Serving { mut writes }) = bridge.ring().settings.stage().cloned() else { return };
     if let Some(former) = writes.remove(MIN_REPLICAS) {
@@ -103,7 +106,8 @@ pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
     }
     let mut refused = u64::MAX;
     while bridge.ring().settings.following.is_some() {
-        // A source that was shut down is no problem. Whoever has its addresses now must not get its password.
+        // The source may have been shut down, which is fine. Connect only by its URL, so that another server that now
+        // has one of its addresses does not get the password.
         if let Ok(servers) = Servers::connect(&source.by_url_only()).await {
             let is_fenced = servers.fence().await.is_ok();
             bridge.report(|report| report.is_fenced = is_fenced);
@@ -121,12 +125,13 @@ pub(super) async fn keep_up(bridge: &Bridge, source: &Source) {
     }
 }
 
-/// Whether a primary has executed a write since the counts in `known`, to which it adds new primaries.
+/// Whether a primary has executed a write since the counts in `known` were taken. Adds new primaries to `known`.
 fn has_written(infos: &[Info], known: &mut SourceWrites) -> bool {
     let (mut has_written, has_baseline) = (false, !known.is_empty());
     for info in infos {
         let (Some(id), writes) = (info.text("run_id").map(str::to_owned), writes_in(info)) else { continue };
-        // A promoted replica has counted what it replicated. A restarted server began at 0.
+        // A promoted replica's count includes the writes that it replicated, so it becomes the baseline. A restarted
+        // server counts from 0.
         let is_restarted = has_baseline && info.was_never_replica();
         has_written |= writes > *known.entry(id).or_insert(if is_restarted { 0 } else { writes });
     }

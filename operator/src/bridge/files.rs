@@ -29,7 +29,7 @@ const KEYS_PER_REPORT: u64 = 1_024;
 
 enum Parsed {
     Piece(ShardId, Bytes),
-    /// The next bytes of the commands that follow all pieces.
+    /// The next bytes of an append-only file's commands, which come after all pieces.
     Commands(Vec<u8>),
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
         let imported = import_file(bridge, file, role, &mut loader).await;
         match imported.map_err(|Failure { reason, message }| Failure::new(reason, format!("{name}: {message}")))? {
             true => tracing::info!("read {name}"),
-            // A crash leaves this, and a server loads it too.
+            // A crash can truncate the last file, and Redis loads such a file too.
             false if files.iter().skip(index + 1).all(|later| later.bytes == 0) => {
                 bridge.warn(format!("{name} ends within a command or a transaction, which is left out."));
             }
@@ -112,7 +112,7 @@ fn parse(
     }
 }
 
-/// Returns whether commands follow it.
+/// Parses the RDB data at the start of a file. Returns whether commands follow it.
 fn parse_snapshot(
     bridge: &Bridge,
     input: &mut dyn BufRead,
@@ -121,14 +121,14 @@ fn parse_snapshot(
     send: &dyn Fn(Parsed) -> Result<(), Failure>,
 ) -> Result<bool, Failure> {
     let mut reader = RdbReader::new(input)?;
-    // This reads the auxiliary fields.
+    // Called for its side effect: it reads the auxiliary fields.
     reader.is_empty()?;
     let [is_base, is_preamble] = ["aof-base", "aof-preamble"].map(|name| reader.aux(name) == Some("1"));
     let is_aof = is_base || is_preamble || role == Role::AppendOnly;
     if is_aof && role == Role::Snapshot {
         return Err(format::part_of_append_only());
     }
-    // A later command may extend a lifetime that has ended by now.
+    // Keep the expired keys of an append-only file, because a later command may extend their TTL.
     let now = UNIX_EPOCH.elapsed().ok().filter(|_| !is_aof).map(|since| UnixMs(since.as_millis() as u64));
     copy(bridge, &mut reader, &mut pieces, now, &mut |shard, piece| send(Parsed::Piece(shard, piece)))?;
     let offset = reader.offset();
@@ -142,7 +142,8 @@ fn parse_snapshot(
     format::check_end(input, offset).map(|()| false)
 }
 
-/// Passes the rest of a file to `send`, except for skipped keys and those that have expired at `now`. It blocks.
+/// Passes the remaining keys of an RDB file to `send`, except skipped keys and those that have expired at `now`.
+/// Blocks.
 pub(super) fn copy(
     bridge: &Bridge,
     reader: &mut RdbReader<'_>,
@@ -169,7 +170,7 @@ pub(super) fn copy(
             }
         }
     }
-    // No code runs before the checksum is verified.
+    // Function libraries are compiled only now, so that no code runs before the file's checksum is verified.
     for code in reader.libraries() {
         pieces.put_library(&compile(code)?);
     }
@@ -179,7 +180,8 @@ pub(super) fn copy(
     Ok(())
 }
 
-/// Returns how many bytes were sent meanwhile, or `None` if there was no value to copy.
+/// Copies one value. Returns how many bytes of pieces were sent while reading it, or `None` if there was no value to
+/// copy.
 fn copy_value(
     reader: &mut RdbReader<'_>,
     pieces: &mut Pieces,
@@ -190,7 +192,7 @@ fn copy_value(
         if sent.is_ok() {
             bytes += piece.len() as u64;
             sent = send(shard, piece);
-            // Other threads free the pieces. The allocator would let about a hundred of them pile up.
+            // Other threads free the pieces. Without a collection, the allocator would retain about a hundred of them.
             ringmaster_node::heap::collect();
         }
     });
@@ -198,7 +200,7 @@ fn copy_value(
     Ok(read?.then_some(bytes))
 }
 
-/// Reports how much has been read, and ends the reading when the import is dropped.
+/// A reader that reports how many bytes have been read, and fails once the import has been cancelled.
 struct Progress<'a, R> {
     input: R,
     bridge: &'a Bridge,

@@ -1,4 +1,5 @@
-//! Keeps the copy of a running source current, measures its lag, and does what the resource asks for.
+//! Keeps the copy of a running source current, measures its lag, and runs the verifications and cut-over that the user
+//! requests.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,13 +15,14 @@ use super::{BarrierRequests, Barriers, Bridge, POLL, check, clients, fence, mill
 use crate::backup::Failure;
 
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Each full copy forks the source, so those are retried rarely. Other failures cost it nothing.
+/// The longest retry delay after a failure that costs the source nothing. Full copies are retried more rarely, because
+/// each one forks the source.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PAUSE_AFTER_COPY_MAX: Duration = Duration::from_secs(300);
 const MEASURE_EVERY: Duration = Duration::from_millis(500);
 /// A copy that lags more does not count as caught up.
 const LAG_MAX: Duration = Duration::from_secs(5);
-/// How long a passed verification counts for a cut-over.
+/// How long a passed verification remains valid for a cut-over.
 const VERIFIED_FOR: Duration = Duration::from_secs(600);
 
 pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>) {
@@ -42,7 +44,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>) {
     }
 }
 
-/// Copies the source once.
+/// Copies the source once, and returns when the copy has caught up.
 pub(super) async fn catch_up(bridge: &Arc<Bridge>, source: &Arc<Source>) -> Result<(), Failure> {
     let (barriers, mut requests) = Barriers::new();
     let caught_up = async {
@@ -103,7 +105,7 @@ async fn keep_copying(bridge: &Arc<Bridge>, source: &Arc<Source>, requests: &mut
     }
 }
 
-/// Waits until the resource asks for something else, or the cluster serves.
+/// Waits until the user's requests differ from `wanted`, which includes the end of the cut-over.
 async fn change_of(bridge: &Bridge, wanted: Option<&FollowRequests>) {
     while bridge.wanted().as_ref() == wanted {
         sleep(POLL).await;
@@ -128,7 +130,7 @@ async fn measure_lag(bridge: &Bridge, barriers: &Barriers) -> Infallible {
     }
 }
 
-/// Verifies and cuts over when the resource asks for it. Returns once the cluster serves.
+/// Verifies and cuts over when the user requests it. Returns once the cluster serves its own data.
 async fn obey(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &Barriers) {
     let mut verifier = Verifier { bridge, source, barriers, request: String::new(), passed: None };
     let mut pause = PAUSE_MIN;
@@ -150,7 +152,7 @@ async fn obey(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &Barriers) {
             false => cut_over.check().await.map(Some),
         };
         let (failure, wait) = match checked {
-            // This scans the source or holds clients' requests, so it is repeated less and less often.
+            // An attempt scans the source or holds clients' requests, so retries back off exponentially.
             Ok(Some(servers)) => {
                 bridge.report(|report| report.cut_over_problem = None);
                 pause = PAUSE_AFTER_COPY_MAX.min(pause * 2);
@@ -170,7 +172,7 @@ struct Verifier<'a> {
     bridge: &'a Arc<Bridge>,
     source: &'a Arc<Source>,
     barriers: &'a Barriers,
-    /// The last request that was answered.
+    /// The ID of the last verification request that was handled.
     request: String,
     passed: Option<Instant>,
 }

@@ -1,4 +1,4 @@
-//! Asks our primaries what they hold.
+//! Queries our primaries about the data that they hold.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::Bridge;
 use crate::backup::Failure;
 
-/// Fails if the shard has had another primary since `ring`.
+/// Sends a query to a shard's primary. Fails if the shard's epoch has changed since `ring`.
 pub(super) async fn ask<T: DeserializeOwned>(
     bridge: &Bridge,
     ring: &Ring,
@@ -23,13 +23,13 @@ pub(super) async fn ask<T: DeserializeOwned>(
     reach.members.call(&primary, &reach.token, "/v1/verify", &request).await.map_err(|error| Failure::of_member(&error))
 }
 
-/// One for each shard that owns slots.
+/// Returns the summary of each shard that owns slots.
 pub(super) async fn summaries(bridge: &Bridge) -> Result<Vec<Summary>, Failure> {
     let ring = bridge.ring();
     try_join_all(ring.epochs().into_keys().map(|shard| ask(bridge, &ring, shard, Query::Summary))).await
 }
 
-/// One for each key, in their order.
+/// Returns our fingerprint of each key, in the order of `keys`.
 pub(super) async fn fingerprints(
     bridge: &Bridge,
     ring: &Ring,

@@ -1,6 +1,7 @@
-//! Empties all shards and fills them in parallel. Each shard has one piece under way while its next one is built.
+//! Empties all shards and fills them in parallel. Each shard has one piece in flight while its next one is built.
 //!
-//! A new primary may lack what was sent. So when an epoch changes, the loader fails with `MEMBER_FAILED`.
+//! A new primary may lack pieces that were already sent, so the loader fails with `MEMBER_FAILED` when an epoch
+//! changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use tokio::task::{JoinError, JoinSet};
 use super::Bridge;
 use crate::backup::{Failure, ShardWriter};
 
-/// After a failure or a cancelled call, only a new loader can go on.
+/// A loader cannot be used after a failure or a cancelled call. Create a new one.
 pub(super) struct Loader {
     bridge: Arc<Bridge>,
-    /// The ring whose primaries it writes to.
+    /// The ring whose primaries the loader writes to.
     pub(super) ring: Arc<Ring>,
     pieces: Pieces,
     idle: BTreeMap<ShardId, ShardWriter>,
@@ -46,7 +47,7 @@ impl Loader {
         self.send_pieces(Pieces::take_full).await
     }
 
-    /// Returns once every shard has committed everything, and still has the primary that it began with.
+    /// Returns once every shard has committed all pieces. Fails if a shard's primary has changed since `begin`.
     pub(super) async fn flush(&mut self) -> Result<(), Failure> {
         self.send_pieces(Pieces::take_all).await?;
         while !self.sending.is_empty() {
@@ -86,7 +87,7 @@ impl Loader {
     }
 }
 
-/// Runs a library's code to learn its functions. It blocks for half a second at most.
+/// Runs a function library's code to find its functions. Blocks for at most half a second.
 pub(super) fn compile(code: &[u8]) -> Result<Library, Failure> {
     ringmaster_node::serve::compile_library(code).map_err(|why| {
         let first_line: Vec<u8> = code.iter().copied().take(100).take_while(|byte| *byte != b'\n').collect();

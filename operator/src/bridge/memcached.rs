@@ -1,6 +1,6 @@
 //! Warms a cluster with the items of memcached servers.
 //!
-//! memcached cannot report every change, so an item may be outdated once it is copied. Hence lifetimes are capped.
+//! memcached cannot report every change, so a copied item may become outdated. TTLs are therefore capped.
 
 mod client;
 
@@ -22,7 +22,7 @@ use super::server::now;
 use super::{Bridge, Origin};
 use crate::backup::Failure;
 
-/// The requests for so many keys fit into the socket's buffers, so they can be sent before any reply is read.
+/// The requests for this many keys fit into the socket's buffers, so they can be sent before any reply is read.
 const BATCH_KEYS: usize = 100;
 
 pub(super) async fn warm(bridge: &Arc<Bridge>, url: &SourceUrl) -> Result<(), Failure> {
@@ -36,7 +36,8 @@ pub(super) async fn warm(bridge: &Arc<Bridge>, url: &SourceUrl) -> Result<(), Fa
         let Some((server, others)) = servers.split_first_mut() else { break };
         let mut listing = list(server, &bridge.task.spool).await?;
         while let Some(mut keys) = next_keys(bridge, &mut listing).await? {
-            // Only the application's hashing tells which of two servers has the current value.
+            // Skip keys that are on several servers: only the application's hashing determines which one has the
+            // current value.
             let elsewhere = try_join_all(others.iter_mut().map(|other| other.present(&keys))).await?.concat();
             ambiguous += keys.extract_if(.., |key| elsewhere.contains(key)).count();
             copy(bridge, server, &keys, &mut loader).await?;
@@ -49,7 +50,8 @@ pub(super) async fn warm(bridge: &Arc<Bridge>, url: &SourceUrl) -> Result<(), Fa
     loader.flush().await
 }
 
-/// A server that the URL names twice is used once. Otherwise all its keys would seem to be on two servers.
+/// Connects to each server once, even if the URL names it twice. Otherwise all its keys would seem to be on two
+/// servers.
 async fn connect(bridge: &Bridge, url: &SourceUrl) -> Result<Vec<Client>, Failure> {
     let login = match &bridge.task.origin {
         Origin::Server(_, secret) => Source::new(url.clone(), secret.clone()).login()?,
@@ -63,7 +65,8 @@ async fn connect(bridge: &Bridge, url: &SourceUrl) -> Result<Vec<Client>, Failur
     Ok(servers.into_values().collect())
 }
 
-/// Writes the server's keys to a file first, because its crawler does no other work while it waits for a slow reader.
+/// Spools the server's keys to a file, because memcached's LRU crawler does no other work while it waits for a slow
+/// reader.
 async fn list(server: &mut Client, spool: &Path) -> Result<BufReader<File>, Failure> {
     let mut file = BufWriter::new(File::from_std(tempfile::tempfile_in(spool).map_err(spool_failed)?));
     let mut next = server.begin_listing().await?;

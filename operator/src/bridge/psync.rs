@@ -1,8 +1,8 @@
 //! Follows a source as its replica, with one replication stream for each of its shards.
 //!
 //! ```text
-//! link ─ spool ─┬─ copy (the RDB file) ──┬─ sinks ─▶ our primaries
-//!               └─ router (commands) ────┘
+//! connection ─ spool ─┬─ copy (the RDB file) ──┬─ sinks ─▶ our primaries
+//!                     └─ router (commands) ────┘
 //! ```
 //!
 //! This file starts and replaces the streams as the source's topology changes. Each stream retries by itself, so a
@@ -36,13 +36,13 @@ use crate::backup::Failure;
 
 const DISCOVER_EVERY: Duration = Duration::from_secs(1);
 
-/// What all streams share.
+/// The state that all streams share.
 struct Follower {
     bridge: Arc<Bridge>,
     source: Arc<Source>,
-    /// A stream has begun or stopped following.
+    /// Notified when a stream starts or stops following.
     changed: Notify,
-    /// The slots whose full copies the report counts.
+    /// The slots whose full copies are included in the report's progress.
     counted: Mutex<Vec<SlotRange>>,
 }
 
@@ -52,8 +52,9 @@ struct Streams {
     tasks: JoinSet<Failure>,
 }
 
-/// While the ring follows, it reports its problems itself, and returns only if the source is out of reach from the
-/// start or forbids `PSYNC`. For a single copy it returns every failure.
+/// Follows the source, and returns the failure that ended it. While the cluster follows a source, problems go into the
+/// report instead, and this returns only if the source is unreachable from the start or forbids `PSYNC`. In a one-time
+/// import it returns on any failure.
 pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers: &mut BarrierRequests) -> Failure {
     let (changed, counted) = Default::default();
     let follower = Arc::new(Follower { bridge: Arc::clone(bridge), source: Arc::clone(source), changed, counted });

@@ -1,4 +1,4 @@
-//! One run of the bridge: it fences earlier runs, does its task, and reports to the primaries meanwhile.
+//! One run of the bridge. It fences earlier runs, performs its task, and meanwhile sends reports to the primaries.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(crate) async fn run(reach: Arc<Reach>, task: Task) -> Result<Figures, Failur
     })
 }
 
-/// Raises the number of the run, and ends the hold of an earlier one.
+/// Increments the run number in the ring, and ends any hold on requests that an earlier run has left.
 async fn begin(reach: &Reach) -> Result<Arc<Ring>, Failure> {
     let ring = reach.ring().await?;
     let Some(last) = ring.settings.restoring else { return Ok(ring) };
@@ -79,7 +79,7 @@ async fn copy_once(bridge: &Arc<Bridge>) -> Result<(), Failure> {
     }
 }
 
-/// Has the cluster serve, unless a shard has lost data since `before`.
+/// Lets the cluster serve. Returns false instead if a shard has lost data since `before`.
 async fn serve(bridge: &Bridge, before: &Ring) -> Result<bool, Failure> {
     let ring = bridge.fresh_ring().await?;
     let losses = |ring: &Ring| (ring.generation, ring.shards.values().map(|shard| shard.losses).sum::<u32>());
@@ -98,7 +98,8 @@ fn superseded() -> Failure {
     Failure::new("Superseded", "another bridge has taken over, or the ring was formed anew")
 }
 
-/// Ends when this run has to. A new ring has another token, which only a new process reads.
+/// Refreshes the ring, and returns when this run must exit. A new ring has a new token, which only a restarted process
+/// reads.
 async fn poll_ring(bridge: &Bridge) -> Failure {
     loop {
         sleep(POLL).await;
@@ -119,7 +120,7 @@ async fn send_reports(bridge: &Bridge) -> Infallible {
     }
 }
 
-/// A primary that misses a report gets the next one.
+/// Errors are ignored: a primary that misses a report gets the next one.
 async fn send_report(bridge: &Bridge) {
     let (reach, ring) = (&bridge.reach, bridge.ring());
     let report = bridge.report.borrow().clone();

@@ -1,7 +1,6 @@
 //! Follows a source that forbids PSYNC, or another Ringmaster, with the commands of an ordinary client.
 //!
-//! It subscribes to keyspace notifications, scans all keys, and copies each key again when a notification names it.
-//! Writes that send no notification are found in the source's statistics: see [`silent`].
+//! Writes that send no notification are detected from the source's statistics: see [`silent_writes`].
 
 mod copier;
 mod probe;
@@ -25,11 +24,11 @@ use super::loader::{blocking, compile};
 use super::{BarrierRequests, Bridge, POLL};
 use crate::backup::Failure;
 
-/// The reason for starting over at once: an application has flushed or swapped a database.
+/// The failure reason when an application has flushed or swapped a database. The copy restarts immediately.
 const FLUSHED: &str = "SourceFlushed";
-/// The reason for notifications that are off or incomplete.
+/// The failure reason when keyspace notifications are off or incomplete.
 const NO_NOTIFICATIONS: &str = "NotificationsOff";
-/// A key is copied once for all its changes within this time.
+/// All changes to a key within this interval are coalesced into one copy.
 const GATHER_FOR: Duration = Duration::from_millis(20);
 const DISCOVER_EVERY: Duration = Duration::from_secs(1);
 
@@ -45,7 +44,7 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
 }
 
 async fn attempt(bridge: &Arc<Bridge>, source: &Source, barriers: &mut BarrierRequests) -> Result<Infallible, Failure> {
-    // A cut-over may rely on a barrier of the last attempt, so nothing may be erased while it holds requests.
+    // A cut-over may rely on a barrier of the previous attempt, so nothing may be erased while it holds requests.
     while bridge.fresh_ring().await?.settings.stage().is_some_and(|stage| *stage != FollowStage::Forwarding) {
         sleep(POLL).await;
     }
@@ -87,7 +86,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Copies what has changed, and answers the barriers that have arrived before.
+    /// Copies the changed keys, and then answers the barriers that arrived before this step.
     async fn step(&mut self, requests: &mut BarrierRequests) -> Result<(), Failure> {
         let mut barriers = Vec::new();
         drop(timeout(GATHER_FOR, requests.recv_many(&mut barriers, usize::MAX)).await);
@@ -104,7 +103,7 @@ impl Follower<'_> {
         if is_exact {
             let (caught_up, today) = tokio::join!(caught_up, self.source.discover());
             caught_up?;
-            // Sentinels that are out of reach cost only these barriers, and not the copy.
+            // If the Sentinels are unreachable, drop only these barriers and keep the copy.
             let Ok(today) = today else { return Ok(()) };
             check_topology(self.topology, &today)?;
             self.copy_libraries().await?;

@@ -16,13 +16,13 @@ use ringmaster_source::{Connection, Source};
 use crate::backup::Failure;
 
 pub(super) const PAGE_KEYS: usize = 500;
-/// How much one pipeline of DUMPs reads, unless one value is larger.
+/// How many bytes one pipeline of DUMPs reads, unless a single value is larger.
 const BATCH_BYTES: u64 = 4 << 20;
 /// The assumed size of a key where MEMORY USAGE is forbidden.
 const GUESSED_BYTES: u64 = 128 << 10;
-/// A full source gives this much to a reply at any time, as it does for its applications.
+/// Even a full source may be asked for a reply of this size, as its applications do all the time.
 const REPLY_BYTES_MIN: u64 = 256 << 10;
-/// It also gives this part of its `maxmemory` to a single value.
+/// A single value may also take `1 / VALUE_DIVISOR` of the source's `maxmemory`.
 const VALUE_DIVISOR: u64 = 256;
 /// `DUMP` holds up to this many copies of a value, which count against `maxmemory`.
 const DUMP_COPIES: u64 = 3;
@@ -49,7 +49,7 @@ pub(super) struct Dump {
     pub(super) expires_at: Option<UnixMs>,
 }
 
-/// How far a scan of all databases has come.
+/// The position of a scan across all databases.
 pub(super) struct Cursor {
     databases: Vec<u64>,
     position: String,
@@ -70,7 +70,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Runs a command that the source may lack or forbid.
+    /// Runs a command. Returns `None` if the source lacks or forbids it.
     pub(super) async fn optional<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, Failure> {
         match command.query_async(&mut self.connection.clone()).await {
             Err(error) if is_refusal(&error) => Ok(None),
@@ -86,7 +86,8 @@ impl Server {
         self.section(&["ALL"]).await
     }
 
-    /// Has each primary of a Ringmaster send `token` behind its notifications. The reply is empty if it is too old.
+    /// Asks each primary of a Ringmaster to publish `token` after its pending notifications. The reply is empty if the
+    /// source is too old.
     pub(super) async fn barrier(&self, token: Option<&str>) -> Result<Info, Failure> {
         self.section(&["follow"].into_iter().chain(token).collect::<Vec<_>>()).await
     }
@@ -95,7 +96,7 @@ impl Server {
         Info::read(&self.connection, words).await.map_err(|error| self.failure(error))
     }
 
-    /// It asks the source only if keys of these sizes could matter.
+    /// Returns how much can be dumped. Queries the source's memory only if keys of these sizes could exceed the limits.
     pub(super) async fn room(&self, sizes: &[u64]) -> Result<Room, Failure> {
         let unlimited = Room { batch_bytes: BATCH_BYTES, value_bytes: u64::MAX };
         if self.is_ringmaster || sizes.iter().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes)) <= REPLY_BYTES_MIN {
@@ -109,7 +110,7 @@ impl Server {
         Ok(if max == 0 { unlimited } else { limited })
     }
 
-    /// Reads a key together with the replication state that it belongs to. It needs Redis 7.0.
+    /// Dumps a key atomically with the source's replication ID and offset. Requires Redis 7.0.
     pub(super) async fn dump_in_stream(&self, key: &KeyName) -> Result<(Option<Dump>, Info), Failure> {
         let mut pipeline = redis::pipe();
         in_database(pipeline.atomic(), key.db, |pipeline| {
@@ -125,7 +126,7 @@ impl Server {
         Ok(found.and_then(|mut found| found.remove(name)))
     }
 
-    /// The code of each function library by name, or `None` if the source does not tell.
+    /// The code of each function library by name, or `None` if the source forbids `FUNCTION LIST`.
     pub(super) async fn libraries(&self) -> Result<Option<BTreeMap<String, Vec<u8>>>, Failure> {
         if self.is_before_7 {
             return Ok(Some(BTreeMap::new()));
@@ -139,12 +140,12 @@ impl Server {
 
     pub(super) async fn begin_scan(&self) -> Result<Cursor, Failure> {
         let mut databases: Vec<u64> = self.info().await?.databases().map(|(db, _)| db).filter(|db| *db != 0).collect();
-        // A proxy may have no keyspace section.
+        // Always scan database 0, because a proxy's `INFO` may have no keyspace section.
         databases.push(0);
         Ok(Cursor { databases, position: "0".to_owned() })
     }
 
-    /// The next keys, or `None` at the end. A key may come more than once.
+    /// Returns the next page of keys, or `None` at the end. A key may be returned more than once.
     pub(super) async fn scan(&self, cursor: &mut Cursor) -> Result<Option<Vec<KeyName>>, Failure> {
         let Some(&db) = cursor.databases.last() else { return Ok(None) };
         let mut pipeline = redis::pipe();
@@ -169,7 +170,7 @@ impl Server {
         Ok(sizes.into_iter().map(Option::unwrap_or_default).collect())
     }
 
-    /// One for each key, in their order.
+    /// Returns the dump of each key, in the order of `keys`.
     pub(super) async fn dump(&self, keys: &[KeyName]) -> Result<Vec<Option<Dump>>, Failure> {
         const ABSENT: i64 = -2;
         let replies = self.for_each::<Value>(keys, |pipeline, key| match self.is_before_7 {
@@ -187,7 +188,7 @@ impl Server {
         keys.iter().map(read).collect()
     }
 
-    /// Sends the commands that `add` makes for each key, in one pipeline.
+    /// Sends the commands that `add` appends for each key, in one pipeline.
     pub(super) async fn for_each<T: FromRedisValue>(
         &self,
         keys: &[KeyName],
@@ -204,7 +205,7 @@ impl Server {
         if keys.is_empty() { Ok(Vec::new()) } else { self.run(&pipeline).await }
     }
 
-    /// Keeps only the first error of a pipeline.
+    /// Converts an error from the source. Of a pipeline's errors, only the first is reported.
     fn failure(&self, error: RedisError) -> Failure {
         let first = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
         let (error, address) = (first.map_or(error, RedisError::from), &self.address);
@@ -237,12 +238,13 @@ impl Room {
     }
 }
 
-/// Tells a missing or forbidden command from a passing condition, such as a busy script.
+/// Distinguishes a missing or forbidden command from a transient error, such as a busy script.
 fn is_refusal(error: &RedisError) -> bool {
     error.code().is_some_and(|code| !matches!(code, "BUSY" | "LOADING" | "MASTERDOWN" | "CLUSTERDOWN" | "TRYAGAIN"))
 }
 
-/// The connection rests in database 0, so a source with no other database needs no SELECT.
+/// Runs `add`'s commands in `db`, and switches back to database 0. A source that only has database 0 thus never gets a
+/// SELECT.
 fn in_database(pipeline: &mut Pipeline, db: u64, add: impl FnOnce(&mut Pipeline)) {
     if db == 0 {
         return add(pipeline);
@@ -251,13 +253,13 @@ fn in_database(pipeline: &mut Pipeline, db: u64, add: impl FnOnce(&mut Pipeline)
     pipeline.cmd("SELECT").arg(0).ignore();
 }
 
-/// The message leaves out the reply, which may contain a value.
+/// Parses a reply. The error message omits the reply, which may contain a value.
 fn parse<T: FromRedisValue>(reply: Option<Value>) -> Result<T, Failure> {
     let parsed = reply.and_then(|reply| from_redis_value(reply).ok());
     parsed.ok_or_else(|| Failure::new("SourceUnsuitable", "the source does not answer like Redis or Valkey"))
 }
 
-/// A key as the subject of a sentence.
+/// Formats a key as the subject of a sentence, such as `The key "a" in database 1`.
 pub(super) fn shown(KeyName { db, name }: &KeyName) -> String {
     let start = name.get(..SHOWN_KEY_BYTES).unwrap_or(name);
     let rest = if start.len() < name.len() { "..." } else { "" };

@@ -1,6 +1,7 @@
-//! Writes to one of our shards exactly once, through its handovers and failovers.
+//! Writes to one of our shards exactly once, even across its handovers and failovers.
 //!
-//! Each piece names the position that it continues, so it is simply sent again until a primary has committed it.
+//! Each piece (a batch of changes) names the source position that it continues from, so it can safely be resent until a
+//! primary has committed it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,22 +19,22 @@ use super::loader::blocking;
 use super::server::{Dump, Info};
 use crate::backup::Failure;
 
-/// The reason for a replicated command that cannot be executed here.
+/// The failure reason for a replicated command that cannot be executed here.
 pub(super) const COMMAND_FAILED: &str = "CommandFailed";
-/// `SourcePosition::written` of a copy that was made with SCAN. No replication stream can continue it.
+/// The value of `SourcePosition::written` for a copy that was made with SCAN. No replication stream can resume from it.
 pub(super) const SCANNED: u64 = u64::MAX;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A shard that takes nothing for this long is reported.
+/// A shard that accepts nothing for this long is reported as a problem.
 const QUIET_RETRIES: Duration = Duration::from_secs(30);
 
-/// The slots that one shard of the source has in common with one of ours.
+/// The writer for the slots that one shard of the source has in common with one of our shards.
 pub(super) struct Sink {
     bridge: Arc<Bridge>,
     pub(super) shard: ShardId,
-    /// Its state is `Invalid` if the slots have no common position.
+    /// The source position of these slots. Its state is `Invalid` if they do not share one position.
     pub(super) at: SourcePosition,
-    /// What the shard held when the sink was opened.
+    /// The shard's positions and key count when the sink was opened.
     pub(super) found: SourceProgress,
 }
 
@@ -49,7 +50,7 @@ impl Sink {
         try_join_all(opened).await
     }
 
-    /// Erases the slots. Functions stay if other source shards have contributed to them.
+    /// Erases the slots for a full copy. Function libraries are kept if other source shards also write to this shard.
     pub(super) async fn begin_copy(&mut self, server: &Info) -> Result<(), Failure> {
         let (mut steps, slots) = (FollowSteps::default(), self.at.slots.clone());
         steps.push_flush(None, &slots);
@@ -59,7 +60,7 @@ impl Sink {
         let to = SourcePosition {
             slots,
             state: SourceState::Copying,
-            // A delayed piece of an earlier copy must not fit.
+            // A random offset ensures that a delayed piece from an earlier copy does not match.
             offset: rand::random::<u64>() >> 1,
             filter: filter(&self.bridge),
             history: server.text("master_replid").unwrap_or_default().to_owned(),
@@ -69,12 +70,12 @@ impl Sink {
         self.jump(steps, to).await
     }
 
-    /// Takes a position, whatever the shard's was.
+    /// Applies `steps` and sets the position to `to`, regardless of the shard's current position.
     pub(super) async fn jump(&mut self, steps: FollowSteps, to: SourcePosition) -> Result<(), Failure> {
         send(&self.bridge, self.shard, steps.into_piece(None, &to)).await.map(|()| self.at = to)
     }
 
-    /// Writes one of the engine's `Pieces`.
+    /// Writes one piece that the engine's `Pieces` has built.
     pub(super) async fn copy(&mut self, content: &[u8]) -> Result<(), Failure> {
         let mut steps = FollowSteps::default();
         steps.push_effects(content);
@@ -91,7 +92,7 @@ impl Sink {
     }
 }
 
-/// Which of the slots each of our shards owns.
+/// Splits `slots` by the shard of ours that owns them.
 pub(super) fn parts(ring: &Ring, slots: &[SlotRange]) -> Vec<(ShardId, Vec<SlotRange>)> {
     let parts = ring.shards.iter().map(|(id, shard)| (*id, common(&shard.slots, slots)));
     parts.filter(|(_, slots)| !slots.is_empty()).collect()
@@ -101,7 +102,7 @@ pub(super) fn common(these: &[SlotRange], those: &[SlotRange]) -> Vec<SlotRange>
     SlotRange::difference(these, &SlotRange::difference(these, those))
 }
 
-/// Replaces keys, and deletes those without a dump. If `is_atomic`, a cut-over never finds a key half written.
+/// Replaces keys, and deletes those without a dump. If `is_atomic`, a cut-over never sees a half-written key.
 pub(super) async fn replace(
     sinks: &mut [Sink],
     keys: Vec<(KeyName, Option<Dump>)>,
@@ -138,7 +139,8 @@ pub(super) async fn send_pieces(sinks: &mut [Sink], mut pieces: Pieces, is_atomi
     try_join_all(sent).await.map(drop)
 }
 
-/// Whether the shard has a complete copy of these slots. `current_slots` says for which slots a position counts.
+/// Whether the shard has a complete copy of the slots in `missing`. `current_slots` returns the slots for which a
+/// position is current enough.
 pub(super) async fn has_copy(
     bridge: &Bridge,
     shard: ShardId,
@@ -152,8 +154,8 @@ pub(super) async fn has_copy(
     Ok(missing.is_empty())
 }
 
-/// Identifies the patterns of skipped keys, and the user's last request for a new copy. Data that was copied with others
-/// cannot be continued.
+/// A digest of the `skipKeys` patterns and the user's last `copy-again` request. A copy that was made with a different
+/// digest cannot be resumed.
 pub(super) fn filter(bridge: &Bridge) -> u64 {
     let digest = Sha256::digest(
         serde_json::json!(bridge.task.skip_keys).to_string() + &bridge.copy_request().unwrap_or_default(),
@@ -175,7 +177,8 @@ pub(super) async fn send(bridge: &Bridge, shard: ShardId, piece: Bytes) -> Resul
     request(bridge, shard, "follow", piece).await.map(drop)
 }
 
-/// While the ring follows, it waits for a primary or for memory without a limit: giving up could cost a full copy.
+/// Sends a request to a shard's primary, with retries. While the cluster follows a source, it waits indefinitely for a
+/// primary or for memory, because giving up could cost a full copy.
 async fn request(bridge: &Bridge, shard: ShardId, route: &str, body: Bytes) -> Result<Bytes, Failure> {
     let (began, mut shown) = (Instant::now(), ShownProblem::new(bridge));
     loop {
@@ -218,7 +221,7 @@ async fn ask_primary(
     }
 }
 
-/// A problem that is in the report until it is solved or this is dropped.
+/// Keeps a problem in the bridge's report until it is cleared or this guard is dropped.
 pub(super) struct ShownProblem<'a> {
     bridge: &'a Bridge,
     problem: Option<BridgeProblem>,

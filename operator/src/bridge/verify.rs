@@ -1,8 +1,8 @@
-//! Compares the source with the cluster while both take writes.
+//! Compares the source's data with the cluster's while both are being written to.
 //!
-//! For each primary of the source it scans the keys and compares their fingerprints with ours. Then it lists our keys
-//! of the same slots, and looks for them at the source. The copy lags, so a mismatch is only a suspicion, which
-//! [`recheck`] settles.
+//! For each primary of the source, it scans the keys and compares their fingerprints with ours. Then it lists our keys
+//! in the same slots, and checks that they exist at the source. Because the copy lags, a mismatch only makes a key a
+//! suspect, which [`recheck`] examines again.
 
 mod recheck;
 
@@ -21,7 +21,7 @@ use crate::backup::{Failure, with_attempts};
 
 const DIFFERENT_EXAMPLES_MAX: u64 = 20;
 const BUSY_EXAMPLES_MAX: u64 = 5;
-/// Redis before 7.0 tells only the time that is left, so two readings of one expiry differ.
+/// Redis before 7.0 reports only the remaining TTL, so two readings of the same expiry differ.
 const EXPIRY_TOLERANCE_MS: u64 = 1_000;
 /// Dumping a larger value could stall the source until it fails over, or exhaust the bridge's memory.
 const VALUE_BYTES_MAX: u64 = 64 << 20;
@@ -82,7 +82,7 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Counts the keys as not compared whose dumps would harm the source.
+    /// Removes the keys whose dumps would harm the source, and counts them as busy (not compared).
     fn without_large(&mut self, room: Room, keys: Vec<KeyName>, sizes: Vec<u64>) -> (Vec<KeyName>, Vec<u64>) {
         let mut small = (Vec::new(), Vec::new());
         for (key, bytes) in keys.into_iter().zip(sizes) {
@@ -120,7 +120,8 @@ impl Verifier<'_> {
         if self.suspects.len() >= PAGE_KEYS { self.settle(server).await } else { Ok(()) }
     }
 
-    /// Each of our shards must have every library. Where the source's primaries disagree, any version will do.
+    /// Each of our shards must have every function library. If the source's primaries disagree, any of their versions
+    /// is accepted.
     async fn compare_libraries(&mut self, source: &Source, primaries: &[String]) -> Result<(), Failure> {
         let mut different: Option<BTreeSet<String>> = None;
         for _ in 0..LIBRARY_ROUNDS {
@@ -158,7 +159,7 @@ impl Verifier<'_> {
         self.barriers.reach(true).await.map_err(|failure| Failure::of_member(&failure.message))
     }
 
-    /// Differences come before busy keys among the examples.
+    /// Counts a difference. Among the examples, differences are listed before busy keys.
     fn note_difference(&mut self, example: String) {
         if self.result.different < DIFFERENT_EXAMPLES_MAX {
             self.result.examples.insert(self.result.different as usize, example);
@@ -178,7 +179,7 @@ impl Verifier<'_> {
     }
 }
 
-/// The versions of each library, or `None` if the source does not tell.
+/// The versions of each function library, or `None` if the source forbids `FUNCTION LIST`.
 async fn libraries(source: &Source, primaries: &[String]) -> Result<Option<BTreeMap<String, Vec<ScriptId>>>, Failure> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
     for address in primaries {
@@ -188,7 +189,7 @@ async fn libraries(source: &Source, primaries: &[String]) -> Result<Option<BTree
     Ok(Some(all))
 }
 
-/// The source's fingerprint of each key, in their order.
+/// Returns the source's fingerprint of each key, in the order of the keys.
 async fn fingerprints(
     server: &Server,
     batches: Vec<&[KeyName]>,

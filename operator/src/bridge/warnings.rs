@@ -1,4 +1,5 @@
-//! The report's warnings: those about events, which stay, and the findings of the last check, which go with their cause.
+//! The warnings in the bridge's report. Warnings about events are permanent. Findings of the last check disappear with
+//! their cause.
 
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
@@ -8,21 +9,21 @@ use ringmaster_node::verify::KeyName;
 use super::Bridge;
 
 const LASTING_MAX: usize = 32;
-/// The check asks the source for the length of each.
+/// Limits `long_values`, because each check asks the source for the length of every such key.
 const LONG_VALUES_MAX: usize = 1_000;
 
 #[derive(Default)]
 pub(super) struct Warnings {
     lasting: Vec<String>,
     found: Vec<String>,
-    /// The longest string that clients can use here, once a member has told it.
+    /// The longest string that clients can use in this cluster, once a member has reported it.
     string_bytes_max: Option<u64>,
-    /// Keys whose values may be longer than that.
+    /// Keys whose values may exceed `string_bytes_max`.
     long_values: BTreeSet<KeyName>,
 }
 
 impl Bridge {
-    /// Tells the user once about something that does not stop the work.
+    /// Adds a permanent warning about something that does not stop the work. Duplicates are ignored.
     pub(super) fn warn(&self, warning: String) {
         let mut warnings = self.warnings();
         if warnings.lasting.len() < LASTING_MAX && !warnings.lasting.contains(&warning) {
@@ -37,7 +38,7 @@ impl Bridge {
         self.publish(&warnings);
     }
 
-    /// Remembers a key if a rough estimate of its size comes near the limit for strings.
+    /// Remembers a key whose estimated size comes near the limit for strings.
     pub(super) fn note_size(&self, db: u64, name: &[u8], bytes: u64) {
         let mut warnings = self.warnings();
         if warnings.string_bytes_max.is_some_and(|max| bytes > max / 2) && warnings.long_values.len() < LONG_VALUES_MAX

@@ -1,4 +1,4 @@
-//! What people and machines do to the cluster: nodes come and go, pods are deleted, processes end.
+//! External events in the simulated cluster: nodes are lost or removed, pods are deleted, and processes restart.
 
 use super::*;
 
@@ -7,14 +7,14 @@ impl World {
         self.nodes.get_mut(node).unwrap().unschedulable = cordoned;
     }
 
-    /// As `kubectl delete pod`: it goes on until the ring releases it.
+    /// Like `kubectl delete pod`. The process keeps running until the ring retires its member.
     pub fn delete_pod(&mut self, id: MemberId) {
         if let Some(pod) = self.workloads.get_mut(&id).and_then(|workload| workload.pod.as_mut()) {
             pod.delete(self.now);
         }
     }
 
-    /// As `kubectl scale statefulset`. Further pods refuse to start, and so are left out.
+    /// Like `kubectl scale statefulset`. Additional pods refuse to start, so they are not simulated.
     pub fn scale_set(&mut self, id: MemberId, replicas: u8) {
         let Some(set) = self.workloads.get_mut(&id).and_then(|workload| workload.set.as_mut()) else { return };
         set.is_scaled = replicas != 1;
@@ -23,14 +23,14 @@ impl World {
         }
     }
 
-    /// As `kubectl delete statefulset --cascade=orphan`.
+    /// Like `kubectl delete statefulset --cascade=orphan`.
     pub fn orphan(&mut self, id: MemberId) {
         let Some(workload) = self.workloads.get_mut(&id) else { return };
         workload.set = None;
         workload.pod.iter_mut().for_each(|pod| pod.is_orphan = true);
     }
 
-    /// The CacheCluster is deleted, and created again with `adoptVolumesOf`.
+    /// Deletes the CacheCluster, and creates it again with `adoptVolumesOf`.
     pub fn delete_and_adopt(&mut self) {
         self.workloads.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.kill_pod(id));
         self.workloads.clear();
@@ -41,7 +41,7 @@ impl World {
         self.storage.claims.values_mut().flatten().for_each(|claim| claim.is_retained = true);
     }
 
-    /// The primary of a member's shard hands over to it, as one does that was asked to end.
+    /// Makes the primary of `to`'s shard hand over to `to` on its own initiative, as a terminating primary does.
     pub fn hand_over(&mut self, to: MemberId) {
         let ring = self.ring.clone().unwrap();
         let (shard, _) = ring.shard_of_member(to).unwrap();
@@ -49,7 +49,7 @@ impl World {
         self.ring = Some(self.change_shard(&ring, shard, ShardChange::Handover { to }).unwrap());
     }
 
-    /// As `kubectl delete pod --force`: process and emptyDir are gone at once.
+    /// Like `kubectl delete pod --force`. The process and its emptyDir are gone immediately.
     pub fn kill_pod(&mut self, id: MemberId) {
         self.processes.remove(&id);
         if let Some(workload) = self.workloads.get_mut(&id) {
@@ -57,14 +57,14 @@ impl World {
         }
     }
 
-    /// The same, and the next pod is on its node at once.
+    /// Like `kill_pod`, but the next pod is scheduled and started immediately.
     pub fn replace_pod(&mut self, id: MemberId) {
         self.kill_pod(id);
         self.schedule();
         self.start_processes();
     }
 
-    /// The process ends and is started again on the same disk.
+    /// Restarts a member's process on the same disk.
     pub fn restart_process(&mut self, id: MemberId) {
         let boot = BootId(self.random());
         if let Some(process) = self.processes.get_mut(&id) {
@@ -86,13 +86,13 @@ impl World {
         self.unreachable.insert(node.to_owned());
     }
 
-    /// A node that was lost is back, with the processes that it had.
+    /// Brings a lost node back, with the processes that it had.
     pub fn find_node(&mut self, node: &str) {
         self.nodes.get_mut(node).unwrap().ready = true;
         self.unreachable.remove(node);
     }
 
-    /// A node that nothing runs on any more is taken away, as where a pool shrinks.
+    /// Removes an empty node, as when a node pool is scaled down.
     pub fn remove_node(&mut self, node: &str) {
         assert_eq!(self.members_on(node), []);
         self.nodes.remove(node);

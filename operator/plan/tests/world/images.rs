@@ -1,5 +1,5 @@
-//! What members do by the names of their images: `crashing` ends after a minute, `slow` takes ten times as long, `failing` answers with
-//! errors, `deaf` answers nobody, and `uncounted` is too old to say what it does.
+//! Simulates faulty images by their names. `crashing` exits after a minute, `slow` takes ten times as long per request,
+//! `failing` returns errors, `deaf` serves no requests, and `uncounted` is too old to report request counters.
 
 use ringmaster_ring::log_time;
 
@@ -14,7 +14,7 @@ impl World {
         self.workloads.keys().map(|id| self.image_of(*id)).collect()
     }
 
-    /// A second of the clients' requests.
+    /// Simulates one second of client requests.
     pub(super) fn run_images(&mut self) {
         for id in self.processes.keys().copied().collect::<Vec<_>>() {
             let [crashes, is_slow, fails, is_deaf, is_uncounted] =

@@ -1,5 +1,7 @@
-//! A small world for plans to act on: a scheduler, kubelets, members and a ring that follow the rules, in turns of one
-//! second. It runs the production `plan` and `Ring::apply`; what members decide is reduced to what a plan can see of it.
+//! A simulated Kubernetes cluster for testing the planner: a scheduler, kubelets, members and a ring. Time advances in
+//! turns of one second.
+//!
+//! It runs the production `plan` and `Ring::apply`. Members are simulated only as far as the planner can observe them.
 
 #![allow(
     clippy::unwrap_used,
@@ -36,7 +38,7 @@ use ringmaster_ring::{
     Work,
 };
 
-/// Turns that a spare takes to be in sync.
+/// How many turns a spare takes to sync.
 const SYNC_TURNS: u32 = 3;
 const STALLED_SYNC: SyncProgress = SyncProgress { bytes_done: 0, bytes_total: 1, bytes_per_second: 0 };
 
@@ -49,76 +51,75 @@ pub struct World {
     pub workloads: BTreeMap<MemberId, Workload>,
     pub storage: volumes::Storage,
     pub ring: Option<Ring>,
-    /// Each ring that members were told of, for those that missed the later ones.
+    /// Every ring that was published to members, by epoch. A member that missed later rings still reports an old one.
     told_rings: BTreeMap<RingEpoch, Ring>,
     processes: BTreeMap<MemberId, Process>,
     pub now: Timestamp,
-    /// The Services that give places their addresses.
+    /// The Service of each stable address.
     pub addresses: BTreeMap<(ShardId, Place), PlaceAddress>,
     pub surroundings: Surroundings,
-    /// At each member.
+    /// The number of TLS clients that each member reports.
     pub clients_over_tls: u64,
-    /// Nodes whose processes answer nobody.
+    /// Nodes whose members respond neither to the operator nor to other members.
     pub unreachable: BTreeSet<String>,
-    /// How many pods a node has room for.
     pub room: usize,
-    /// Nodes that have no room for another pod, which nobody sees but the scheduler.
+    /// Nodes without room for another pod. Only the scheduler sees this.
     pub full: BTreeSet<String>,
-    /// What each member's pods are made from.
+    /// The pod template of each member.
     pub templates: BTreeMap<MemberId, PodTemplateSpec>,
-    /// Pods are refused, as by a quota.
+    /// The API server rejects all new pods, as under an exhausted quota.
     pub refuses_pods: bool,
     /// How many pods a quota admits. Terminating pods count.
     pub quota: usize,
     /// How many members the scheduler has preempted.
     pub preempted: usize,
     trial_pods: BTreeMap<MemberId, PodTemplateSpec>,
-    /// Images that the registry does not have any more.
+    /// Images that are no longer in the registry.
     pub missing_images: BTreeSet<String>,
-    /// Turns that a container takes to be made; none: it never is.
+    /// How many turns it takes to create a container. `None` means never.
     pub start_turns: Option<u32>,
-    /// Nodes that start no container, though they are ready.
+    /// Nodes that are ready, but start no containers.
     pub broken: BTreeSet<String>,
-    /// The Secret with the ring's identity is not there.
+    /// The Secret with the ring's identity is missing.
     pub hides_identity: bool,
-    /// Nodes whose members do not answer the operator, while they go on among themselves.
+    /// Nodes whose members do not respond to the operator, but still reach the other members.
     pub hidden: BTreeSet<String>,
-    /// Nodes whose members hear nothing of the others, and answer the operator.
+    /// Nodes whose members cannot reach the other members, but still respond to the operator.
     pub cut_off: BTreeSet<String>,
-    /// Some client reads no topology after its first, and so uses every member for ever.
+    /// A client never refreshes its topology, and so keeps using retired members forever.
     pub never_refreshes: bool,
     /// Every key may be evicted, so that no member holds more than its limit.
     pub keys_expire: bool,
-    /// How long a request of the clients takes a sound member.
+    /// How long a healthy member takes for one client request.
     pub request_ns: u64,
-    /// Members know the limits of their containers.
+    /// Members report how much data their container's memory limit allows.
     pub tells_room: bool,
-    /// No handover ends.
+    /// Handovers never finish.
     pub holds_handovers: bool,
     /// While this member is a primary, full syncs from it make no progress, as during a script that never ends.
     pub blocks_syncs: Option<MemberId>,
-    /// How many bytes lie in which slots, evenly.
+    /// Sets of slots, each with the number of bytes that are spread evenly over it.
     pub data: Vec<(Vec<SlotRange>, u64)>,
-    /// What the operator brings as its own release.
+    /// The operator's default image for members.
     pub operator_image: String,
-    /// What members are made from while the steps of a plan are taken.
+    /// The spec from which members are created. It is set only while the steps of a plan are executed.
     asked: Option<Spec>,
-    /// What members support whose image has no level of its own.
+    /// The feature level of members whose image is not in `levels`.
     pub level: FeatureLevel,
-    /// What members of an image support.
+    /// The feature level that each image supports.
     pub levels: BTreeMap<String, FeatureLevel>,
-    /// How many turns a kubelet takes to report that a container runs, and where.
+    /// How many turns a kubelet takes to report a running container and its address.
     pub report_turns: u32,
-    /// How many seconds the clocks of API server and kubelets are ahead of the operator's.
+    /// How many seconds the clocks of the API server and the kubelets are ahead of the operator's.
     pub ahead_s: i64,
-    /// Moves of slots, and for how many turns their data has been on its way.
+    /// The slot migrations in progress, each with the number of turns for which it has transferred data.
     carried: Vec<(SlotMove, u64)>,
     own_clock: RefCell<OwnClock>,
-    /// After these turns somebody wipes the status.
+    /// The status is wiped after each of these turns.
     pub wiped_after: BTreeSet<u32>,
     pub turns: u32,
     next_random: u64,
-    /// What was done, for people.
+    /// A human-readable log of the executed steps.
     pub log: Vec<String>,
     /// The fewest in-sync copies that a shard had since the ring was formed.
     pub fewest_copies: usize,
@@ -129,23 +130,23 @@ pub struct World {
 struct Process {
     boot: BootId,
     voter: VoterId,
-    /// The pod whose disk it runs on.
+    /// The pod whose disk the process uses.
     pod_uid: String,
     started_at: Timestamp,
     restarts: u32,
     synced_turns: u32,
-    /// It was in sync, and has had its data since.
+    /// The process has been in sync, and has not lost its data since.
     holds_data: bool,
     generation: Generation,
-    /// Under which the ring knew it that it tells until it takes part in another.
+    /// During a recovery, its boot ID in the old ring. The process reports it until it joins the new ring.
     former_boot: Option<BootId>,
-    /// The newest ring that it has heard of.
+    /// The epoch of the newest ring that the process has received.
     knows_ring: Option<RingEpoch>,
     retired_at: Option<Timestamp>,
     work: Work,
-    /// Of its container.
+    /// The memory limit of its container.
     limit: ringmaster_plan::Bytes,
-    /// What it found on its disk, if it keeps data there.
+    /// What the process found on its disk at startup, if it stores data there.
     disk: Option<ringmaster_ring::DiskClaim>,
 }
 
@@ -215,7 +216,7 @@ impl World {
     pub fn observed(&self) -> Observed {
         let hears = |id: MemberId| {
             let is_hidden = self.node_of(id).is_some_and(|node| self.hidden.contains(node));
-            // Its address comes with the kubelet's report.
+            // The operator learns a pod's address from the kubelet's report.
             let is_reported = self.pod(id).is_some_and(|pod| !pod.never_ran);
             self.answers(id) && is_reported && !is_hidden
         };
@@ -236,19 +237,20 @@ impl World {
         }
     }
 
-    /// The ring as members know it that were last told of this epoch.
+    /// Returns the ring as seen by members whose newest ring has this epoch.
     fn ring_at(&self, epoch: RingEpoch) -> Option<&Ring> {
         let is_newest = self.told_rings.last_key_value().is_none_or(|(newest, _)| epoch >= *newest);
         self.told_rings.get(&epoch).filter(|_| !is_newest).or(self.ring.as_ref())
     }
 
-    /// What the image of a member supports.
+    /// The feature level that a member's image supports.
     fn level_of(&self, id: MemberId) -> FeatureLevel {
         let image = self.templates[&id].spec.as_ref().and_then(|pod| pod.containers[0].image.as_ref());
         image.and_then(|image| self.levels.get(image)).copied().unwrap_or(self.level)
     }
 
-    /// The workloads with times as API server and kubelets write them, and as the operator then reads them.
+    /// Returns the workloads with timestamps from the skewed clocks of the API server and the kubelets, translated as
+    /// the operator translates them.
     fn dated_workloads(&self) -> BTreeMap<MemberId, Workload> {
         let mut workloads = self.workloads.clone();
         if self.ahead_s != 0 {
@@ -264,7 +266,8 @@ impl World {
         workloads
     }
 
-    /// One turn: plan, take the steps that `takes` admits, show the status, and let a second pass.
+    /// Runs one turn: plans, executes each step for which `should_execute` returns true, stores the status, and
+    /// advances one second.
     pub fn turn(&mut self, mut takes: impl FnMut() -> bool) -> Plan {
         let plan = plan(&self.observed(), self.now);
         self.keep_addresses(&plan);
@@ -284,7 +287,7 @@ impl World {
         plan
     }
 
-    /// As the operator keeps the Services of places.
+    /// Creates, updates and deletes the Services of stable addresses, as the operator does.
     fn keep_addresses(&mut self, plan: &Plan) {
         let Some(wanted) = plan.addresses.as_ref().filter(|_| plan.asked.is_some()) else { return };
         let address = |(&(shard, place), behind): (&(ShardId, Place), &Behind)| {
@@ -295,13 +298,13 @@ impl World {
         self.addresses = wanted.iter().map(address).collect();
     }
 
-    /// Whether clients reach a member by the address that they are told, if that is one that stays.
+    /// Whether the member's advertised stable address routes to it. Also true if it has no stable address.
     pub fn leads_to(&self, ring: &Ring, member: MemberId) -> bool {
         let place = ring.reached_at(member).map(|(shard, place, _)| (shard, place));
         place.is_none_or(|place| self.addresses[&place].leads_to == Some(Behind { member, stands_in: false }))
     }
 
-    /// Turns until nothing is under way.
+    /// Runs turns until no work is in progress. Panics after `turns_max` turns.
     pub fn settle(&mut self, turns_max: u32) -> Plan {
         for _ in 0..turns_max {
             let plan = self.turn(|| true);
@@ -327,7 +330,8 @@ impl World {
             }
             Step::Form { founder, formation } => {
                 let voter = self.processes.get(founder).map(|process| process.voter);
-                // What its disk holds it has read again before it answers.
+                // A member reloads its ring from disk before it responds, so a voter of the existing ring does not form
+                // another.
                 let has_one = self.ring.as_ref().is_some_and(|ring| ring.members.values().any(|m| m.voter() == voter));
                 if !has_one {
                     let mut ring = Ring::form(formation).map_err(|rejection| rejection.to_string())?;
@@ -388,7 +392,7 @@ impl World {
         Ok(())
     }
 
-    /// As `ringmaster recover --yes`. Between its steps an operator looks, and takes what steps it has.
+    /// Like `ringmaster recover --yes`. The operator runs one turn between any two steps of the recovery.
     pub fn recover(&mut self, stale: Option<StaleCopies>) -> Result<(), String> {
         let mut births: Vec<Birth> = Vec::new();
         let mut told = String::new();
@@ -483,7 +487,7 @@ impl World {
             used_bytes: self.used_bytes(shard) - self.tier_status(id).map_or(0, |tier| tier.used_bytes),
             clients: 0,
             last_client_use_ms: self.never_refreshes.then_some(0),
-            // Without such a client, lingering takes no time here.
+            // Without a stale client, retired members do not linger in this simulation.
             retired_ms: process
                 .retired_at
                 .filter(|_| self.never_refreshes)
@@ -504,13 +508,13 @@ impl World {
         }
     }
 
-    /// What its disk says of the votes.
+    /// The sets of voters that the process has stored on its disk.
     fn electorates(&self, process: &Process) -> Vec<BTreeSet<VoterId>> {
         let voters = self.ring.iter().map(|ring| &ring.voters);
         voters.filter(|voters| voters.contains(&process.voter)).cloned().collect()
     }
 
-    /// A second of everybody else's work.
+    /// Simulates one second of everything except the operator.
     fn pass(&mut self) {
         self.now = Timestamp::from_second(self.now.as_second() + 1).unwrap();
         self.tend_volumes();
@@ -530,7 +534,7 @@ impl World {
         }
     }
 
-    /// To be called for every ring there is, however short it lives.
+    /// Updates `fewest_copies`. Must be called for every version of the ring, however short-lived.
     fn count_copies(&mut self, ring: &Ring) {
         self.fewest_copies = self.fewest_copies.min(ring.fewest_copies());
     }
@@ -587,7 +591,7 @@ impl World {
         }
     }
 
-    /// Kubelets report which containers run, and how often they were started again.
+    /// Simulates the kubelets, which report running containers and their restart counts.
     fn report(&mut self) {
         for (id, process) in &self.processes {
             let Some(pod) = self.workloads.get_mut(id).and_then(|workload| workload.pod.as_mut()) else { continue };
@@ -598,14 +602,14 @@ impl World {
         }
     }
 
-    /// Pods that were asked to end do so once the ring has released them, or their grace period is over.
+    /// Terminating pods exit once the ring has retired their members, or their grace period has expired.
     fn end_released(&mut self) {
         for id in self.workloads.keys().copied().collect::<Vec<_>>() {
             let Some(pod) = self.workloads[&id].pod.as_ref().filter(|pod| pod.is_deleting()) else { continue };
             let is_active =
                 self.ring.as_ref().is_some_and(|ring| ring.members.get(&id).is_some_and(|member| member.is_active()));
             let process = self.processes.get(&id).filter(|process| process.pod_uid == pod.uid);
-            // A process that knows no ring waits for none.
+            // A process that has not received a ring exits without waiting to be retired.
             let is_held = is_active && process.is_some_and(|process| process.knows_ring.is_some());
             let is_lost = pod.node.as_ref().is_some_and(|node| self.unreachable.contains(node));
             let is_over = pod.killed_at.is_some_and(|killed_at| self.now >= killed_at);
@@ -615,7 +619,7 @@ impl World {
         }
     }
 
-    /// A summary that a person can check.
+    /// A human-readable summary of the ring.
     pub fn summary(&self) -> String {
         let Some(ring) = &self.ring else { return "no ring".to_owned() };
         let mut lines = Vec::new();

@@ -1,15 +1,16 @@
-//! Slots on their way: what members do by themselves once the ring has a move.
+//! Simulates slot migrations, which the members carry out themselves once the ring lists them.
 
 use super::*;
 use ringmaster_plan::Spec;
 use ringmaster_plan::crd::EvictionPolicy;
 use ringmaster_ring::{ImportProgress, SlotMove, SyncProgress};
 
-/// Turns that the data of a move takes.
+/// How many turns a migration takes to transfer its data.
 const MOVE_TURNS: u64 = 4;
 
 impl World {
-    /// A second of every move. The data arrives in the source's and the target's own time, and the target takes the slots.
+    /// Advances every migration by one second. Data is transferred while both primaries are up and the target has room.
+    /// Then the target takes over the slots.
     pub(super) fn carry_slots(&mut self, mut ring: Ring) -> Ring {
         self.carried.retain(|(moved, _)| ring.moves.contains(moved));
         for moved in ring.moves.clone() {
@@ -29,14 +30,14 @@ impl World {
             };
             let conditions = (ring.condition(moved.from), ring.condition(moved.to));
             if let (MOVE_TURNS.., (Some(from), Some(to))) = (turns, conditions) {
-                // Refused while the target lacks a copy: it is asked for again.
+                // The ring rejects this while the target lacks a copy. The next turn retries it.
                 ring = ring.apply(&Command::TakeSlots { slots: moved.slots, from, to }).unwrap_or(ring);
             }
         }
         ring
     }
 
-    /// Whether a shard takes no more of what moves to it, because its clients' writes would be refused.
+    /// Whether a shard stops accepting migrated data, because it would have to reject its clients' writes.
     fn is_full(&self, shard: ShardId) -> bool {
         let spec = Spec::of(&self.cluster, &self.operator_image).unwrap();
         let tier = spec.persistence.as_ref().and_then(|persistence| persistence.tier).unwrap_or_default();
@@ -51,20 +52,21 @@ impl World {
         }
     }
 
-    /// Each member of these shards holds so many MiB from now on. They stay in their slots when these move.
+    /// Gives each shard `mib_of(shard)` MiB of data. The data belongs to the shard's current slots, and migrates with
+    /// them.
     pub fn hold_data(&mut self, mib_of: impl Fn(ShardId) -> u64) {
         let shards = self.ring.iter().flat_map(|ring| &ring.shards);
         self.data = shards.map(|(id, shard)| (shard.slots.clone(), mib_of(*id) << 20)).collect();
     }
 
-    /// What a member of a shard holds, with the part that has arrived of slots on their way.
+    /// The bytes that a member of `shard` holds, including the data received so far for incoming slots.
     pub(super) fn used_bytes(&self, shard: Option<ShardId>) -> u64 {
         let Some((id, ring)) = shard.zip(self.ring.as_ref()).filter(|_| !self.data.is_empty()) else { return 0 };
         let owned = ring.shards.get(&id).map_or(0, |shard| self.bytes_in(&shard.slots));
         let arriving = self.carried.iter().filter(|(moved, _)| moved.to == id && ring.moves.contains(moved));
         let arrived: u64 = arriving.map(|(moved, turns)| self.bytes_in(&[moved.slots]) * turns / MOVE_TURNS).sum();
         let evicts_to = self.keys_expire.then(|| Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max.0);
-        // What has arrived is not evicted.
+        // Migrated data is not evicted.
         (owned + arrived).min(evicts_to.unwrap_or(u64::MAX).max(arrived))
     }
 

@@ -1,4 +1,5 @@
-//! A Kubernetes cluster that is short of room: a quota, preemption, and trial pods.
+//! Simulates a Kubernetes cluster that is short of capacity: quotas, preemption, and the trial pods that check for
+//! room.
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use ringmaster_plan::observed::RoomCheck;
@@ -7,7 +8,7 @@ use ringmaster_ring::MemberId;
 
 use super::World;
 
-/// The classes are named `low` and `high`. The class `deleted` is like `high`, but admits no trial pod.
+/// The priority classes are named `low` and `high`. The class `deleted` is like `high`, but trial pods cannot use it.
 pub(super) fn priority(pod: &PodTemplateSpec) -> i32 {
     match pod.spec.as_ref().unwrap().priority_class_name.as_deref() {
         None => 0,
@@ -26,7 +27,7 @@ impl World {
         self.quota = self.pod_count();
     }
 
-    /// Leaves an event if it does not.
+    /// Whether the quota allows another pod. If not, records the rejection as the member's event.
     pub(super) fn quota_admits(&mut self, id: MemberId) -> bool {
         let admits = self.pod_count() < self.quota;
         match admits {
@@ -44,7 +45,7 @@ impl World {
         self.nodes.iter().filter(move |(name, node)| node.would_take(name, &rules)).map(|(name, _)| name)
     }
 
-    /// Deletes a pod of lower priority for one that found no node. Returns whether any node is full of members.
+    /// Preempts a pod of lower priority for the unschedulable pod of `id`. Returns whether any node is full of members.
     pub(super) fn preempt_for(&mut self, id: MemberId) -> bool {
         let on_nodes = self.nodes_for(&self.templates[&id]).map(|node| self.members_on(node));
         let on_full_nodes: Vec<MemberId> = on_nodes.filter(|members| members.len() >= self.room).flatten().collect();

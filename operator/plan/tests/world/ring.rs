@@ -1,4 +1,4 @@
-//! What members and the ring's leader decide without the operator.
+//! Simulates the decisions that members and the ring's leader make without the operator.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Where pods go, and when they may be evicted: Kubernetes' rules, as far as members use them, read from the objects that
-//! are really made for them.
+//! Simulates the Kubernetes scheduler and pod evictions. It implements only the rules that members use, and reads them
+//! from the objects that the operator really builds.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -40,8 +40,8 @@ impl World {
         }
     }
 
-    /// A node that its rules and those of the pods there admit; another one than the other copies of its shard have, in
-    /// another zone if possible, the emptiest of those.
+    /// Picks a node that satisfies the pod's rules and those of the pods already there. It prefers, in order: a node
+    /// without another copy of the shard, the pod's node affinity, a zone with fewer copies, and the emptiest node.
     fn best_node(&self, id: MemberId) -> Option<String> {
         let Workload { shard, generation, .. } = self.workloads[&id];
         let peers: Vec<&str> = self
@@ -71,7 +71,7 @@ impl World {
         best.map(|(name, _)| name.clone())
     }
 
-    /// As `kubectl drain`: asks for each eviction again until the budgets admit it, and waits for the pods to end.
+    /// Like `kubectl drain`: retries each eviction until the PDBs allow it, and waits for the pods to terminate.
     pub fn drain(&mut self, node: &str, turns_max: u32) {
         self.cordon(node, true);
         for _ in 0..turns_max {
@@ -101,13 +101,15 @@ impl World {
         let is_admitted = match (is_healthy(&id), budget.unhealthy_pod_eviction_policy.as_deref()) {
             (true, _) => healthy > wanted,
             (false, Some("AlwaysAllow")) => true,
-            // Who is not healthy itself costs nothing; but where none is wanted Kubernetes finds no budget healthy.
+            // Evicting an unhealthy pod does not use up the PDB. But Kubernetes never considers a PDB healthy if it
+            // requires no pods.
             (false, _) => wanted > 0 && healthy >= wanted,
         };
         !is_meant(&id) || is_admitted
     }
 
-    /// Whether the pods of two members must not share a node. What a pod requires holds for those that come after it, too.
+    /// Whether the pods of two members must not share a node. A pod's required anti-affinity also binds pods that are
+    /// scheduled later.
     fn keep_apart(&self, one: MemberId, other: MemberId) -> bool {
         let (one, other) = (&self.templates[&one], &self.templates[&other]);
         refuses(one, other) || refuses(other, one)
@@ -120,7 +122,7 @@ fn refuses(pod: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     required.iter().any(|term| selects(term.label_selector.as_ref(), labels(other)))
 }
 
-/// How much a pod would like to be on a node, for the node's own sake.
+/// The total weight of the pod's preferred node affinity terms that a node matches.
 fn preference(pod: &PodTemplateSpec, name: &str, labels: &BTreeMap<String, String>) -> i32 {
     let affinity = pod.spec.as_ref().unwrap().affinity.as_ref().unwrap().node_affinity.as_ref();
     let terms = affinity.and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_deref());

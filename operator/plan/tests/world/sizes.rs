@@ -1,4 +1,4 @@
-//! How much memory pods have. A full node resizes none.
+//! Simulates pods' memory limits and in-place resizing. A resize has no effect on a full node.
 
 use ringmaster_plan::Bytes;
 

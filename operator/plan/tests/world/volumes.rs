@@ -1,5 +1,7 @@
-//! Volumes, and what members keep on them. Classes go by their names: `missing` makes no volume, `fixed` refuses a larger size, `offline` takes one
-//! and never grows, and `local` ties a pod to the node that it first had.
+//! Simulates PVCs and the data that members store on them.
+//!
+//! A storage class behaves according to its name: `missing` provisions no volume, `fixed` rejects expansion, `offline`
+//! accepts expansion but never grows, and `local` binds a pod to its first node.
 
 use ringmaster_plan::observed::VolumeClaim;
 use ringmaster_plan::{NewMember, VolumeChange, VolumeStep};
@@ -12,15 +14,15 @@ use super::*;
 #[derive(Debug, Default)]
 pub struct Storage {
     pub claims: BTreeMap<MemberId, Vec<VolumeClaim>>,
-    /// What each member's StatefulSet makes its claims from, and their class.
+    /// The PVC templates of each member's StatefulSet, and their storage class.
     templates: BTreeMap<MemberId, (Vec<VolumeClaim>, String)>,
     disks: BTreeMap<MemberId, Disk>,
-    /// Turns that a process takes to read its data.
+    /// How many turns a process takes to load its data from disk.
     pub load_turns: i64,
     pub problems: BTreeMap<MemberId, StorageCause>,
     /// How many MiB each member has written.
     pub written_mib: u64,
-    /// Members are of a version that has storage and no disk tier.
+    /// The members' version supports storage, but not the disk tier.
     pub knows_no_tier: bool,
     /// No value can move to a tier, as with small strings and collections.
     pub values_stay_in_memory: bool,
@@ -31,10 +33,10 @@ pub struct Storage {
 #[derive(Debug)]
 struct Disk {
     voter: VoterId,
-    /// The processes whose data it holds.
+    /// The boot IDs of the processes whose data the disk holds.
     boots: Vec<BootId>,
     node: String,
-    /// The pod of an emptyDir.
+    /// For an emptyDir, the pod that owns it.
     pod_uid: Option<String>,
 }
 
@@ -69,12 +71,12 @@ impl World {
         Ok(())
     }
 
-    /// As `kubectl delete pvc`: they stay while a pod uses them.
+    /// Like `kubectl delete pvc`. The PVCs remain while a pod uses them.
     pub fn delete_volumes(&mut self, id: MemberId) {
         self.storage.claims.get_mut(&id).unwrap().iter_mut().for_each(|claim| claim.deleting = true);
     }
 
-    /// What controllers and provisioners do in a second.
+    /// Simulates one second of the StatefulSet controller and the volume provisioners.
     pub(super) fn tend_volumes(&mut self) {
         for (id, (templates, class)) in self.storage.templates.clone() {
             let is_deleted = self.storage.claims.get(&id).is_some_and(|claims| claims.iter().all(|it| it.deleting));
@@ -99,13 +101,13 @@ impl World {
         }
     }
 
-    /// Whether the volumes of a member let its pod go to this node.
+    /// Whether a member's volumes allow its pod to be scheduled on this node.
     pub(super) fn volumes_reach(&self, id: MemberId, node: &str) -> bool {
         let are_bound = self.storage.claims.get(&id).into_iter().flatten().all(|claim| claim.capacity.is_some());
         are_bound && (self.class_of(id) != "local" || self.storage.disks.get(&id).is_none_or(|disk| disk.node == node))
     }
 
-    /// A process that has just started finds its vote on its disk, and its data.
+    /// Loads the voter ID and the data of a newly started process from its disk.
     pub(super) fn open_disk(&mut self, id: MemberId) {
         let lasts = self.storage.claims.contains_key(&id);
         let sync = self.variable(id, "RINGMASTER_STORAGE_SYNC").filter(|_| self.level_of(id).has(Feature::Storage));
@@ -127,7 +129,7 @@ impl World {
         process.disk = Some(found);
     }
 
-    /// Members that hold data have written it.
+    /// Members that hold data write it to their disks.
     pub(super) fn write_disks(&mut self) {
         for (id, process) in self.processes.iter().filter(|(_, process)| process.holds_data) {
             let Some(disk) = self.storage.disks.get_mut(id).filter(|_| process.disk.is_some()) else { continue };
@@ -140,7 +142,7 @@ impl World {
         self.is_loading(id) || syncs_first && self.storage.problems.contains_key(&id)
     }
 
-    /// What a process announces. It knows what is on its disk once it has read it.
+    /// The presence that a process announces. It describes the disk's contents only after the process has loaded them.
     pub(super) fn presence(&self, id: MemberId) -> Presence {
         let mut presence = presence(id, &self.processes[&id], self.level_of(id));
         if let Some(disk) = presence.disk.as_mut().filter(|_| self.is_loading(id)) {
@@ -175,7 +177,7 @@ impl World {
         })
     }
 
-    /// What exceeds the memory of a member lies in its tier.
+    /// Data that exceeds a member's memory is in its disk tier.
     pub(super) fn tier_status(&self, id: MemberId) -> Option<TierStatus> {
         let size = self.variable(id, "RINGMASTER_STORAGE_TIER_SIZE").filter(|_| !self.storage.knows_no_tier)?;
         let memory_max = Spec::of(&self.cluster, &self.operator_image).unwrap().memory_max;
@@ -185,7 +187,7 @@ impl World {
         Some(TierStatus { size_bytes: size.parse().unwrap(), used_bytes, is_exhausted })
     }
 
-    /// What the ring's leader does about a shard without a living copy. None: it is left to `onDataLoss`.
+    /// Simulates how the ring's leader recovers a shard without a live copy. Returns `None` if `onDataLoss` decides.
     pub(super) fn recover_from_disk(&mut self, ring: &Ring, id: ShardId) -> Option<Ring> {
         let disk = match ring.prospect(id).unwrap() {
             Prospect::MayLive | Prospect::Lost => return None,
@@ -204,7 +206,7 @@ impl World {
         Some(self.change_shard(ring, id, change).unwrap())
     }
 
-    /// The member and size of each volume, a `+` where it goes with the cluster.
+    /// The member and size of each volume, with a `+` if the volume is deleted with the cluster.
     pub fn volumes(&self) -> Vec<String> {
         let claims = self.storage.claims.iter().flat_map(|(id, claims)| claims.iter().map(move |claim| (id, claim)));
         let tell = |(id, claim): (&MemberId, &VolumeClaim)| {

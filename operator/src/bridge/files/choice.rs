@@ -1,4 +1,4 @@
-//! Decides which files of a folder are imported, and in which order. Like a server, it prefers an append-only file to a
+//! Decides which files of a folder are imported, and in which order. Like Redis, it prefers an append-only file to a
 //! snapshot.
 
 use std::io::Read;
@@ -13,22 +13,23 @@ use crate::bridge::loader::blocking;
 use crate::bridge::{Bridge, Origin};
 
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
-/// A server leaves its append-only file behind when that is turned off. Copying a folder takes less time than this.
+/// An append-only file that is this much older than an RDB file is outdated: a server leaves the file behind when AOF
+/// is turned off. Copying a folder, which changes modification times, takes less than this.
 const OUTDATED_AFTER_S: i64 = 3_600;
-/// The endings of what a server's folder holds besides data.
+/// The suffixes of files in a server's folder that hold no data.
 const WITHOUT_DATA: [&str; 9] =
     [".acl", ".conf", ".log", ".md5", ".pid", ".sha256", ".sock", ".ds_store", "lost+found"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The user has named it, so its contents decide.
+    /// The user named this file, so its contents decide how it is read.
     Named,
     Snapshot,
     /// An append-only file, or a part of one.
     AppendOnly,
 }
 
-/// At least one file. A warning names the others.
+/// Returns the files to import, at least one. A warning lists the files that are left out.
 pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure> {
     let origin = &bridge.task.origin;
     let path = match origin {
@@ -60,7 +61,7 @@ pub(super) async fn choose(bridge: &Bridge) -> Result<(Role, Vec<File>), Failure
     Ok((role, chosen))
 }
 
-/// Takes the files to import out of those of a folder.
+/// Removes the files to import from a folder's `files`, and returns them.
 async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<File>), Failure> {
     let mut logs = Vec::new();
     for manifest in files.extract_if(.., |file| is_manifest(file)).collect::<Vec<_>>() {
@@ -84,7 +85,8 @@ async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<Fil
         }
         (None, ..) => Ok((Role::Snapshot, files.extract_if(.., |file| is_whole(file, ".rdb")).collect())),
         (Some(parts), 0, 0 | 1) if is_log_current => Ok((Role::AppendOnly, parts)),
-        // One server's flush, or its deletion of a key that it had migrated, would erase another's keys.
+        // Several servers' files cannot be combined with an append-only file. Replaying one server's flush, or its
+        // deletion of a key that it had migrated, would erase another server's keys.
         (Some(_), ..) => {
             let message = format!(
                 "{folder} has an append-only file beside the files of other servers, or a newer RDB file: name the file or folder to import, or keep only the RDB files"
@@ -94,7 +96,7 @@ async fn take_data(folder: &str, files: &mut Vec<File>) -> Result<(Role, Vec<Fil
     }
 }
 
-/// Ends with a slash, unless it is empty.
+/// The file's folder, with a trailing slash unless it is empty.
 fn folder_of(file: &File) -> &str {
     file.name.trim_end_matches(|c| c != '/')
 }
@@ -110,7 +112,7 @@ fn is_manifest(file: &File) -> bool {
     is_data_name(&file.name) && plain_name(&file.name).ends_with(".manifest")
 }
 
-/// Takes the files that a manifest names, which may have been compressed since.
+/// Removes the files that a manifest lists from `files`, and returns them. They may have been compressed since.
 async fn take_parts(manifest: &File, folder: &str, files: &mut Vec<File>) -> Result<Vec<File>, Failure> {
     let (input, download) = manifest.open().await?;
     let read = blocking(move || {
@@ -130,7 +132,8 @@ async fn take_parts(manifest: &File, folder: &str, files: &mut Vec<File>) -> Res
     names.into_iter().map(take).collect()
 }
 
-/// Reads lines such as `file NAME seq 1 type b`, which are quoted like inline commands. The base comes first.
+/// Parses manifest lines such as `file NAME seq 1 type b`, which are quoted like inline commands. Returns the base file
+/// first.
 fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
     let mut parts = Vec::new();
     let lines = manifest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(manifest).split(|byte| *byte == b'\n');
@@ -143,7 +146,7 @@ fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
         match value(b"type")? {
             b"b" => parts.insert(0, name),
             b"i" => parts.push(name),
-            // The server was about to delete it.
+            // A history file, which the server was about to delete.
             b"h" => {}
             _ => return None,
         }

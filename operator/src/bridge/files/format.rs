@@ -1,4 +1,5 @@
-//! What surrounds the data of a file: compression, and bytes after its end. The contents decide, not the name.
+//! Decompresses an imported file, and checks for trailing bytes after its data. The format is detected from the
+//! contents, not from the name.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -7,11 +8,11 @@ use ringmaster_engine::BadRdb;
 use crate::backup::Failure;
 
 const BUFFER_BYTES: usize = 128 << 10;
-/// `redis-cli --rdb -` cannot remove the mark that ends a diskless transfer.
+/// The length of the EOF mark of a diskless transfer, which `redis-cli --rdb -` cannot remove from its output.
 const MARK_BYTES: usize = 40;
-/// The most that `zstd --long` uses. A window takes no more memory than the data that has passed through it.
+/// The largest window that `zstd --long` uses. A window takes no more memory than the data that has passed through it.
 const WINDOW_LOG_MAX: u32 = 31;
-/// Formats that are only recognized: each with the offset and the bytes of its signature.
+/// Unsupported formats, which are recognized for the error message. Each has the offset and the bytes of its signature.
 const ARCHIVES: [(&str, usize, &[u8]); 5] = [
     ("bzip2", 0, b"BZh"),
     ("lz4", 0, b"\x04\x22\x4d\x18"),

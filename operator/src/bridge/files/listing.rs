@@ -16,7 +16,7 @@ use crate::bridge::loader::blocking;
 pub(super) struct File {
     pub(super) name: String,
     pub(super) bytes: u64,
-    /// In seconds since 1970.
+    /// The modification time, in seconds since the Unix epoch.
     pub(super) modified_s: i64,
     place: Place,
 }
@@ -26,14 +26,14 @@ enum Place {
     Bucket(RdbObject),
 }
 
-/// The file that the user has named, or all that is in a folder and in its `appendonlydir`.
+/// Either the single file that the user named, or the contents of a folder and of its `appendonlydir`.
 pub(super) struct Listing {
-    /// In the order of their names.
+    /// Sorted by name.
     pub(super) files: Vec<File>,
     pub(super) other_folders: Vec<String>,
 }
 
-/// `path` is the origin's own, or that of its folder.
+/// `path` is the origin's own path, or that of its parent folder.
 pub(super) async fn list(origin: &Origin, path: &str) -> Result<Listing, Failure> {
     let (mut files, other_folders) = match origin {
         Origin::Bucket(_, credentials) => {
@@ -69,7 +69,7 @@ fn list_local(root: &Path) -> Result<(Vec<File>, Vec<String>), Failure> {
         }
     }
     let file = |path: PathBuf| {
-        // A link that leads nowhere matters only if it is opened.
+        // A dangling symlink is an error only if it is opened.
         let about = path.metadata().or_else(|_| path.symlink_metadata()).map_err(|error| unreadable(&path, &error))?;
         Ok(File {
             name: path.display().to_string(),
@@ -92,7 +92,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 }
 
 impl File {
-    /// The contents, and a future that must run while they are read.
+    /// Returns a reader for the contents, and a download future that must be polled while the reader is used.
     pub(super) async fn open(&self) -> Result<(Box<dyn Read + Send>, BoxFuture<'_, Result<(), Failure>>), Failure> {
         match &self.place {
             Place::Local(path) => {
@@ -111,7 +111,7 @@ async fn download(object: &RdbObject, sender: mpsc::Sender<Bytes>) -> Result<(),
     let mut ranges = object.read();
     while let Some(range) = ranges.try_next().await? {
         if sender.send(range).await.is_err() {
-            // The reader has failed, and says why.
+            // The reader has failed, and reports the error itself.
             break;
         }
     }

@@ -1,4 +1,4 @@
-//! The part of memcached's text protocol that lists and reads items, without counting as their use.
+//! A client for the part of memcached's text protocol that lists and reads items, without affecting their LRU position.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,11 +11,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a crawler that is at other work, and how often to ask.
+/// How long to wait for a busy LRU crawler, and how often to retry.
 const BUSY_MAX: Duration = Duration::from_secs(300);
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 const LINE_BYTES_MAX: u64 = 4 << 10;
-/// memcached's own limits. That of keys applies to their base64 form, too.
+/// memcached's own limits. The key limit also applies to a key's base64 form.
 const KEY_BYTES_MAX: usize = 250;
 const VALUE_BYTES_MAX: usize = 1 << 30;
 const SHOWN_BYTES: usize = 80;
@@ -24,7 +24,7 @@ pub(super) struct Client {
     stream: BufReader<TcpStream>,
     address: String,
     pub(super) peer: SocketAddr,
-    /// How many items it had when we connected.
+    /// How many items the server had when we connected.
     pub(super) items: u64,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Item {
     pub(super) value: Vec<u8>,
     pub(super) flags: u32,
     pub(super) ttl_s: Option<u32>,
-    /// It is marked as stale, or a client is computing its value.
+    /// The item is marked as stale, or a client is recomputing its value.
     is_outdated: bool,
 }
 
@@ -47,7 +47,7 @@ impl Client {
         };
         let (peer, stream) = in_time(address, open).await?;
         let mut client = Self { stream, address: address.to_owned(), peer, items: 0 };
-        // A login is a `set`, which a server that asks for none would store.
+        // Probe first: a login is sent as a `set`, which a server without authentication would store as an item.
         let mut reply = client.ask(b"mn\r\n").await?;
         if let Some(login) = login.filter(|_| reply.starts_with(b"CLIENT_ERROR")).map(|login| login.join(&b' ')) {
             reply = client
@@ -75,12 +75,12 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the first key, percent-encoded.
+    /// Starts listing the server's keys. Returns the first one, percent-encoded.
     pub(super) async fn begin_listing(&mut self) -> Result<Option<Vec<u8>>, SourceError> {
         let (began, mut scope) = (Instant::now(), "hash");
         loop {
             match self.ask(format!("lru_crawler metadump {scope}\r\n").as_bytes()).await? {
-                // Older servers can only walk their LRU lists, and so miss items that move meanwhile.
+                // Older servers can only scan their LRU lists, and so miss items that move during the scan.
                 line if line.starts_with(b"BADCLASS") && scope == "hash" => scope = "all",
                 line if is_busy(&line) && began.elapsed() < BUSY_MAX => tokio::time::sleep(BUSY_PAUSE).await,
                 line => return self.listed(&line),
@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    /// Those of the keys that the server has.
+    /// Returns the subset of `keys` that the server has.
     pub(super) async fn present(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, SourceError> {
         self.request(keys, "u").await?;
         let mut present = Vec::new();
@@ -118,7 +118,7 @@ impl Client {
         Ok(present)
     }
 
-    /// Each key then needs a call of [`next_item`](Self::next_item).
+    /// Requests the items. The caller must then call [`next_item`](Self::next_item) once per key.
     pub(super) async fn request_items(&mut self, keys: &[Vec<u8>]) -> Result<(), SourceError> {
         self.request(keys, "v f t u").await
     }

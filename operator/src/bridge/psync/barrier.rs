@@ -1,4 +1,5 @@
-//! Proves that our shards have committed everything that the source had acknowledged at some moment.
+//! Answers barrier requests: proves that our shards have committed every write that the source had acknowledged at a
+//! given moment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ pub(super) async fn answer(follower: Arc<Follower>, streams: Vec<Arc<Stream>>, r
 }
 
 async fn prove(follower: &Follower, streams: &[Arc<Stream>], is_exact: bool) -> Result<(), Failure> {
-    // After a failover, the old primary keeps its role for some seconds.
+    // Check the topology too, because after a failover the old primary still reports its role for some seconds.
     let is_current = async {
         let shards = if is_exact { follower.source.discover().await?.shards } else { Vec::new() };
         require(
@@ -49,7 +50,8 @@ async fn prove(follower: &Follower, streams: &[Arc<Stream>], is_exact: bool) -> 
     try_join_all(asked).await.map(drop)
 }
 
-/// Reads the primary's position once, since pings keep raising it, and waits until the stream has passed it.
+/// Waits until the stream has passed the source primary's offset. The offset is read only once, because pings keep
+/// raising it.
 async fn catch_up(stream: &Stream, is_exact: bool) -> Result<(Vec<SlotRange>, Point), Failure> {
     let point = read_point(stream, is_exact).await?;
     let is_behind = |at: &Point| at.history == point.history && at.offset < point.offset;
@@ -59,7 +61,7 @@ async fn catch_up(stream: &Stream, is_exact: bool) -> Result<(Vec<SlotRange>, Po
 }
 
 async fn read_point(stream: &Stream, is_exact: bool) -> Result<Point, Failure> {
-    // The address may be a name that leads to another server by now.
+    // An exact barrier reconnects, because the address may be a DNS name that now resolves to another server.
     let kept = stream.control.lock().await.take().filter(|_| !is_exact);
     let mut connection = match kept {
         Some(connection) => connection,
@@ -81,7 +83,7 @@ async fn read_point(stream: &Stream, is_exact: bool) -> Result<Point, Failure> {
     Ok(Point { history, offset: server.number("master_repl_offset").unwrap_or(u64::MAX) })
 }
 
-/// Asks the shard itself: it may have lost pieces since it acknowledged them.
+/// Checks the position that our shard itself reports, because it may have lost pieces since it acknowledged them.
 async fn confirm(
     bridge: &Bridge,
     shard: ShardId,
@@ -95,7 +97,8 @@ async fn confirm(
     require(sink::has_copy(bridge, shard, slots, current_slots).await?, "a shard lacks a part of the stream")
 }
 
-/// Fails while a cluster's primary migrates slots. Keys that it has sent away are then in neither stream's slots.
+/// Fails while a primary of a Redis Cluster is migrating slots. The keys that it has already sent are then covered by
+/// neither primary's stream.
 pub(super) async fn check_slots(stream: &Stream, connection: &mut Connection) -> Result<(), Failure> {
     if !stream.is_cluster {
         return Ok(());
@@ -110,7 +113,7 @@ pub(super) async fn check_slots(stream: &Stream, connection: &mut Connection) ->
     Err(Failure::new("SourceResharding", message))
 }
 
-/// `None` if a slot is marked as migrating or importing.
+/// Parses the node's own slots from `CLUSTER NODES`. Returns `None` if a slot is marked as migrating or importing.
 fn own_slots(nodes: &str) -> Option<Vec<SlotRange>> {
     let own = nodes.lines().find(|line| line.split(' ').nth(2).is_some_and(|flags| flags.contains("myself")))?;
     let ranges = own.split_whitespace().skip(8).map(|range| {

@@ -17,7 +17,7 @@ use crate::bridge::server::Info;
 use crate::bridge::sink::{Sink, common};
 use crate::bridge::{Bridge, files};
 
-/// Adds a copy to the report. The figures start again when slots are copied a second time.
+/// Adds a full copy to the report's progress. The counters are reset when slots are copied a second time.
 pub(super) fn announce(follower: &Follower, slots: &[SlotRange], server: &Info) {
     let mut counted = follower.counted.lock().unwrap_or_else(PoisonError::into_inner);
     follower.bridge.report(|report| {
@@ -31,7 +31,7 @@ pub(super) fn announce(follower: &Follower, slots: &[SlotRange], server: &Info) 
     counted.extend(slots);
 }
 
-/// Loads the file, which shows the source at `offset`. Afterwards the sinks are at that position.
+/// Loads the RDB file, which is a snapshot of the source at `offset`. Afterwards the sinks are at that position.
 pub(super) async fn load(
     bridge: &Arc<Bridge>,
     server: &Info,
@@ -50,7 +50,7 @@ pub(super) async fn load(
     let feed = async move {
         while let Some(chunk) = file.read().await? {
             bridge.report(|report| report.bytes_done += chunk.len() as u64);
-            // A reader that has ended tells why.
+            // If the reader has exited, it reports the error itself.
             drop(sender.send(chunk).await);
         }
         Ok(())
@@ -62,7 +62,7 @@ pub(super) async fn load(
 
 enum Parsed {
     Piece(Bytes),
-    /// The file is complete, and its checksum is right.
+    /// The file is complete, and its checksum is correct.
     End {
         db: u64,
     },
@@ -104,7 +104,7 @@ async fn write(sink: &mut Sink, server: &Info, offset: u64, mut queue: mpsc::Rec
     Ok(())
 }
 
-/// The file, for a thread that may block.
+/// Reads the spooled RDB file on a thread that may block.
 struct Chunks {
     chunks: mpsc::Receiver<Vec<u8>>,
     current: io::Cursor<Vec<u8>>,

@@ -15,11 +15,12 @@ use crate::backup::Failure;
 pub(super) const FORBIDDEN: &str = "PsyncForbidden";
 const LINE_BYTES_MAX: usize = 4 << 10;
 const MARK_BYTES: usize = 40;
-/// After a diskless transfer, commands come only once an acknowledgement finds the source's child process gone.
+/// After a diskless transfer, the source sends commands only once it receives an ACK after its child process has
+/// exited.
 const ACK_EVERY: Duration = Duration::from_millis(250);
 /// By default a source pings every 10 seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Errors with these words pass. Any other means that we may not replicate.
+/// Errors that contain one of these words are transient. Any other error means that we are not allowed to replicate.
 const TEMPORARY: [&str; 7] =
     ["-LOADING", "-BUSY", "-NOMASTERLINK", "-MASTERDOWN", "-TRYAGAIN", "BGSAVE", "failing over"];
 
@@ -27,7 +28,7 @@ pub(super) struct Link {
     address: String,
     socket: Stream,
     buffer: BytesMut,
-    /// Whether a version was announced that can be taken back.
+    /// Whether we announced version 9.0.0 and can lower it again after the RDB transfer.
     withdraws_version: bool,
 }
 
@@ -49,13 +50,13 @@ impl Link {
         Self { address: address.to_owned(), socket, buffer: BytesMut::new(), withdraws_version: false }
     }
 
-    /// Asks for the stream behind a replication ID and offset, or else for a full copy.
+    /// Requests the stream that follows a replication ID and offset, or a full copy if `after` is `None`.
     pub(super) async fn start(&mut self, after: Option<(&str, u64)>) -> Result<Answer, Failure> {
         self.require(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
-        // Without it Valkey 9 aborts a transfer at the first field expiry. Redis does not know the option.
+        // Without this, Valkey 9 aborts a transfer at the first hash field with a TTL. Redis does not know the option.
         self.withdraws_version = self.ask(&["REPLCONF", "version", "9.0.0"]).await? == "+OK"
             && self.ask(&["CLIENT", "REPLY", "ON"]).await? == "+OK";
-        // Sentinels adopt every replica in the primary's INFO for good, unless its port is out of range.
+        // Sentinels permanently adopt every replica in the primary's INFO, unless its port is out of range.
         self.ask(&["REPLCONF", "listening-port", "65536"]).await?;
         let (asked, next) = after.map_or(("?", "-1".to_owned()), |(id, offset)| (id, (offset + 1).to_string()));
         let reply = self.require(&["PSYNC", asked, &next]).await?;
@@ -67,7 +68,7 @@ impl Link {
         Ok(Answer { history: history.to_owned(), full_copy_at })
     }
 
-    /// Waits until the RDB file begins.
+    /// Waits for the header of the RDB file, and returns how the file is framed.
     async fn framing(&mut self) -> Result<Framing, Failure> {
         let line = self.line().await?;
         let framing = match line.strip_prefix("$EOF:") {
@@ -86,7 +87,7 @@ impl Link {
                     *left -= count;
                     (count, *left == 0)
                 }
-                // Nothing follows the mark until we acknowledge.
+                // The source sends nothing after the EOF mark until we acknowledge.
                 Framing::Mark(mark) => {
                     (self.buffer.len().saturating_sub(MARK_BYTES), self.buffer.ends_with(mark.as_bytes()))
                 }
@@ -104,11 +105,11 @@ impl Link {
         Ok(())
     }
 
-    /// Spools commands until the link breaks.
+    /// Spools commands until the connection breaks.
     pub(super) async fn receive_commands(mut self, spool: &Spool) -> Result<Infallible, Failure> {
         if self.withdraws_version {
             // Valkey's CLUSTER SETSLOT waits for the offset of every replica newer than 7.2, so we would block
-            // resharding. A replica that causes a reply is disconnected.
+            // resharding. The reply is skipped, because Valkey disconnects a replica that causes one.
             self.send(&[&["CLIENT", "REPLY", "SKIP"], &["REPLCONF", "version", "7.2.0"]]).await?;
         }
         let (mut heard, mut ack_at) = (Instant::now(), Instant::now());
@@ -146,7 +147,7 @@ impl Link {
         self.socket.flush().await.map_err(|error| self.broken(&error))
     }
 
-    /// Skips the empty lines that a source sends while it prepares the file.
+    /// Reads a line, skipping the empty keepalive lines that a source sends while it prepares the file.
     async fn line(&mut self) -> Result<String, Failure> {
         loop {
             match self.buffer.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') {
@@ -188,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    /// The file and the commands that a link spools, if the source's bytes arrive `step` at a time.
+    /// Returns the file and the commands that a connection spools, if the source's bytes arrive `step` at a time.
     async fn receive(sent: Vec<u8>, step: usize) -> Result<[Vec<u8>; 2], Failure> {
         let (reader, mut writer) = tokio::io::duplex(step);
         tokio::spawn(async move { writer.write_all(&sent).await });

@@ -1,4 +1,4 @@
-//! Copies one key again while the stream runs. Its dump is written at the very offset at which it was read, so no
+//! Copies one key again while the stream runs. Its dump is applied at exactly the offset at which it was read, so no
 //! command is lost or applied twice.
 
 use futures::future::try_join_all;
@@ -26,7 +26,8 @@ impl Repair {
         }
     }
 
-    /// The shards leave their position meanwhile, because a piece that reaches the present one counts as a repeat.
+    /// Writes the key. The shards are moved to a temporary position and back, because a shard treats a piece that ends
+    /// at its current position as a duplicate.
     pub(super) async fn apply(self, sinks: &mut [Sink]) -> Result<(), Failure> {
         let positions: Vec<SourcePosition> = sinks.iter().map(|sink| sink.at.clone()).collect();
         let away = sinks.iter_mut().map(|sink| {

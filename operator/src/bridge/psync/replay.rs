@@ -1,4 +1,4 @@
-//! Replays the commands of an append-only file, which are those of a replication stream.
+//! Replays the commands of an append-only file, which have the same format as a replication stream.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ pub(in crate::bridge) struct Replay {
 }
 
 impl Replay {
-    /// The shards keep their data.
+    /// Starts a replay on top of the data that the shards already have.
     pub(in crate::bridge) async fn begin(bridge: &Arc<Bridge>) -> Result<Self, Failure> {
-        // A delayed piece of an earlier attempt must not fit.
+        // A random offset ensures that a delayed piece from an earlier attempt does not match.
         let (mut sinks, offset) = (Sink::open_all(bridge, &[SlotRange::ALL]).await?, rand::random::<u64>() >> 1);
         for sink in &mut sinks {
             let (slots, state) = (sink.at.slots.clone(), SourceState::Copying);

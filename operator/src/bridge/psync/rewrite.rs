@@ -1,4 +1,5 @@
-//! What a replicated command means for our shards: most pass as they are, and some are dropped, split or refused.
+//! Translates a replicated command into actions for our shards. Most commands pass unchanged; some are dropped, split
+//! or rejected.
 
 use ringmaster_engine::{CommandSpec, LibraryChange, lookup, matches_glob, parse_int, read_libraries};
 use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
@@ -19,7 +20,7 @@ pub(super) struct Rules {
 }
 
 pub(super) enum Action<'a> {
-    /// `name` is that of the source's command, and `slot` that of the first key.
+    /// `name` is the name of the source's command, and `slot` is the slot of its first key.
     Command {
         name: &'static str,
         db: Database,
@@ -48,9 +49,10 @@ impl Rules {
             (b"cluster", [what, slot, ..]) if is(what, "flushslot") => Some(Action::Flush(None, ranges(&[slot, slot]))),
             (b"function", _) => Some(Action::Libraries(library_change(rest).map_err(|why| failed(args, &why))?)),
             (b"swapdb", _) if self.cluster_mode => return Err(needs_one_server(args, "needs all slots")),
-            // PFCOUNT is replicated only for the count that it caches.
+            // PFCOUNT is replicated only because it updates its cached count.
             (b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"cluster" | b"pfcount", _) => None,
-            // A module's values differ from ours, even where we have its commands.
+            // Module commands contain a dot. A module's values differ from ours, even if Ringmaster has the same
+            // commands.
             (name, _) => match lookup(name).filter(|_| !name.contains(&b'.')) {
                 Some(spec) => return self.data_command(spec, db, args),
                 None if rest.first().is_some_and(|key| self.skips(key)) => None,
@@ -98,7 +100,7 @@ impl Rules {
     }
 }
 
-/// For a command that stores a result and only reads its other keys: the index of that key among them.
+/// For a command that stores a result in one key and only reads the others, returns the index of that destination key.
 pub(super) fn destination(name: &str) -> Option<usize> {
     match name {
         "copy" | "sort" | "georadius" | "georadiusbymember" => Some(1),
@@ -108,7 +110,8 @@ pub(super) fn destination(name: &str) -> Option<usize> {
     }
 }
 
-/// One command for each key, if the keys are independent. A condition has held, or it would not be replicated.
+/// Splits a command into one per key, if its keys are independent. NX and XX are dropped: the command would not have
+/// been replicated unless the condition was met.
 fn split<'a>(name: &str, args: &[&'a [u8]], keys: usize) -> Option<Vec<Vec<&'a [u8]>>> {
     let (part, width, rest): (&[u8], _, _) = match name {
         "del" | "unlink" => (b"UNLINK", 1, args.get(1..)?),
@@ -121,7 +124,8 @@ fn split<'a>(name: &str, args: &[&'a [u8]], keys: usize) -> Option<Vec<Vec<&'a [
     Some(groups.chunks(width).map(|group| [&[part], group, &options].concat()).collect())
 }
 
-/// Servers replicate `MAXLEN ~ 5 LIMIT 10` with `=` and the resulting length, and their replicas ignore the limit.
+/// Removes the LIMIT from XADD and XTRIM. Servers replicate `MAXLEN ~ 5 LIMIT 10` with `=` and the resulting length,
+/// and their replicas ignore the limit.
 fn without_trim_limit<'a>(name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let (mut args, mut at) = (args.to_vec(), 2);
     while matches!(name, "xadd" | "xtrim")
@@ -137,7 +141,8 @@ fn without_trim_limit<'a>(name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     args
 }
 
-/// Redis 8.8 accepts the options of a hash command behind its fields, and may replicate them there.
+/// Moves FIELDS to the end. Redis 8.8 accepts the options of a hash command after its fields, and may replicate them
+/// there.
 fn with_fields_last<'a>(name: &str, mut args: Vec<&'a [u8]>) -> Vec<&'a [u8]> {
     let width = match name {
         "hsetex" => 2,
@@ -182,7 +187,7 @@ fn failed(args: &[&[u8]], why: &str) -> Failure {
     Failure::new(COMMAND_FAILED, format!("{} failed: {why}", shown(args)))
 }
 
-/// The name of a renamed command is a secret, so only its start is shown.
+/// The error for an unknown command. The name of a renamed command is a secret, so only its prefix is shown.
 fn unknown(args: &[&[u8]]) -> Failure {
     let name = args.first().copied().unwrap_or_default();
     let short = name.get(..SHOWN_NAME_BYTES).filter(|start| *start != name).map(|start| [start, b"..."].concat());
@@ -197,7 +202,7 @@ fn needs_one_server(args: &[&[u8]], why: &str) -> Failure {
     )
 }
 
-/// The name and the first argument, without values.
+/// Formats a command's name and first argument for a message, without any values.
 fn shown(args: &[&[u8]]) -> String {
     let words = args.iter().take(2).map(|word| word.get(..SHOWN_BYTES_MAX).unwrap_or(word).escape_ascii().to_string());
     words.collect::<Vec<_>>().join(" ")

@@ -1,4 +1,5 @@
-//! Cuts a replication stream or an append-only file into pieces for our shards. A piece never ends inside a transaction.
+//! Splits a replication stream or an append-only file into pieces (batches of commands) for our shards. A piece never
+//! ends inside a transaction.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use crate::backup::Failure;
 use crate::bridge::loader::blocking;
 use crate::bridge::sink::{COMMAND_FAILED, Sink, common};
 
-/// A piece is one record, and the record of a command such as `RENAME` holds a whole value.
+/// The maximum number of commands such as `RENAME` in one piece. A piece becomes one log record, which holds the whole
+/// value that each of them stores.
 const STORED_VALUES_MAX: usize = 32;
 const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 
@@ -21,7 +23,7 @@ pub(super) struct Router {
     parser: RequestParser,
     buffer: BytesMut,
     has_more: bool,
-    /// Pieces end at this offset, so that a repair can follow them.
+    /// If set, the current pieces end at this offset, so that a repair can be applied there.
     pub(super) stop_at: Option<u64>,
     state: State,
 }
@@ -33,7 +35,7 @@ struct State {
     db: u64,
     transaction: Option<Transaction>,
     stored_values: usize,
-    /// The commands that have spanned slots since the last warnings.
+    /// The commands that have spanned several slots since the last call of `take_warnings`.
     split: BTreeSet<&'static str>,
 }
 
@@ -43,7 +45,7 @@ struct Transaction {
 }
 
 struct Target {
-    /// Where the shard is after `ready`.
+    /// The shard's position after the steps in `ready`.
     at: SourcePosition,
     ready: FollowSteps,
     /// The steps of the current command or transaction.
@@ -51,7 +53,8 @@ struct Target {
 }
 
 impl Router {
-    /// The stream begins at the lowest position. The other shards skip what they have.
+    /// The stream starts at the lowest of the positions. Shards that are further ahead skip the commands that they
+    /// already have.
     pub(super) fn new(rules: Rules, positions: Vec<SourcePosition>) -> Self {
         let (offset, db) = positions.iter().map(|at| (at.offset, at.db)).min().unwrap_or_default();
         let target = |at| Target { at, ready: FollowSteps::default(), open: FollowSteps::default() };
@@ -64,7 +67,7 @@ impl Router {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Whether the last pieces ended before the bytes that were fed.
+    /// Whether the last pieces ended early, so that buffered bytes may remain to be routed.
     pub(super) fn has_more(&self) -> bool {
         self.has_more
     }
@@ -102,7 +105,7 @@ impl Router {
             *has_more = state.stored_values >= STORED_VALUES_MAX || Some(state.offset) == *stop_at;
         }
         if buffer.is_empty() {
-            // It may have grown for a large value.
+            // Release the buffer, which may have grown for a large value.
             *buffer = BytesMut::new();
         } else if buffer.len() as u64 > TRANSACTION_BYTES_MAX {
             return Err(unreadable("a command is larger than 1 GiB"));
@@ -155,7 +158,7 @@ impl State {
         Ok(())
     }
 
-    /// Notes the commands that make long records, and those that span slots.
+    /// Counts the commands that produce long records, and records those that span slots.
     fn count(&mut self, action: &Action<'_>, first_slot: &mut Option<Slot>) {
         let Action::Command { name, slot: Some(slot), .. } = *action else { return };
         self.stored_values +=
@@ -175,7 +178,8 @@ impl State {
 }
 
 impl Target {
-    /// No target takes a key that a source shard is importing. That shard is copied again once it owns the slot.
+    /// Adds the part of an action that concerns this target's slots. No target takes a key that a source shard is still
+    /// importing: that source shard is copied again once it owns the slot.
     fn add(&mut self, action: &Action<'_>) {
         match action {
             Action::Command { db, slot, args, .. } => {

@@ -1,8 +1,9 @@
-//! Rewrites hexadecimal scores as decimal ones. Redis accepts and replicates them, but Valkey and Ringmaster refuse them.
+//! Rewrites hexadecimal scores as decimal ones. Redis accepts and replicates them, but Valkey and Ringmaster refuse
+//! them.
 
 use std::ops::Range;
 
-/// `None` if the command has no hexadecimal score.
+/// Returns the rewritten arguments, or `None` if the command has no hexadecimal score.
 pub(super) fn with_decimal_scores(args: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
     let (positions, step) = score_positions(args)?;
     let mut rewritten: Option<Vec<Vec<u8>>> = None;
@@ -14,7 +15,7 @@ pub(super) fn with_decimal_scores(args: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
     rewritten
 }
 
-/// The arguments that are scores, weights or bounds: a range, and the step within it.
+/// Returns the positions of the arguments that are scores, weights or bounds, as a range and a step.
 fn score_positions(args: &[&[u8]]) -> Option<(Range<usize>, usize)> {
     let is_any = |at: usize, names: &[&str]| {
         args.get(at).is_some_and(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
@@ -32,7 +33,7 @@ fn score_positions(args: &[&[u8]]) -> Option<(Range<usize>, usize)> {
     }
 }
 
-/// Reads a number such as `0x10` or `-0x1.8p3`. A bound may begin with a parenthesis, which stays.
+/// Converts a number such as `0x10` or `-0x1.8p3` to decimal. The leading parenthesis of an exclusive bound is kept.
 fn decimal(word: &[u8]) -> Option<Vec<u8>> {
     let at = word.iter().position(|byte| !b"(+-".contains(byte))?;
     let (prefix, [b'0', b'x' | b'X', number @ ..]) = word.split_at(at) else { return None };
@@ -41,7 +42,7 @@ fn decimal(word: &[u8]) -> Option<Vec<u8>> {
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     let mantissa = u128::from_str_radix(&[whole, fraction].concat(), 16).ok()?;
     let exponent = exponent.parse::<i32>().ok()?.checked_sub(i32::try_from(4 * fraction.len()).ok()?)?;
-    // In two steps, because the power alone may be too small or too large for a double.
+    // Multiply in two steps, because the power alone may underflow or overflow a double.
     let value = mantissa as f64 * 2_f64.powi(exponent / 2) * 2_f64.powi(exponent - exponent / 2);
     Some([prefix, format!("{value:e}").as_bytes()].concat())
 }

@@ -1,4 +1,5 @@
-//! A bounded queue of bytes in a temporary file. A source drops a replica that reads slowly, so its stream waits here.
+//! A bounded queue of bytes in a temporary file. A source disconnects a replica that reads slowly, so its replication
+//! stream is buffered here.
 
 use std::fs::File;
 use std::io;
@@ -38,7 +39,7 @@ impl Spool {
         while !bytes.is_empty() {
             let Queue { mut start, len, .. } = self.until(|queue| queue.len < self.capacity).await;
             if len == 0 {
-                // The file grows only as far as the reader lags.
+                // Restart at offset 0, so that the file grows only as far as the reader lags.
                 start = 0;
                 self.queue.send_modify(|queue| queue.start = 0);
             }

@@ -1,4 +1,5 @@
-//! Follows one primary of the source: it resumes where our shards are, or copies its slots again.
+//! Follows one primary of the source. The stream resumes from our shards' position, or copies the primary's slots
+//! again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,14 +23,15 @@ use crate::bridge::empty;
 use crate::bridge::server::Info;
 use crate::bridge::sink::{self, COMMAND_FAILED, Sink};
 
-/// The disk space for the RDB files of all streams, and again for their commands.
+/// The total disk space for the RDB files of all streams. Their commands get the same amount again.
 const SPOOL_BYTES: usize = 1 << 30;
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// Each full copy forks the source. The pause between them grows up to this, until a stream has run for as long.
+/// Each full copy forks the source, so the delay between copies grows up to this limit. It is reset once a stream has
+/// run for this long.
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// An idle stream checks this often that no shard has lost data.
+/// How often an idle stream checks that no shard has lost data.
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
-/// A primary that gains slots is copied again once they have stayed the same for this long.
+/// A primary that gains slots is copied again once its slots have been stable for this long.
 const SLOTS_SETTLE: Duration = Duration::from_secs(2);
 
 const STOPPED: &str =
@@ -47,7 +49,7 @@ pub(super) struct Stream {
 
 #[derive(Default)]
 pub(super) struct Status {
-    /// What all our shards have committed. `None` unless commands are being applied.
+    /// The offset that all our shards have committed. `None` unless commands are being applied.
     pub(super) reached: Option<Point>,
     pub(super) problem: Option<Failure>,
     /// Keys that are to be copied again. They are forgotten when the stream breaks.
@@ -60,14 +62,14 @@ pub(super) struct Point {
     pub(super) offset: u64,
 }
 
-/// The full copies since the stream last ran steadily.
+/// The backoff state for full copies, since the stream last ran steadily.
 #[derive(Default)]
 struct Copies {
     count: u32,
-    /// Whether the last attempt asked for one.
+    /// Whether the last attempt requested a full copy.
     was_asked: bool,
     following_since: Option<Instant>,
-    /// When the next one may begin. Resuming costs the source nothing, and never waits.
+    /// When the next full copy may start. A resume costs the source nothing, and is never delayed.
     next_at: Option<Instant>,
 }
 
@@ -115,8 +117,9 @@ impl Stream {
         }
     }
 
-    /// A full copy would get past the command, and hide that the application fails after the cut-over. So only
-    /// `copy-again` or a new bridge starts one, and a warning stays.
+    /// Stops following after a command that cannot be replayed. A full copy would skip past the command, and hide that
+    /// the application will fail after the cut-over. So only `copy-again` or a new bridge starts one, and a warning
+    /// remains.
     async fn stop(&self, mut failure: Failure) -> Failure {
         let remedy = match failure.reason {
             NEEDS_ONE_SERVER => {
@@ -129,7 +132,7 @@ impl Stream {
         failure.message += &format!(". Following has stopped. {remedy}");
         for mut sink in Sink::open_all(&self.follower.bridge, &self.shard.slots).await.unwrap_or_default() {
             let to = SourcePosition { state: SourceState::Invalid, ..sink.at.clone() };
-            // If this fails, the next bridge meets the same command.
+            // If this fails, the next bridge stops at the same command.
             drop(sink.advance(FollowSteps::default(), to).await);
         }
         self.tell(None, Some(failure));
@@ -153,7 +156,8 @@ impl Stream {
             if full_copy.is_some() {
                 link.receive_file(&file).await?;
             }
-            // What is in the spool is still applied: the source's backlog may no longer have it.
+            // After a disconnect, the spooled commands are still applied, because the source's backlog may no longer
+            // have them.
             let Err(broken) = link.receive_commands(&commands).await;
             commands.close();
             Ok(broken)
@@ -168,7 +172,8 @@ impl Stream {
         Err(tokio::try_join!(receive, apply)?.0)
     }
 
-    /// Opens the link. For a full copy it also returns the server, and the offset of its file.
+    /// Opens the replication connection. For a full copy, also returns the server's `INFO` and the offset of its RDB
+    /// file.
     async fn connect(&self, copies: &mut Copies) -> Result<(Link, Vec<Sink>, Option<(Info, u64)>), Failure> {
         let (Follower { bridge, source, .. }, address) = (&*self.follower, &self.shard.primary);
         let server = empty::primary_info(source, address).await?;
@@ -203,7 +208,7 @@ impl Stream {
             return Ok((link, sinks, None));
         };
         copies.was_asked = true;
-        // Only now is it known which process sends the file.
+        // Check again, because only now is it certain which process sends the file.
         let server = empty::guard(bridge, source, &self.shard).await?;
         if server.text("master_replid") != Some(&answer.history) {
             return Err(changed());
@@ -219,7 +224,7 @@ impl Stream {
         Ok((link, sinks, Some((server, offset))))
     }
 
-    /// Spares the source a fork whose file would be of no use.
+    /// Runs the checks that would reject a full copy, so that the source does not fork for nothing.
     async fn prepare_copy(&self, sinks: &[Sink]) -> Result<(), Failure> {
         let Follower { bridge, source, .. } = &*self.follower;
         if self.is_cluster && sinks.iter().any(|sink| sink.found.keys > 0) {
@@ -229,7 +234,7 @@ impl Stream {
         empty::guard(bridge, source, &self.shard).await.map(drop)
     }
 
-    /// Returns when the spool has ended.
+    /// Applies spooled commands until the spool is closed and empty.
     async fn apply_commands(&self, spool: &Spool, sinks: &mut [Sink]) -> Result<(), Failure> {
         let bridge = &self.follower.bridge;
         let mut router = Router::new(Rules::of(bridge, sinks), sinks.iter().map(|sink| sink.at.clone()).collect());
@@ -277,7 +282,8 @@ fn check_version(address: &str, server: &Info) -> Result<(), Failure> {
     Err(Failure::new(FORBIDDEN, format!("the source at {address} does not replicate like Redis 7.0 or later")))
 }
 
-/// The position in the server's present history. `None` if our data has writes that the server lacks.
+/// Translates our position into the server's current replication history. Returns `None` if the stream cannot resume,
+/// for example because our data has writes that the server lacks.
 fn resume(at: &SourcePosition, server: &Info, filter: u64) -> Option<SourcePosition> {
     let history = server.text("master_replid").unwrap_or_default().to_owned();
     let shared = match at.history.as_str() {
@@ -285,7 +291,7 @@ fn resume(at: &SourcePosition, server: &Info, filter: u64) -> Option<SourcePosit
         id if Some(id) == server.text("master_replid2") => server.number("second_repl_offset")?.checked_sub(1)?,
         _ => return None,
     };
-    // A promoted replica begins with SELECT, so the database needs no correction.
+    // A promoted replica starts its stream with SELECT, so the position's database needs no correction.
     let resumed = SourcePosition {
         offset: at.offset.min(shared),
         history,

@@ -1,4 +1,5 @@
-//! Keeps one source primary's keys current. It reads and writes in turn, so no old value overtakes a new one.
+//! Keeps the keys of one source primary current. It alternates between reading and writing, so an old value never
+//! overwrites a newer one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,12 +19,13 @@ use crate::bridge::Bridge;
 use crate::bridge::server::{Cursor, Dump, PAGE_KEYS, Room, Server, shown};
 use crate::bridge::sink::ShownProblem;
 
-/// Dumping a key blocks the source. So a large one is copied only so often, except for an exact barrier.
+/// Dumping a key blocks the source. A key of this size is therefore copied at most once per `LARGE_KEY_INTERVAL`,
+/// except for an exact barrier.
 const LARGE_BYTES: u64 = 1 << 20;
 const LARGE_EVERY: Duration = Duration::from_secs(10);
 const ROOM_CHECK_EVERY: Duration = Duration::from_secs(1);
 const LARGE_NAMED_MAX: usize = 3;
-/// Copying more streams than this takes a noticeable part of the hold.
+/// Copying more streams than this takes a noticeable part of the time for which a cut-over holds requests.
 const MANY_STREAMS: usize = 10_000;
 /// The first byte of a stream's dump, in each version of its format.
 const STREAM_TYPES: [u8; 5] = [15, 19, 21, 26, 27];
@@ -33,7 +35,7 @@ pub(super) struct Copier {
     pub(super) server: Server,
     pub(super) writer: Writer,
     cursor: Cursor,
-    /// `None` for a single copy.
+    /// `None` for a one-time import.
     live: Option<(Subscription, Counters)>,
     /// Keys that have changed since they were copied.
     pub(super) stale: BTreeSet<KeyName>,
@@ -44,9 +46,10 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    /// It erases nothing yet.
+    /// Connects to the source. Erases nothing yet.
     pub(super) async fn open(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Self, Failure> {
-        // This connection is older than the writer's check for an empty source, so a later restart breaks it.
+        // Connect before the writer checks for an empty source, so that any restart after that check breaks this
+        // connection.
         let server = Server::connect(source, &shard.primary).await?;
         let writer = Writer::open(bridge, source, shard).await?;
         let mut live = None;
@@ -59,11 +62,11 @@ impl Copier {
         Ok(Self { bridge, server, writer, cursor, live, stale, streams_with_groups, large, named })
     }
 
-    /// Copies the next keys of the scan, and those that have changed. Returns whether the scan goes on.
+    /// Copies the changed keys and the next page of the scan. Returns whether the scan has more pages.
     pub(super) async fn copy_page(&mut self) -> Result<bool, Failure> {
         self.copy_changes(false).await?;
         let Some(mut keys) = self.server.scan(&mut self.cursor).await? else {
-            // The source may close a connection that is idle while other shards are scanned.
+            // Keep the connection alive: the source may close it if it is idle while other shards are scanned.
             return self.server.run::<()>(redis::pipe().cmd("PING")).await.map(|()| false);
         };
         keys.retain(|key| !self.bridge.skips(&key.name));
@@ -75,7 +78,8 @@ impl Copier {
         Ok(true)
     }
 
-    /// Copies what the source had acknowledged before the call. It only reads there: the source may be paused.
+    /// Copies every write that the source had acknowledged before the call. It only reads from the source, whose writes
+    /// may be paused.
     pub(super) async fn catch_up(&mut self, is_exact: bool) -> Result<(), Failure> {
         if let Some((subscription, counters)) = &mut self.live {
             let heard_before = subscription.heard();
@@ -105,7 +109,7 @@ impl Copier {
         Ok(())
     }
 
-    /// Returns the length of the dumps.
+    /// Copies the keys, and returns the total size of their dumps.
     async fn copy(&mut self, keys: &[KeyName], is_atomic: bool) -> Result<u64, Failure> {
         let (room, sizes) = self.wait_for_room(keys).await?;
         let (mut bytes, mut estimates) = (0, sizes.iter());
@@ -114,7 +118,7 @@ impl Copier {
             for ((key, dump), estimate) in dumps.iter().zip(&mut estimates) {
                 let length = payload(dump.as_ref()).len() as u64;
                 bytes += length;
-                // A dump is compressed, but the time that it takes follows the value's size.
+                // A dump is compressed, but the time that it takes depends on the value's uncompressed size.
                 self.note_size(key, length.max(*estimate));
             }
             if self.live.is_some() {
@@ -125,7 +129,8 @@ impl Copier {
         Ok(bytes)
     }
 
-    /// Waits until the source can dump the largest of these keys without evicting others. Also returns their sizes.
+    /// Waits until the source can dump the largest of these keys without evicting others. Returns the source's limits
+    /// and the keys' sizes.
     async fn wait_for_room(&self, keys: &[KeyName]) -> Result<(Room, Vec<u64>), Failure> {
         let (mut problem, loss) = (ShownProblem::new(&self.bridge), Loss::SourceFull);
         loop {
@@ -155,7 +160,7 @@ impl Copier {
         }
     }
 
-    /// Notes which keys are streams with groups. A new group sends a notification.
+    /// Records which keys are streams with consumer groups. Creating a group sends a notification, so none is missed.
     async fn note_groups(&mut self, dumps: &[(KeyName, Option<Dump>)]) -> Result<(), Failure> {
         let mut streams = Vec::new();
         for (key, dump) in dumps {

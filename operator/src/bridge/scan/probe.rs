@@ -1,4 +1,4 @@
-//! Subscribes to keyspace notifications, and proves with a probe key that every type of data sends them.
+//! Subscribes to keyspace notifications, and verifies with a probe key that every data type sends them.
 //!
 //! Managed services forbid CONFIG, so the setting often cannot be read. The probe is the copier's only write.
 
@@ -17,11 +17,11 @@ use crate::bridge::Bridge;
 use crate::bridge::server::Server;
 
 const SETTING: &str = "notify-keyspace-events";
-/// Either is enough. Each has the flag that enables it.
+/// The two channel patterns, each with the flag that enables it. Either one is enough.
 const PATTERNS: [(char, &str); 2] = [('E', "__keyevent@*__:*"), ('K', "__keyspace@*__:*")];
-/// The classes that are needed, which the flag `A` includes.
+/// The required event classes. The flag `A` includes all of them.
 const CLASSES: &str = "g$lshzxet";
-/// A command of each type, with its arguments after the key. Its event has the same name.
+/// A write command for each data type, with its arguments after the key. Each sends an event with the command's name.
 const WRITES: [(&str, &[&str]); 6] = [
     ("rpush", &["1"]),
     ("sadd", &["1"]),
@@ -60,7 +60,7 @@ pub(super) async fn subscribe(
     Err(missing(server))
 }
 
-/// Passes if the source does not show the setting.
+/// Checks `notify-keyspace-events`. Succeeds if the source does not allow reading the setting.
 pub(super) async fn check_setting(server: &Server) -> Result<(), Failure> {
     let is_enough = |flags: String| {
         flags.contains(['E', 'K']) && (flags.contains('A') || CLASSES.chars().all(|class| flags.contains(class)))
@@ -68,14 +68,15 @@ pub(super) async fn check_setting(server: &Server) -> Result<(), Failure> {
     if server.setting(SETTING).await?.is_none_or(is_enough) { Ok(()) } else { Err(missing(server)) }
 }
 
-/// Returns whether all events arrive. It discards those of other keys, which the scan has yet to read.
+/// Returns whether all of the probe's events arrive. Events for other keys are discarded, since the scan has yet to
+/// read those keys.
 async fn probe(
     server: &Server,
     key: &str,
     sink: &mut PubSubSink,
     messages: &mut PubSubStream,
 ) -> Result<bool, Failure> {
-    // The transaction leaves only a string that expires, whenever the bridge is killed.
+    // The transaction leaves only a string with a TTL, so nothing remains if the bridge is killed.
     let mut writes = redis::pipe();
     for (command, arguments) in WRITES {
         writes.cmd("DEL").arg(key).cmd(command).arg(key).arg(arguments);

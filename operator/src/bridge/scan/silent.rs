@@ -1,6 +1,7 @@
-//! Finds writes that send no keyspace notification, by comparing the source's statistics with their last values.
+//! Detects writes that send no keyspace notification, by comparing the source's statistics with their previous values.
 //!
-//! The lists come from trials on Redis 6.2, 8.0 and 8.8 and on Valkey 9.1. Commands inside scripts are counted, too.
+//! The command lists come from tests on Redis 6.2, 8.0 and 8.8 and on Valkey 9.1. The statistics also count commands
+//! inside scripts.
 
 use std::ops::Range;
 
@@ -11,7 +12,8 @@ use crate::bridge::server::Info;
 
 const FLUSHES: &[&str] = &["flushall", "flushdb", "flushtag", "swapdb", "sflush", "cluster|flushslot"];
 const GROUP_CHANGES: &[&str] = &["xreadgroup", "xack", "xackdel", "xdelex", "xnack", "xclaim", "xautoclaim"];
-/// These may count as a change although no key needs copying. Functions are compared at each exact barrier.
+/// These commands may count as a change although no key needs copying. Functions are compared at each exact barrier
+/// instead.
 const HARMLESS: &[&str] = &[
     "pfcount",
     "pfdebug",
@@ -24,10 +26,11 @@ const HARMLESS: &[&str] = &[
 ];
 
 pub(super) struct Counters {
-    /// The `run_id` of the server. The address of a Ringmaster leads to its next primary without a break.
+    /// The `run_id` of the server. It reveals a failover of a Ringmaster, whose address switches to the next primary
+    /// without a disconnect.
     process: Option<String>,
     last: Reading,
-    /// How many notifications had arrived before the last reading.
+    /// How many notifications had arrived before the last sample.
     heard: u64,
     have_groups_changed: bool,
 }
@@ -49,7 +52,7 @@ impl Reading {
         Self {
             has_commandstats: !all.is_empty(),
             commands: info.number("total_commands_processed"),
-            // A Ringmaster also counts the changes in buckets, and tells us when notifications are lost.
+            // Ignored for a Ringmaster, which also counts changes in buckets, and reports lost notifications itself.
             changes: info.number("rdb_changes_since_last_save").filter(|_| !info.is_ringmaster()),
             flushes: calls(FLUSHES),
             group_changes: calls(GROUP_CHANGES),
@@ -69,8 +72,8 @@ impl Counters {
         Self { process: info.text("run_id").map(str::to_owned), last, heard: 0, have_groups_changed: false }
     }
 
-    /// Fails if the copy must start over. `heard` counts notifications: those that had arrived before `info` was
-    /// requested, and at least those that were sent before it.
+    /// Fails if the copy must start over. `received.start` is the number of notifications that had arrived before
+    /// `info` was requested. `received.end` includes at least all that were sent before `info`.
     pub(super) fn update(&mut self, info: &Info, heard: Range<u64>) -> Result<(), Failure> {
         let (last, now) = (self.last, Reading::of(info));
         if info.text("role") == Some("slave") || info.is_ringmaster() && info.text("run_id") != self.process.as_deref()

@@ -1,4 +1,4 @@
-//! Collects the keys that keyspace notifications name, also while the copier is busy.
+//! Collects the keys that keyspace notifications name, even while the copier is busy.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -16,7 +16,7 @@ use crate::backup::Failure;
 use crate::bridge::Bridge;
 use crate::bridge::server::Server;
 
-/// The memory for keys that wait to be copied, and what each takes besides its name.
+/// The memory limit for keys that wait to be copied, and the overhead of each key besides its name.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 const OVERHEAD_BYTES: usize = 64;
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,12 +30,12 @@ pub(super) struct Subscription {
 
 struct Inbox {
     bridge: Arc<Bridge>,
-    /// An error once a notification may have been missed.
+    /// Replaced by an error once a notification may have been missed.
     messages: Result<PubSubStream, Failure>,
     keys: BTreeSet<KeyName>,
     bytes: usize,
     heard: u64,
-    /// The token of the last barrier at a Ringmaster, and how many of its primaries have sent it.
+    /// For a Ringmaster source: the token of the last barrier, and how many of its primaries have sent that token.
     barrier: (String, u64),
 }
 
@@ -59,7 +59,7 @@ impl Subscription {
         if !server.is_ringmaster {
             return timeout(REPLY_TIMEOUT, self.sink.ping::<()>()).await.ok().and_then(Result::ok).ok_or_else(broken);
         }
-        // Its notifications pass through other threads and members, so a reply to PING could overtake them.
+        // A Ringmaster's notifications pass through other threads and members, so a reply to PING could overtake them.
         let (token, began) = (format!("{:x}", rand::random::<u128>()), Instant::now());
         collected(&self.inbox).barrier = (token.clone(), 0);
         let primaries = server.barrier(Some(&token)).await?.number("primaries").ok_or_else(broken)?;
@@ -73,7 +73,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// The keys that were named since the last call.
+    /// Returns the keys that notifications have named since the last call.
     pub(super) fn take(&self) -> Result<BTreeSet<KeyName>, Failure> {
         let mut inbox = collected(&self.inbox);
         inbox.messages.as_ref().map_err(Failure::clone)?;
@@ -87,7 +87,7 @@ impl Subscription {
     }
 }
 
-/// The client library queues messages without a limit.
+/// Drains the subscription periodically, because the client library queues messages without a limit.
 async fn keep_collecting(inbox: Weak<Mutex<Inbox>>) {
     while inbox.upgrade().map(|inbox| drop(collected(&inbox))).is_some() {
         sleep(GATHER_FOR).await;
@@ -104,7 +104,8 @@ fn collected(inbox: &Mutex<Inbox>) -> MutexGuard<'_, Inbox> {
     inbox
 }
 
-/// The next message, if it has arrived. Tokio's scheduling budget must not make the queue look empty.
+/// Returns the next message if it has already arrived. `unconstrained` keeps Tokio's scheduling budget from making the
+/// queue look empty.
 pub(super) fn arrived(messages: &mut PubSubStream) -> Option<Result<redis::Msg, Failure>> {
     unconstrained(messages.next()).now_or_never().map(|message| message.ok_or_else(broken))
 }

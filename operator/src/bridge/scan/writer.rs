@@ -15,12 +15,12 @@ use crate::bridge::{Bridge, empty};
 /// Every method returns once the shards have committed its effect.
 pub(super) struct Writer {
     sinks: Vec<Sink>,
-    /// What the source's primary said when the writer was opened.
+    /// The `INFO` of the source's primary when the writer was opened.
     pub(super) origin: Info,
 }
 
 impl Writer {
-    /// Fails if the source has lost the data of which we have a copy.
+    /// Fails if the source has lost data that our copy still has.
     pub(super) async fn open(bridge: &Arc<Bridge>, source: &Source, shard: &SourceShard) -> Result<Self, Failure> {
         let origin = empty::guard(bridge, source, shard).await?;
         Ok(Self { sinks: Sink::open_all(bridge, &shard.slots).await?, origin })
@@ -30,7 +30,7 @@ impl Writer {
         try_join_all(self.sinks.iter_mut().map(|sink| sink.begin_copy(&self.origin))).await.map(drop)
     }
 
-    /// Fails if a shard has lost something.
+    /// Fails if a shard has lost a piece that it had acknowledged.
     pub(super) async fn confirm(&self) -> Result<(), Failure> {
         try_join_all(self.sinks.iter().map(Sink::confirm)).await.map(drop)
     }

@@ -1,4 +1,4 @@
-//! A reply to `INFO ALL`. Managed services leave out parts of it, so every field is optional.
+//! Parses a reply to `INFO ALL`. Managed services omit parts of it, so every field is optional.
 
 use redis::{RedisResult, cmd};
 use ringmaster_source::Connection;
@@ -29,7 +29,7 @@ impl Info {
         self.text("redis_version")?.split('.').next()?.parse().ok()
     }
 
-    /// The databases that have keys, each with their count.
+    /// The databases that have keys, each with its number of keys.
     pub(crate) fn databases(&self) -> impl Iterator<Item = (u64, u64)> {
         self.counts("db", "keys").filter_map(|(db, keys)| Some((db.parse().ok()?, keys)))
     }
@@ -56,7 +56,7 @@ impl Info {
         self.text("ringmaster_version").is_some()
     }
 
-    /// Whether the process has never been a replica, so that its data is from its own files or clients.
+    /// Whether the process has never been a replica, so that its data came from its own files or clients.
     pub(crate) fn was_never_replica(&self) -> bool {
         self.number("total_net_repl_input_bytes") == Some(0) && !self.is_ringmaster()
     }
@@ -76,7 +76,7 @@ impl Info {
     }
 }
 
-/// Looks into a value like `keys=3,expires=0`.
+/// Looks up `name` in a value like `keys=3,expires=0`.
 fn part<'a>(value: &'a str, name: &str) -> Option<&'a str> {
     value.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))
 }
@@ -88,7 +88,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Copies of `valid` that are cut short and have some bytes replaced.
+    /// Generates truncated copies of `valid` in which some bytes are replaced at random.
     pub(crate) fn garbled(valid: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         let mut random = StdRng::seed_from_u64(1);
         (0..2_000).map(move |_| {

@@ -1,10 +1,10 @@
-//! Tells keys that differ from keys that were changing.
+//! Distinguishes keys that really differ from keys that were changing during the comparison.
 //!
 //! A round reads the source, waits for the copy to catch up, reads our keys, and reads the source again. A key that did
-//! not change meanwhile must be equal. Two equal readings do not prove that: a lock may have been taken and released
-//! between them. So the next round reads such keys under WATCH.
+//! not change in between must be equal. But two equal readings do not prove that it was unchanged: a lock may have been
+//! taken and released between them. So the next round reads such keys under WATCH.
 //!
-//! Existence, value and expiry are judged separately, so a sliding expiry hides no missing key.
+//! Existence, value and expiry are compared separately, so a sliding expiry cannot hide a missing key.
 
 use redis::Value;
 use ringmaster_node::verify::KeyName;
@@ -16,9 +16,10 @@ use crate::backup::{Failure, with_attempts};
 use crate::bridge::inspect;
 use crate::bridge::server::{Server, now, shown};
 
-/// A key that has changed in so many rounds is busy.
+/// A key that has changed in this many rounds counts as busy, and is not compared.
 const CHANGES_MAX: u8 = 6;
-/// WATCH proves nothing if it is forbidden, or if another watched key changes. So many mismatches then take its place.
+/// After this many mismatches, a key counts as different without proof from WATCH. WATCH proves nothing if it is
+/// forbidden, or if another watched key changes.
 const MISMATCHES_MAX: u8 = 16;
 
 #[derive(Default)]
@@ -34,12 +35,13 @@ enum Outcome {
         exists: bool,
     },
     Changed,
-    /// Both readings of the source agree in some part, and ours differs from them in this way.
+    /// Both readings of the source agree in some respect in which our key differs. The text describes the difference.
     Mismatch(&'static str),
 }
 
 impl Verifier<'_> {
-    /// Counts every suspect as equal, different or busy. A repair copies a different key once, and compares it again.
+    /// Classifies every suspect as equal, different or busy. If a repair was requested, a different key is copied once
+    /// more and compared again.
     pub(super) async fn settle(&mut self, server: &Server) -> Result<(), Failure> {
         let mut open: Vec<_> =
             std::mem::take(&mut self.suspects).into_iter().map(|key| (key, History::default())).collect();
@@ -78,7 +80,7 @@ impl Verifier<'_> {
     }
 
     async fn round(&self, server: &Server, keys: &[KeyName]) -> Result<Vec<Outcome>, Failure> {
-        // A primary that is newer than the barrier may lack data, so only those of this ring may answer.
+        // A primary that was promoted after the barrier may lack data, so only the primaries of this ring may answer.
         let (ring, now) = (self.bridge.ring(), now());
         let sizes = server.sizes(keys).await?;
         let before = fingerprints(server, server.room(&sizes).await?.batches(keys, &sizes), now).await?;

@@ -8,7 +8,7 @@ fn wire(lines: &str) -> Vec<u8> {
     lines.split_terminator(';').flat_map(packed).collect()
 }
 
-/// Two shards at these offsets. The keys b and c are in the first, and a is in the second.
+/// A router for two shards at these offsets. The keys `b` and `c` belong to the first shard, and `a` to the second.
 fn router(offsets: [usize; 2]) -> Router {
     let position = |(slots, offset)| SourcePosition { slots: vec![slots], offset: offset as u64, ..Default::default() };
     let rules = Rules { skip_keys: vec!["skip*".into()], cluster_mode: true };
