@@ -1,4 +1,4 @@
-//! Feeds the engine's estimates of the hit ratio with the server's counters, and names their buckets.
+//! Feeds the server's lookup counters into the engine's hit ratio estimates, and lists the estimates by bucket name.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use ringmaster_server::Shared;
 
 const UPDATE_EVERY_MS: u64 = 1_000;
 
-/// Updates the estimates if that is due. `updated_at` is the time of the last update.
+/// Updates the estimates if an update is due. `updated_at` is the time of the last update.
 pub(crate) fn update(engine: &Engine, server: &Shared, updated_at: &mut UnixMs, now: UnixMs) {
     if now.0.abs_diff(updated_at.0) >= UPDATE_EVERY_MS {
         *updated_at = now;
@@ -16,7 +16,7 @@ pub(crate) fn update(engine: &Engine, server: &Shared, updated_at: &mut UnixMs, 
     }
 }
 
-/// As in [`MemberStatus::hit_curves`](ringmaster_ring::MemberStatus::hit_curves).
+/// The value of [`MemberStatus::hit_curves`](ringmaster_ring::MemberStatus::hit_curves): the curves by bucket name.
 pub(crate) fn by_name(engine: &Engine, ring: Option<&Ring>) -> BTreeMap<String, HitCurve> {
     let buckets = ring.into_iter().flat_map(|ring| &ring.buckets.buckets);
     let pools = buckets.map(|(name, bucket)| (name.as_str(), Some(bucket.db))).chain([("", None)]);

@@ -1,7 +1,7 @@
-//! HTTP: health, readiness, metrics, the ring, this member's status, authenticated proposals, and data for backups.
+//! A member's HTTP port: health, readiness, metrics, the ring, status, authenticated proposals, and data for backups.
 //!
-//! It runs on a thread of its own, and asks the control plane by messages. What has to look into the data, and so may wait
-//! for a command that runs long, is done aside: health is told meanwhile.
+//! The HTTP server runs on its own thread and sends messages to the control plane. Handlers that read the data may have
+//! to wait for a long-running command, so they run on blocking threads and health checks are still answered.
 
 mod backup;
 mod bridge;
@@ -28,20 +28,20 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::status::Reporter;
 
-/// How large a request's body may be.
+/// The maximum size of a request body.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// How many rings one answer holds.
+/// The maximum number of rings in one response of `/v1/rings`.
 const RINGS_MAX: usize = 16;
-/// How many requests may wait for the control plane.
+/// How many requests may be queued for the control plane.
 pub const ORDERS_MAX: usize = 256;
 
-/// What HTTP asks of the control plane.
+/// A request from an HTTP handler to the control plane.
 #[derive(Debug)]
 pub enum HttpOrder {
     Propose(Command, oneshot::Sender<Proposed>),
     Form(Box<Formation>, oneshot::Sender<Result<Proposed, String>>),
     Disband(oneshot::Sender<()>),
-    /// Leave the ring, with the data, for a generation that is to be formed.
+    /// Leave the ring but keep the data, and restart for a generation that has yet to be formed.
     BeginAnew(Generation, oneshot::Sender<Result<(), String>>),
     Succeed(Box<Succession>, oneshot::Sender<Result<Proposed, String>>),
 }
@@ -51,7 +51,7 @@ struct Http {
     reporter: Arc<Reporter>,
     secrets: Secrets,
     orders: mpsc::Sender<HttpOrder>,
-    /// The last answer of `/readyz`: without a ring leader it keeps its value.
+    /// The last result of `/readyz`. Without a ring leader it does not change.
     ready: Arc<AtomicBool>,
     digesting: digests::Turns,
     backups: Arc<backup::Backups>,
@@ -59,7 +59,7 @@ struct Http {
 }
 
 impl Http {
-    /// Reads what may have to wait for data, without holding other requests up.
+    /// Runs `read` on a blocking thread, so that waiting for the data does not delay other requests.
     async fn aside<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Reporter) -> T + Send + 'static,
@@ -70,7 +70,7 @@ impl Http {
     }
 }
 
-/// The routes of a member.
+/// Builds the routes of a member's HTTP port.
 pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<HttpOrder>) -> Router {
     let digesting = digests::Turns::default();
     let http = Http {
@@ -110,7 +110,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .with_state(http)
 }
 
-/// Ready = offered to clients: in sync by the ring's word, or a witness.
+/// A member is ready if it may be offered to clients: the ring lists it as in sync, or it is a witness.
 async fn readyz(State(http): State<Http>) -> Response {
     let holder = http.reporter.holder();
     if let Some(ring) = http.reporter.ring() {
@@ -141,7 +141,7 @@ async fn metrics(State(http): State<Http>) -> Result<Response, Response> {
     Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())
 }
 
-/// Users and the digests of their passwords are for those alone who know the ring's secret.
+/// Returns the ring. Only callers with the ring's secret get the users and their password hashes.
 async fn ring(State(http): State<Http>, headers: HeaderMap) -> Response {
     match http.reporter.ring() {
         Some(ring) if is_known(&http, &headers) => Json(&*ring).into_response(),
@@ -150,7 +150,7 @@ async fn ring(State(http): State<Http>, headers: HeaderMap) -> Response {
     }
 }
 
-/// For `ringmaster recover` alone: see [`Control::logged_ring`](ringmaster_cluster::control::Control::logged_ring).
+/// Only for `ringmaster recover`: see [`Control::logged_ring`](ringmaster_cluster::control::Control::logged_ring).
 async fn logged_ring(State(http): State<Http>, headers: HeaderMap) -> Result<Response, Response> {
     if !is_known(&http, &headers) {
         return Err((StatusCode::UNAUTHORIZED, "this needs the ring's token\n").into_response());
@@ -163,12 +163,13 @@ async fn logged_ring(State(http): State<Http>, headers: HeaderMap) -> Result<Res
 
 #[derive(Deserialize)]
 struct RingsQuery {
-    /// The ring's epoch that the asker knows.
+    /// The latest ring epoch that the caller has.
     #[serde(default)]
     after: u64,
 }
 
-/// The rings of the last commits, for whoever wants to see every one of them: some at a time, the oldest first, without users. Members without a vote have none.
+/// Returns the rings of recent commits, for callers that need to see every one: in batches, oldest first, without
+/// users. Non-voters return none.
 async fn rings(State(http): State<Http>, Query(query): Query<RingsQuery>) -> Response {
     let mut rings = http.reporter.rings_after(RingEpoch(query.after));
     rings.truncate(RINGS_MAX);
@@ -179,7 +180,8 @@ async fn status(State(http): State<Http>) -> Result<Response, Response> {
     Ok(Json(http.aside(Reporter::status).await?).into_response())
 }
 
-/// Compares this primary with its replicas. The answer comes when that is done, and says for each whether it differs.
+/// Compares this primary's data with its replicas'. Responds when the check is complete, and reports for each replica
+/// whether it differs.
 async fn check(State(http): State<Http>, headers: HeaderMap) -> Response {
     if let Some(refused) = refuse_stranger(&http, &headers) {
         return refused;
@@ -209,7 +211,7 @@ async fn form(State(http): State<Http>, headers: HeaderMap, Json(formation): Jso
     formed(&http, HttpOrder::Form(Box::new(formation), answered), answer).await
 }
 
-/// Forms a generation that goes on from an earlier one.
+/// Forms a generation that succeeds an earlier one.
 async fn succeed(State(http): State<Http>, headers: HeaderMap, Json(succession): Json<Succession>) -> Response {
     if let Some(refused) = refuse_stranger(&http, &headers) {
         return refused;
@@ -234,7 +236,7 @@ struct Recovery {
     generation: Generation,
 }
 
-/// Has this process begin anew as a member of a generation that is to be formed, with its data. Repeating it is harmless.
+/// Restarts this member in-process, with its data, for a generation that has yet to be formed. Idempotent.
 async fn recover(State(http): State<Http>, headers: HeaderMap, Json(wanted): Json<Recovery>) -> Response {
     if let Some(refused) = refuse_stranger(&http, &headers) {
         return refused;
@@ -277,7 +279,7 @@ fn unknown(message: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
 }
 
-/// Whether somebody knows the ring's secret.
+/// Whether the request carries the ring's secret as a bearer token.
 fn is_known(http: &Http, headers: &HeaderMap) -> bool {
     let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = given.and_then(|value| value.strip_prefix("Bearer "));

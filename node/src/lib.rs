@@ -1,6 +1,6 @@
-//! The data node: it starts the cluster's and the server's threads, and reports on them over HTTP.
+//! The data node. It starts the threads of the cluster and server crates, and reports their state over HTTP.
 //!
-//! The main thread watches memory. ARCHITECTURE.md lists the other threads.
+//! The main thread monitors memory. ARCHITECTURE.md lists the other threads.
 
 mod hit_curves;
 mod http;

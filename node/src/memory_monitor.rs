@@ -1,4 +1,5 @@
-//! The main thread: it measures memory, begins rounds of defragmentation, and passes on what `pressure` decides.
+//! The memory monitor, which runs on the main thread. It measures memory use, starts defragmentation rounds, and passes
+//! the decisions of `pressure` to the member.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -15,35 +16,37 @@ use ringmaster_runtime::stats::{Sample, SampleValue};
 use ringmaster_runtime::threads::idle;
 use ringmaster_server::Shared;
 
-/// It measures so often that writers cannot fill the container between two measurements, even at this speed.
+/// Memory is measured so often that writers cannot fill the container between two measurements, even at this rate.
 const WRITERS_BYTES_PER_MS: u64 = 4 << 20;
 const MEASURE_EVERY_MIN: Duration = Duration::from_millis(5);
 const MEASURE_EVERY_MAX: Duration = Duration::from_millis(100);
-/// How often the container's limit and its other processes are read, which costs more.
+/// How often the container's limit and the memory of its other processes are read, which is more expensive.
 const CONTAINER_EVERY: Duration = Duration::from_millis(500);
-/// A round begins when the memory beside the data has grown by this part of the data, and by so many bytes at least.
+/// A defragmentation round starts when the overhead (memory other than data) has grown by the data's size divided by
+/// this, and by at least `GROWTH_BYTES_MIN`.
 const GROWTH_DIVISOR: u64 = 32;
 const GROWTH_BYTES_MIN: u64 = 4 << 20;
-/// The least time between two rounds.
+/// The minimum time between two defragmentation rounds.
 const ROUND_EVERY_MIN: Duration = Duration::from_millis(50);
-/// One more round follows the last one, for what was freed meanwhile. It outwaits the threads for blocking work.
+/// A final round runs this long after the last needed one, for memory that was freed in between. By then, idle threads
+/// for blocking work have exited.
 const LAST_ROUND_AFTER: Duration = Duration::from_secs(2);
-/// With writers nearly stopped, eviction waits no longer for defragmentation.
+/// While writers are nearly stopped, eviction waits at most this long for defragmentation.
 const DEFRAG_WAIT_MAX: Duration = Duration::from_secs(2);
-/// So much data is worth transparent huge pages.
+/// Transparent huge pages are worthwhile from this much data on.
 const LARGE_PAGES_FROM_BYTES: u64 = 8 << 20;
 
 type Member = (Weak<Driver<RealEnv>>, Weak<Shared>);
 
-/// The member of the present generation.
+/// The monitored member, which is that of the current generation.
 static WATCHED: Mutex<Option<Member>> = Mutex::new(None);
 
-/// Has the monitor watch this member from now on.
+/// Makes the monitor watch this member from now on.
 pub(crate) fn watch(driver: &Arc<Driver<RealEnv>>, shared: &Arc<Shared>) {
     *WATCHED.lock() = Some((Arc::downgrade(driver), Arc::downgrade(shared)));
 }
 
-/// To be called on the main thread.
+/// Runs the monitor until `has_exited` returns true. Must be called on the main thread.
 pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
     defrag::take_slabs();
     idle::note_activity();
@@ -83,17 +86,19 @@ struct Monitor {
     pressure: Pressure,
     decision: Decision,
     limit_bytes: Option<u64>,
-    /// What the container holds beside this process's anonymous memory, by the last two readings. The kernel's sums can be late.
+    /// The container's memory use beyond this process's anonymous memory, in the last two readings. The kernel's totals
+    /// can lag.
     other_bytes: [u64; 2],
     container_read_at: Option<Instant>,
     urgency: Urgency,
     round_began: Instant,
     is_last_round_due: bool,
-    /// The least memory that there was beside the data since the last round.
+    /// The lowest overhead (memory other than data) since the last round.
     beside_data_bytes: u64,
-    /// The round from which on defragmentation has to find nothing, for the decision that waits for that.
+    /// Set while a pressure decision waits for defragmentation: from this round on, defragmentation must find nothing
+    /// to free.
     awaited_round: Option<(u64, Instant)>,
-    /// The most resident memory since defragmentation began to free scattered pages.
+    /// The peak resident memory since defragmentation began to free scattered pages.
     scattered_from_bytes: u64,
 }
 
@@ -115,7 +120,7 @@ impl Monitor {
         }
     }
 
-    /// Returns when to measure again. None where the kernel tells nothing.
+    /// Returns the delay until the next measurement, or `None` if the kernel does not report memory use.
     fn measure(&mut self, driver: &Driver<RealEnv>, shared: &Shared) -> Option<Duration> {
         let (resident, data_bytes) = (cgroup::resident()?, driver.engine().used_bytes());
         self.read_container(resident);
@@ -181,8 +186,8 @@ impl Monitor {
         }
     }
 
-    /// The kernel joins small pages into huge ones by itself, and would fill the gaps that defragmentation has made. So huge pages are forbidden
-    /// until the data has filled these gaps.
+    /// The kernel merges small pages into huge pages on its own, which would fill the gaps that defragmentation has
+    /// freed. So huge pages are disabled until data has filled these gaps.
     fn choose_pages(&mut self, resident: Resident, data_bytes: u64) {
         if data_bytes < LARGE_PAGES_FROM_BYTES {
             self.scattered_from_bytes = 0;

@@ -1,7 +1,8 @@
-//! Writes what a member counts for Prometheus, as OpenMetrics text. Counting is done elsewhere, and costs the same whether anybody reads it.
+//! Encodes a member's metrics for Prometheus, as OpenMetrics text. Counting happens elsewhere, and costs the same
+//! whether or not the metrics are scraped.
 //!
-//! In: single numbers, and what is known of each command. Out: the answer of `/metrics`. A Prometheus adds the labels `namespace`, `pod`,
-//! `cachecluster` and `shard`, which it knows from the pod.
+//! In: unlabelled samples, and per-command statistics. Out: the body of `/metrics`. Prometheus adds the labels
+//! `namespace`, `pod`, `cachecluster` and `shard`, which it takes from the pod.
 
 use std::collections::BTreeMap;
 use std::fmt::Error;
@@ -47,7 +48,7 @@ fn register_check(registry: &mut Registry, CheckCounters { busy_ns, bytes, passe
     }
 }
 
-/// What has labels.
+/// The metrics that have labels.
 #[derive(Debug)]
 pub(crate) struct Labelled {
     pub(crate) policy: &'static str,
@@ -61,11 +62,11 @@ pub(crate) struct Labelled {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Connected {
     pub(crate) plain: u64,
-    /// None where clients cannot use TLS.
+    /// `None` if TLS is not enabled for clients.
     pub(crate) over_tls: Option<u64>,
 }
 
-/// A number of each command: its name, its help, and where it comes from.
+/// A per-command metric: its name, its help text, and the function that reads its value.
 type OfCommand = (&'static str, &'static str, fn(&CommandTotals) -> f64);
 
 const OF_COMMANDS: [OfCommand; 3] = [
@@ -119,7 +120,7 @@ impl Collector for Labelled {
     }
 }
 
-/// Rates, unlike ratios, can be summed over members.
+/// Exports rates because, unlike ratios, they can be summed over members.
 fn encode_hit_curves(encoder: &mut DescriptorEncoder<'_>, curves: &BTreeMap<String, HitCurve>) -> Result<(), Error> {
     let known = || curves.iter().filter_map(|(bucket, curve)| Some((bucket.as_str(), curve, curve.estimates?)));
     if known().next().is_none() {

@@ -1,7 +1,7 @@
-//! The node's flags: each is also an environment variable and a key of the configuration file.
+//! The node's options. Each flag can also be set by an environment variable or in the configuration file.
 //!
-//! Order of precedence: flag, environment variable `RINGMASTER_…`, configuration file, default. A wrong one ends the
-//! process with status 2 and a message that names the option.
+//! Order of precedence: flag, environment variable `RINGMASTER_…`, configuration file, default. An invalid option makes
+//! the process exit with status 2 and a message that names the option.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,9 +18,9 @@ use ringmaster_server::{
 };
 use ringmaster_tls::{CertificateFiles, ClientCertificates, UserField};
 
-/// The outside port where none is named.
+/// The default proxy port.
 const OUTSIDE_PORT: u16 = 6378;
-/// The port of the HTTP API where none is named.
+/// The default port of the HTTP API.
 const HTTP_API_PORT: u16 = 8080;
 
 /// Runs one member of a Ringmaster cache cluster, which serves Redis clients and replicates its shard.
@@ -247,7 +247,7 @@ pub enum StorageSync {
     Always,
 }
 
-/// Why the options are not usable. The text names the option.
+/// Why the options are invalid. The message names the option.
 #[derive(Debug, thiserror::Error)]
 pub enum OptionsError {
     #[error(transparent)]
@@ -267,14 +267,14 @@ impl Options {
         })
     }
 
-    /// Where the certificate and its key are; none where clients cannot use TLS.
+    /// The paths of the certificate and its key, or `None` if TLS is not enabled for clients.
     #[must_use]
     pub fn certificate_files(&self) -> Option<CertificateFiles> {
         let (certificate, key) = (self.tls_certificate_file.clone()?, self.tls_key_file.clone()?);
         Some(CertificateFiles { certificate, key })
     }
 
-    /// None where the data is in memory only, and at a witness.
+    /// `None` if the data is kept only in memory, and for a witness.
     pub(crate) fn storage(&self) -> Option<StorageConfig> {
         let directory = self.storage_dir.clone()?;
         let log_directory = self.storage_log_dir.clone().unwrap_or_else(|| directory.clone());
@@ -305,7 +305,7 @@ impl Options {
         self.bind.as_deref().unwrap_or(every)
     }
 
-    /// Where the whole cluster looks like one server.
+    /// The proxy port, where the whole cluster looks like one server.
     #[must_use]
     pub fn outside_port(&self) -> OutsidePort {
         match self.outside_port {
@@ -315,7 +315,7 @@ impl Options {
         }
     }
 
-    /// The ports for clients of memcached and of HTTP.
+    /// The ports for memcached and HTTP API clients.
     #[must_use]
     pub fn protocol_ports(&self) -> [ProtocolPort; 2] {
         let ports = [(self.memcached_port, ringmaster_ring::MEMCACHED_PORT), (self.http_api_port, HTTP_API_PORT)];
@@ -326,27 +326,27 @@ impl Options {
         })
     }
 
-    /// What clients may take of this member.
+    /// The limits on the resources that clients may use.
     #[must_use]
     pub fn client_limits(&self) -> ClientLimits {
         let together = match (self.client_memory, self.shard, self.memory_max) {
             (Some(given), ..) => given,
             (None, Some(_), 0) => 0,
-            // A witness has no data, and a pod all the same.
+            // A witness has no data, but it still runs in a pod with limited memory.
             (None, _, data) => usize::try_from(ClientLimits::memory_beside(data)).unwrap_or(usize::MAX),
         };
         let mut limits = ClientLimits { connections_max: self.connections_max, ..ClientLimits::with_memory(together) };
         for (name, value) in &self.client_limit {
-            // It was tried when it was read.
+            // `parse_limit` has already validated the limit.
             drop(set_limit(&mut limits, name, value));
         }
         limits
     }
 
-    /// Reads flags, environment and configuration file.
+    /// Reads the options from flags, the environment and the configuration file.
     ///
     /// # Errors
-    /// An option is unknown, missing or wrong; also when help or the version was asked for.
+    /// An option is unknown, missing or invalid, or `--help` or `--version` was given.
     pub fn read(args: impl Iterator<Item = OsString>) -> Result<Self, OptionsError> {
         let args: Vec<OsString> = args.collect();
         match config_path(&args) {
@@ -360,7 +360,7 @@ impl Options {
     }
 }
 
-/// The configuration file, before the other options can be parsed: they may be in it.
+/// Finds the configuration file's path. This precedes parsing, because required options may be in that file.
 fn config_path(args: &[OsString]) -> Option<PathBuf> {
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
@@ -377,7 +377,7 @@ fn config_path(args: &[OsString]) -> Option<PathBuf> {
     std::env::var_os("RINGMASTER_CONFIG").map(PathBuf::from)
 }
 
-/// The arguments, with those lines of the file that neither a flag nor the environment overrides.
+/// Appends the file's options to the arguments, except those that a flag or an environment variable overrides.
 fn with_config(args: Vec<OsString>, path: &std::path::Path, text: &str) -> Result<Vec<OsString>, OptionsError> {
     let mut lines = BTreeMap::new();
     for (index, line) in text.lines().enumerate() {

@@ -1,4 +1,5 @@
-//! A member from start to end: options, threads, signals, and when it may go or begins anew.
+//! A member's life cycle: options, threads, signals, shutdown, and in-process restarts for a new generation of the
+//! ring.
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -35,29 +36,29 @@ use crate::memory_monitor;
 use crate::options::{Options, OptionsError};
 use crate::status::Reporter;
 
-/// How far two clocks may run apart, in parts per million; leases allow for it.
+/// The maximum drift between two clocks, in parts per million. Leases allow for it.
 const DRIFT_PPM: u32 = 1_000;
-/// How often expired keys are looked for and memory is brought below its limit.
+/// How often the housekeeper removes expired keys and evicts keys to get below the memory limit.
 const HOUSEKEEPING: Duration = Duration::from_millis(50);
-/// How many keys one round of housekeeping may take.
+/// How many keys one round of housekeeping may process.
 const HOUSEKEEPING_KEYS: usize = 10_000;
-/// Files that are no client's: connections between members, the log of Raft, requests over HTTP.
+/// File descriptors reserved for uses other than clients: peer connections, the Raft log and HTTP requests.
 const FILES_KEPT: usize = 256;
-/// How often a member looks whether its serving threads run.
+/// How often a member checks that its serving threads are making progress.
 const LOOK: Duration = Duration::from_millis(500);
-/// How often a member that was asked to end looks whether it may.
+/// How often a member that is shutting down checks whether it may exit.
 const LEAVING_LOOK: Duration = Duration::from_millis(100);
-/// How long Raft may take to end.
+/// How long Raft may take to stop.
 const STOPPED_WITHIN: Duration = Duration::from_secs(2);
-/// How often a member that holds data tries again to begin.
+/// How often a member that holds data retries a failed restart.
 const BEGIN_EVERY: Duration = Duration::from_secs(1);
-/// How long the last answer of a process that begins anew has to leave.
+/// How long an in-process restart is delayed, so that the HTTP response to the request for it can be sent.
 const ANSWER_LIMIT: Duration = Duration::from_millis(100);
-/// After so many looks at a serving thread that is stuck, 30 seconds, the member is of no use to its clients.
+/// If a serving thread is stuck for this many polls (30 seconds), the member is useless to its clients.
 const STUCK_LOOKS_MAX: u32 = 60;
-/// As much as Linux gives a main thread.
+/// The stack size that Linux gives a main thread.
 const CONTROL_STACK_BYTES: usize = 8 << 20;
-/// How soon an idle thread for blocking work ends. Until it does, nobody defragments the data that it has allocated.
+/// How soon an idle thread for blocking work exits. Until then, the data that it has allocated cannot be defragmented.
 const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(250);
 
 /// Refuses to start in a pod that would harm the cluster.
@@ -77,8 +78,8 @@ fn check_pod() -> Result<(), String> {
     }
 }
 
-/// Runs a member until it may end. Exit status: 0 when it ended in good order, 1 when it could not go on, 2 for a wrong
-/// option.
+/// Runs a member until it may exit. The exit status is 0 after a clean shutdown, 1 after a fatal error, and 2 for an
+/// invalid option.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     begin_with_small_pages();
     let options = match Options::read(args) {
@@ -100,11 +101,12 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         eprintln!("error: {why}");
         return ExitCode::FAILURE;
     }
-    // A colour code in a file is noise.
+    // Use colours only on a terminal: in a file, their codes are noise.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
     options.log_format.begin(log.with_writer(std::io::stderr));
     allow_files();
-    // Only the main thread can take over the memory of threads that have ended, so the memory monitor gets it.
+    // Only the main thread can take over the memory of threads that have exited, so the memory monitor runs on the main
+    // thread.
     let control = thread::Builder::new().name("control".into()).stack_size(CONTROL_STACK_BYTES);
     let control = control.spawn(move || live(options));
     let ended = control.context("the control thread").and_then(|control| {
@@ -120,14 +122,14 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// From the start of the process to its end, through every generation of the ring that it takes part in.
+/// Runs the member for the life of the process, restarting it for each new generation of the ring that it joins.
 fn live(mut options: Options) -> anyhow::Result<()> {
     let mut legacy = None;
     let storage = options.storage();
     loop {
         let member = match Member::start(&options, storage.as_ref(), legacy.as_ref()) {
             Ok(member) => member,
-            // It may hold the last copy of its shard, which would end with the process.
+            // Do not exit: this process may hold the last copy of its shard.
             Err(error) if legacy.is_some() => {
                 tracing::error!("cannot begin anew, and tries again: {error:#}");
                 thread::sleep(BEGIN_EVERY);
@@ -141,14 +143,14 @@ fn live(mut options: Options) -> anyhow::Result<()> {
     }
 }
 
-/// Takes as many files, and so sockets, as the kernel allows: runtimes of containers begin with few.
+/// Raises the limit on open files, and thus sockets, to the hard limit. Container runtimes set a low soft limit.
 fn allow_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // With fewer it works as well, for fewer clients.
+    // If this fails, the member still works, but for fewer clients.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// How many clients there are files for, beside the member's own; a client that is forwarded takes two.
+/// Caps `wanted` by the file descriptors that the member does not need itself. A forwarded client uses two.
 fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
     let files = ringmaster_runtime::env::files_allowed();
     let possible = files.saturating_sub(FILES_KEPT + files / ringmaster_runtime::env::OPEN_DIVISOR)
@@ -159,7 +161,7 @@ fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
     wanted.min(possible.max(1))
 }
 
-/// A member whose threads have begun.
+/// A member whose threads have started.
 struct Member {
     control_runtime: Runtime,
     asked_to_end: Signals,
@@ -168,13 +170,13 @@ struct Member {
     shared: Arc<Shared>,
     threads: Threads,
     orders: mpsc::Receiver<HttpOrder>,
-    /// What it knew before it began anew, if it did.
+    /// The ring that this process had before its in-process restart, if there was one.
     former: Option<FormerRing>,
     storage: Option<Storage>,
     _locks: DirectoryLocks,
 }
 
-/// What asks a process to end. Each is remembered until it is looked at.
+/// The signals that ask the process to shut down. A signal stays pending until it is polled.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -187,10 +189,11 @@ impl Signals {
 }
 
 impl Member {
-    /// A process that begins anew brings what stays of it.
+    /// After an in-process restart, `carryover` has the data and state of the previous generation.
     fn start(options: &Options, storage: Option<&StorageConfig>, legacy: Option<&Legacy>) -> anyhow::Result<Self> {
         let control_runtime = Builder::new_current_thread().enable_all().build()?;
-        // Before all else: the first process of a container does not hear what comes before it listens, and a pod may be deleted while it starts.
+        // Register signal handlers first: PID 1 of a container ignores signals that it has no handler for, and a pod
+        // may be deleted while it starts.
         let asked_to_end = control_runtime.block_on(async { Signals::listen() })?;
         let secrets = read_secrets(options)?;
         let boot = BootId(rand::random());
@@ -209,7 +212,7 @@ impl Member {
         let env = env.in_namespace(options.pod_namespace.as_deref());
         let engine = legacy.map(|legacy| Arc::clone(&legacy.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
-        // Keys that are loaded from files get their idle times relative to this.
+        // Keys that are loaded from files get their idle times relative to this time.
         engine.set_now(ringmaster_engine::UnixMs(wall_now_ms()));
         storage.map_or(Ok(()), |storage| storage.start_tier(&engine, &identity))?;
         let gate = Arc::new(Gate::default());
@@ -259,7 +262,7 @@ impl Member {
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, graveyard)?;
         memory_monitor::watch(control.driver(), &shared);
-        // Before the first client comes.
+        // Load the users before the first client connects.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
         users.keep(Arc::clone(&shared))?;
@@ -276,7 +279,8 @@ impl Member {
         let reporter = Reporter::new(Arc::clone(&control), clients, former.clone(), options.memory_beside_data);
         let reporter = Arc::new(reporter.with_storage(report.clone()));
         start_http(&mut threads, options, reporter, secrets, wants_tls.then_some(keys), to_control)?;
-        // Last of all that can fail: nothing would end its thread.
+        // This must be the last step that can fail, because nothing would stop the storage thread after a later
+        // failure.
         let storage = storage.zip(report).map(|(storage, report)| {
             let (runtime, held) = (control_runtime.handle().clone(), legacy.map(|legacy| legacy.held.clone()));
             Storage::start(storage, control.driver(), control.identity(), runtime, held, report)
@@ -296,7 +300,8 @@ impl Member {
         Ok(Self { control_runtime, asked_to_end, control, serving, shared, threads, orders, former, storage, _locks })
     }
 
-    /// Serves until it may end, or is to begin anew: then returns in which generation, and with what.
+    /// Serves until the process may exit or must restart in-process. For a restart, returns the new generation and the
+    /// state to carry over.
     fn run(mut self) -> Option<(Generation, Legacy)> {
         let next = self.control_runtime.block_on(serve_on(
             &self.control,
@@ -318,19 +323,19 @@ impl Member {
             _locks,
         } = self;
         serving.shutdown();
-        // Raft's task does not end while it waits for space on the disk.
+        // Raft's task does not stop while it waits for disk space.
         let stopped = control_runtime.block_on(async { tokio::time::timeout(STOPPED_WITHIN, control.stop()).await });
         if stopped.is_err() {
             tracing::warn!("ended in the middle of a change of the ring's log");
         }
         let Some(generation) = next else {
-            // Something may wait for a command that does not end.
+            // Do not wait for the tasks: one may be blocked by a command that never finishes.
             control_runtime.shutdown_background();
             storage.into_iter().for_each(Storage::close_for_good);
             tracing::info!("ended");
             return None;
         };
-        // Every task ends, and with them whatever could change the data or knows another ring.
+        // Stop every task, so that nothing is left that could change the data or that has another ring.
         threads.end();
         drop(control_runtime);
         storage.into_iter().for_each(Storage::close_to_begin_anew);
@@ -345,7 +350,7 @@ impl Member {
     }
 }
 
-/// Returns when the process may end, or with the generation in which it is to begin anew.
+/// Handles requests and signals. Returns `None` when the process may exit, or the generation for which it must restart.
 async fn serve_on(
     control: &Arc<Control<RealEnv>>,
     shared: &Shared,
@@ -368,7 +373,7 @@ async fn serve_on(
             _ = asked_to_end.terminate.recv() => begin_to_leave(control),
             _ = asked_to_end.interrupt.recv() => begin_to_leave(control),
             () = tokio::time::sleep(if control.is_leaving() { LEAVING_LOOK } else { LOOK }) => {
-                // Its data are wanted by a ring that is not formed yet.
+                // A ring that has not been formed yet needs this member's data.
                 let is_awaited = has_begun_anew && control.view().ring().is_none() && !control.is_disbanded();
                 if control.is_leaving() && !is_awaited && control.may_end(shared) {
                     if !control.is_disbanded() {
@@ -389,7 +394,8 @@ async fn serve_on(
     }
 }
 
-/// Answers whether this process takes part in `generation`, or is about to: returns it if there is anything to do for that.
+/// Handles a restart request. Replies with success if this process is in `generation` or is about to join it. Returns
+/// the generation if a restart is needed.
 async fn begin_anew(
     control: &Arc<Control<RealEnv>>,
     generation: Generation,
@@ -398,14 +404,14 @@ async fn begin_anew(
     let is_new = generation != control.identity().generation;
     let disk = control.driver().env().disk();
     let begins = match control.may_leave_ring(generation) {
-        // Written first: what cannot be written now cannot be written later either.
+        // Store the generation before restarting: if that fails now, it would also fail later.
         Ok(()) if is_new => restart::note_generation(&*disk, generation).await.map_err(|error| error.to_string()),
         Ok(()) => Ok(()),
         Err(_) if !is_new => Ok(()),
         Err(error) => Err(error.to_string()),
     };
     let next = (begins.is_ok() && is_new).then_some(generation);
-    // Whoever asked may have gone, and asks again.
+    // The caller may have disconnected, and will then retry.
     drop(answer.send(begins));
     if next.is_some() {
         tokio::time::sleep(ANSWER_LIMIT).await;
@@ -413,7 +419,8 @@ async fn begin_anew(
     next
 }
 
-/// In which generation a member on this disk takes part. If that is later than the one that it was made for, the log of any earlier one goes.
+/// Returns the generation of the member on this disk. If it is later than the one that the member was created for,
+/// deletes the Raft log of any earlier generation.
 async fn settle_generation(disk: &RealDisk, options: &Options) -> anyhow::Result<Generation> {
     let generation = restart::generation_of(disk, options.generation).await?;
     if restart::is_noted(disk).await? {
@@ -425,7 +432,7 @@ async fn settle_generation(disk: &RealDisk, options: &Options) -> anyhow::Result
 fn take_order(control: &Arc<Control<RealEnv>>, order: HttpOrder) {
     let control = Arc::clone(control);
     tokio::spawn(async move {
-        // Whoever asked may have gone.
+        // The caller may have disconnected.
         match order {
             HttpOrder::Propose(command, answer) => drop(answer.send(control.propose(command).await)),
             HttpOrder::Form(formation, answer) => {
@@ -440,7 +447,7 @@ fn take_order(control: &Arc<Control<RealEnv>>, order: HttpOrder) {
                 control.disband().await;
                 let _ = answer.send(());
             }
-            // It ends all of this: see `begin_anew`.
+            // `control_loop` handles this request, because a restart stops all tasks: see `prepare_restart`.
             HttpOrder::BeginAnew(..) => {}
         }
     });
@@ -454,7 +461,8 @@ fn read_secrets(options: &Options) -> anyhow::Result<Secrets> {
 
 fn engine_config(options: &Options, secrets: &Secrets) -> EngineConfig {
     EngineConfig {
-        // The same at all members, so that cursors of HSCAN and its like go on after a handover.
+        // The seed is the same at all members, so that cursors of HSCAN and similar commands stay valid after a
+        // handover.
         hash_seed: secrets.hash_seed(options.cluster),
         maxmemory_bytes: options.memory_max,
         eviction: options.policy.into(),
@@ -517,7 +525,7 @@ fn start_streams(
     let runtime = Builder::new_current_thread().enable_all().thread_keep_alive(BLOCKING_THREAD_IDLE).build()?;
     threads.run("streams", runtime, move || async move {
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, listeners);
-        // At a replica, the data is from this thread.
+        // At a replica this thread allocates the data, so it also collects and defragments its heap.
         tokio::join!(control.run_streams(env, streams), messages, look_when_asked(), defrag::work_when_asked());
     })?;
     Ok(())
@@ -548,7 +556,7 @@ fn start_http(
     Ok(())
 }
 
-/// Expires and evicts, where this member may: only a primary with a lease does.
+/// Starts the thread that expires and evicts keys. It does so only while this member is a primary with a lease.
 fn start_housekeeper(
     control: Weak<Control<RealEnv>>,
     server: Arc<Shared>,
@@ -577,10 +585,10 @@ fn start_housekeeper(
             driver.engine().lower_memory(configured, limit);
             driver.engine().set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
-            // The later pieces of a restore rest on the keys that the earlier ones brought.
+            // During a restore, do not remove keys: later pieces depend on the keys from earlier pieces.
             let has_its_data = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
             let permit = |access| has_its_data && serve::permits(gate, access, ringmaster_runtime::env::boot_now());
-            // Where many expire at once, it takes up to a quarter of the time.
+            // If many keys expire at once, spend up to a quarter of the interval on them.
             let until = Instant::now() + HOUSEKEEPING / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10
                 && Instant::now() < until
@@ -592,7 +600,8 @@ fn start_housekeeper(
             let until = Instant::now() + HOUSEKEEPING / 4;
             while driver.engine().tag_cycle(HOUSEKEEPING_KEYS) && Instant::now() < until {}
             serve::keep_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
-            // A flush, or slots that went to another shard, may be gigabytes: keys expire meanwhile.
+            // A flush or a slot migration can drop gigabytes. Free them in the background, so that expiry continues
+            // meanwhile.
             let dropped = driver.engine().take_dropped();
             if !dropped.is_empty() {
                 graveyard.bury(dropped);

@@ -1,4 +1,4 @@
-//! What this member reports of itself: status as JSON, metrics for Prometheus. It reads, and changes nothing.
+//! Reports this member's state: its status as JSON, and metrics for Prometheus. Read-only.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl std::fmt::Debug for Reporter {
 }
 
 impl Reporter {
-    /// A process that has begun anew tells the ring that it knew before, until it knows another.
+    /// After an in-process restart, the reporter serves the `former` ring until the member has a new one.
     pub fn new(
         control: Arc<Control<RealEnv>>,
         clients: Arc<Shared>,

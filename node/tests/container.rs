@@ -1,5 +1,6 @@
-//! Real members give fragmented memory back, and stay within their container's limit. The limit is a file that the test writes, and the test checks
-//! the peak that the kernel reports. The tests on kind and the soak run under limits that the kernel enforces.
+//! Tests that real members release fragmented memory and stay within their container's limit. Each test writes the
+//! limit to a file, and checks the peak that the kernel reports. The tests on kind and the soak test run under limits
+//! that the kernel enforces.
 
 use std::path::PathBuf;
 
@@ -20,7 +21,7 @@ struct Shard {
 }
 
 impl Shard {
-    /// `{data}` in an argument is the member's own folder.
+    /// In the arguments `more`, `{data}` stands for the member's own folder.
     fn new(test: &str, more: &[&str], copy_lag_ms_max: u32) -> Self {
         let (folder, mut nodes) = (folder(&format!("container-{test}")), Vec::<Node>::new());
         for (member, shard) in [(1, Some(0)), (2, Some(0)), (3, None)] {
@@ -35,7 +36,7 @@ impl Shard {
         nodes.iter_mut().for_each(|node| node.arguments.push(format!("--seeds={}", seeds.join(","))));
         let is_loading = |node: &Node| node.status().storage.is_some_and(|disk| disk.state == StorageState::Loading);
         until("the disks", || (!nodes.iter().any(is_loading)).then_some(()));
-        // A member that a busy machine holds up is to keep its role.
+        // Long timeouts, so that a member that stalls on a busy machine keeps its role.
         let settings = Settings { copies: 2, lease_ms: 2_000, failover_after_ms: 10_000, ..Settings::default() };
         let formation = Formation { settings: Settings { copy_lag_ms_max, ..settings }, ..formation(&nodes) };
         assert_eq!(nodes[0].post("/v1/form", &formation).0, 200);
@@ -53,7 +54,8 @@ impl Shard {
         connection
     }
 
-    /// Sends a command for each number: `#` in it is the number, `%` the number modulo 50, and `*` so many bytes.
+    /// Sends a command for each number. In `template`, `#` stands for the number, `%` for the number modulo 50, and `*`
+    /// for a value of `value_bytes` bytes.
     fn send(&self, template: &str, value_bytes: usize, numbers: impl Iterator<Item = usize>) {
         let (mut connection, value) = (self.connect(self.primary), "v".repeat(value_bytes));
         for batch in numbers.collect::<Vec<_>>().chunks(500) {
@@ -74,7 +76,7 @@ impl Shard {
         value.unwrap_or_else(|| panic!("no {name}")).parse::<f64>().unwrap() as u64
     }
 
-    /// A line of the process's status, by the kernel.
+    /// Reads a size from the member's `/proc/PID/status`.
     fn kernel_bytes(&self, node: usize, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.nodes[node].process.id())).unwrap();
         let line = status.lines().find(|line| line.starts_with(name)).unwrap();
@@ -98,8 +100,8 @@ impl Shard {
         until("equal copies", || digests(one).filter(|all| !all.is_null() && Some(all) == digests(other).as_ref()));
     }
 
-    /// Waits until both copies have freed their sparse pages. Beside its data a member then holds about 20 MiB, and up to 16 more in partly used
-    /// huge pages. Without defragmentation it would also hold the 55 MiB that were deleted.
+    /// Waits until both copies have freed their sparse pages. A member's overhead is then about 20 MiB, plus up to 16
+    /// MiB in partly used huge pages. Without defragmentation it would also hold the 55 MiB that were deleted.
     fn until_compact(&self, what: &str) {
         for node in [self.primary, self.replica] {
             let beside = || self.kernel_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
@@ -123,7 +125,7 @@ impl Drop for Shard {
 #[test]
 fn both_copies_give_back_the_memory_of_every_type_when_nine_tenths_are_deleted() {
     let shard = Shard::new("types", &[], 20_000);
-    // Each takes about 64 MiB.
+    // Each case uses about 64 MiB.
     let types = [
         ("SET k# *", "DEL k#", 100, 500_000),
         ("SET k# *", "DEL k#", 3_000, 20_000),
@@ -213,7 +215,7 @@ fn a_replica_whose_container_is_full_stays_in_sync_while_its_primary_refuses_wri
     until("a write", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
 }
 
-/// Starts the replica again, without data and in a container that cannot hold its primary's.
+/// Restarts the replica without data, in a container that is too small for its primary's data.
 fn restart_too_small(test: &str, policy: &str) -> Shard {
     let mut shard = Shard::new(test, &[policy, "--sync-bytes-per-second=40000000"], 1_000);
     shard.send("SET k# *", 1_000, 0..160_000);
@@ -238,7 +240,7 @@ fn without_eviction_a_replica_that_cannot_fit_stays_out_of_sync_and_alive_until_
     until("a full replica", || (shard.nodes[replica].status().used_bytes > 100 * MIB).then_some(()));
     until("a write without it", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
     shard.send("SET more# *", 1_000, 0..20_000);
-    // A sync without the limit would be complete by then.
+    // Without the memory limit, a full sync would have finished in this time.
     std::thread::sleep(std::time::Duration::from_secs(3));
     assert!(!shard.nodes[replica].status().in_sync && shard.peak_bytes(replica) < 128 * MIB);
     shard.limit(replica, 600 * MIB);

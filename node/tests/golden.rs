@@ -1,8 +1,8 @@
-//! What members of feature level 1 say to each other and keep on their disks is read for ever: neighbouring versions run side by side
-//! in every upgrade, and a voter starts with the log that its predecessor wrote. See `wire` for what may change.
+//! Tests that peer messages and Raft log entries stay readable, back to feature level 1. Adjacent versions run side by
+//! side in every upgrade, and a voter starts with the log that its predecessor wrote. See `wire` for what may change.
 //!
-//! `WRITE_GOLDEN=1 cargo test -p ringmaster-node --test integration golden::` writes the files anew, which only a release that nobody
-//! runs yet may do.
+//! `WRITE_GOLDEN=1 cargo test -p ringmaster-node --test integration golden::` rewrites the files. That is only allowed
+//! for a release that nobody runs yet.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -90,7 +90,7 @@ fn responses() -> Vec<Response> {
     ]
 }
 
-/// The same entries stand in the log on disk.
+/// The Raft log on disk stores entries in the same encoding.
 fn to_voters() -> Vec<ToVoter> {
     let log_id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
     let entry = |index, payload| Entry { log_id: log_id(index), payload };
@@ -105,7 +105,7 @@ fn to_voters() -> Vec<ToVoter> {
     [RaftRequest::Append(append), confirm].map(|request| ToVoter { voter: VoterId(8), request }).into()
 }
 
-/// Reads the golden file as what the sample is today.
+/// Asserts that the golden file decodes to `sample`.
 fn is_read<T: Serialize + DeserializeOwned + Debug>(name: &str, sample: &T) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("WRITE_GOLDEN").is_some() {
@@ -127,7 +127,7 @@ fn the_answers_of_a_member_of_0_1_are_read() {
     is_read("responses-0.1.msgpack", &responses());
 }
 
-/// What came with feature level 4.
+/// These messages were added in feature level 4.
 #[test]
 fn requests_about_moved_slots_are_read() {
     let slots = vec![SlotRange::new(0, 99).unwrap(), SlotRange::new(200, 200).unwrap()];
@@ -152,7 +152,7 @@ fn what_a_voter_of_0_1_says_and_keeps_is_read() {
     is_read("raft-answers-0.1.msgpack", &[RaftResponse::Confirmed, RaftResponse::Unavailable]);
 }
 
-/// An answer that does not decode would close the connection, and take along what else is asked on it.
+/// A response that fails to decode would close the connection, and fail all other requests on it.
 #[test]
 fn a_rejection_of_a_later_version_is_read_as_a_rejection() {
     let read = |answer: &[u8]| match wire::decode(answer).unwrap() {

@@ -1,4 +1,5 @@
-//! Members inside the test's own process, in one binary. `memory` measures its process's memory, so it has its own.
+//! Tests that run members inside the test process, in one binary. The `memory` test measures its process's memory, so
+//! it has its own binary.
 
 #![allow(
     clippy::expect_used,

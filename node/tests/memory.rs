@@ -1,4 +1,5 @@
-//! Accounts of memory beside the kernel's. The only test of its process: others would allocate meanwhile.
+//! Compares the engine's memory accounting with the kernel's. This is the only test in its binary, because other tests
+//! would allocate at the same time.
 
 #![allow(clippy::unwrap_used, reason = "a test ends where its claim does")]
 
@@ -11,15 +12,15 @@ use ringmaster_node::heap::Returns;
 use ringmaster_ring::Database;
 
 const PAGE_BYTES: u64 = 4 << 10;
-/// How far `used_memory` may be from what the process grew by.
+/// The maximum relative difference between `used_memory` and the growth of the process.
 const ERROR_MAX: f64 = 0.03;
 
 #[test]
 fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_data() {
     let engine = Arc::new(Engine::new(EngineConfig::default()));
-    // As in a member without copies.
+    // Keep no replication backlog, like a member without replicas.
     engine.log().keep(false);
-    // Tables for all slots, and the buffers of this thread.
+    // Warm up: allocate the tables of all slots, and this thread's buffers.
     fill(&engine, 1_000);
     run(&engine, &[b"FLUSHALL"]);
     drop(engine.take_dropped());
@@ -40,7 +41,7 @@ fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_d
     run(&engine, &[b"FLUSHALL"]);
     let others = Arc::clone(&engine);
     thread::spawn(move || drop(others.take_dropped())).join().unwrap();
-    // What is to be purged is so a moment later.
+    // The allocator purges freed pages after a short delay.
     for _ in 0..3 {
         returns.look(engine.used_bytes());
         thread::sleep(Duration::from_millis(50));
@@ -49,7 +50,7 @@ fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_d
     assert!(kept < grown / 10, "the process keeps {kept} of {grown} bytes without data");
 }
 
-/// Some of everything, of all sizes.
+/// Writes keys of several types and many sizes.
 fn fill(engine: &Engine, count: u64) {
     for number in 0..count {
         let (name, long) = (number.to_string(), "v".repeat(number as usize * 7_919 % 900));
@@ -79,7 +80,7 @@ fn run(engine: &Engine, args: &[&[u8]]) {
     assert!(matches!(executed, Executed::Replied { .. }) && !reply.as_bytes().starts_with(b"-"));
 }
 
-/// By the kernel's word.
+/// The resident memory of this process, as the kernel reports it.
 fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     statm.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * PAGE_BYTES

@@ -1,5 +1,5 @@
-//! Slots that move from one shard to another while clients write: no acknowledged write is lost, and no client sees an error but MOVED. The same
-//! members are replaced behind addresses that stay.
+//! Tests slot migrations while clients write: no acknowledged write is lost, and clients see no error except MOVED. The
+//! module `addresses` uses the same fixture to replace members behind stable addresses.
 
 mod addresses;
 mod clients;
@@ -24,7 +24,7 @@ fn slots(first: u16, last: u16) -> SlotRange {
     SlotRange::new(first, last).unwrap()
 }
 
-/// How many groups of keys there are. Those of a group are in one slot.
+/// The number of key groups. The keys of a group share one slot.
 const GROUPS: usize = 400;
 const KEYS_OF_GROUP: usize = 5;
 
@@ -36,7 +36,7 @@ fn value(group: usize, key: usize) -> String {
     format!("value-{group}-{key}-{}", "x".repeat((group * 7 + key) % 600))
 }
 
-/// Strings and hashes all over the slots.
+/// Writes strings and hashes that are spread over the slots.
 fn fill(cluster: &Cluster) {
     let mut client = Client::new(cluster.ports()[0]);
     for group in 0..GROUPS {
@@ -81,14 +81,14 @@ fn slots_move_there_and_back_under_writes() {
     check_filled(&cluster);
 }
 
-/// A cluster whose moves take some seconds, and whose shards may lose a member.
+/// A cluster whose slot migrations take several seconds, and whose shards can survive the loss of a member.
 fn slow(test: &'static str) -> Cluster {
     let cluster = Cluster::new(test, Shape { members: 3, sync_bytes_per_second: 200_000, ..SHAPE });
     fill(&cluster);
     cluster
 }
 
-/// Waits until the target has some of the slots, and not all.
+/// Waits until the target has received some of the slots, but not all.
 fn until_half_way(cluster: &Cluster) {
     cluster.until("some slots have arrived", |ring| {
         assert!(!ring.moves.is_empty(), "the move is over already");
@@ -99,7 +99,7 @@ fn until_half_way(cluster: &Cluster) {
     assert!(progress.bytes_done > 0 && progress.bytes_total > 0, "{progress:?}");
 }
 
-/// How many whole slots each living member of the target has.
+/// The number of fully imported slots at each live member of the target shard.
 fn wholes(cluster: &Cluster) -> impl Iterator<Item = u16> {
     let members = cluster.members.iter().filter(|member| !member.is_killed() && member.shard() == TARGET);
     members.map(|member| member.engine.imports().iter().map(|import| import.whole).max().unwrap_or(0))
@@ -107,7 +107,7 @@ fn wholes(cluster: &Cluster) -> impl Iterator<Item = u16> {
 
 fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
     let mut cluster = slow(test);
-    // While only two members vote, the ring does not outlive the loss of one.
+    // While only two members vote, the ring cannot survive the loss of one.
     cluster.until("six members have five votes", |ring| ring.voters.len() == 5);
     let writers = Writers::start(&cluster.ports(), 2, 200);
     let moving = slots(0, 8_191);
@@ -116,7 +116,8 @@ fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
     cluster.until("the target's replicas have them, too", |_| wholes(&cluster).all(|whole| whole > 500));
     cluster.kill_primary_of(of);
     cluster.until("the slots have moved", |ring| {
-        // Behind a new source the import may begin anew: it may hold records that the new one never had.
+        // After a failover at the source the import may restart, because it may hold records that the new primary never
+        // had.
         assert!(of == SOURCE || wholes(&cluster).any(|whole| whole > 500), "the import began anew");
         owns(ring, TARGET, moving)
     });
@@ -163,7 +164,7 @@ fn a_move_goes_on_through_handovers_on_both_sides() {
 fn an_import_that_waits_stays_within_the_log_while_other_slots_are_written() {
     let mut cluster = Cluster::new("quiet", SHAPE);
     cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
-    // A target that lacks a copy takes no slots.
+    // A target shard that is missing a copy does not take ownership of slots.
     cluster.kill_primary_of(TARGET);
     cluster.until("the target has one copy", |ring| ring.shards[&TARGET].in_sync.len() == 1);
     cluster.begin_move(slots(0, 0), SOURCE, TARGET);
@@ -191,7 +192,8 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
     Client::new(source.port()).ask(&["SET", "b", "1"]).unwrap();
     let engine = &replica.engine;
     std::thread::scope(|scope| {
-        // A command that waits for its permit holds its lanes, so the replica applies nothing until this scope ends.
+        // A command holds its lanes while its `permit` callback runs. Blocking the callback keeps the replica from
+        // applying records until this scope ends.
         let ((_hold, let_go), (holds, held)) = (mpsc::channel::<()>(), mpsc::channel());
         scope.spawn(move || {
             let permit = |_| holds.send(()).is_ok() && let_go.recv().is_ok();
@@ -214,7 +216,7 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
 fn long_values_and_long_collections_move_while_they_change() {
     let cluster = Cluster::new("long", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);
-    // Longer than all that the log keeps.
+    // Larger than the whole replication backlog.
     let long = "x".repeat(6 << 20);
     let names: Vec<String> =
         (0..).map(|name| format!("long-{name}")).filter(|name| is_in_source(name)).take(2).collect();
@@ -246,7 +248,8 @@ fn a_move_ends_however_much_clients_write_into_its_slots() {
     flood.stop(cluster.ports()[0]);
 }
 
-/// A client asks one primary after the other. Here the slots come to the first one after it was asked, and have left the second one before.
+/// A client flushes one primary after the other. Here the slots migrate in between, from the second primary to the
+/// first, which has already been flushed.
 #[test]
 fn nothing_comes_back_after_every_primary_was_flushed_while_slots_moved() {
     let cluster = Cluster::new("flushed", SHAPE);
@@ -260,7 +263,7 @@ fn nothing_comes_back_after_every_primary_was_flushed_while_slots_moved() {
         for group in 0..GROUPS {
             assert_eq!(client.ask(&["EXISTS", &key(group, 0)]).unwrap(), ":0", "group {group} in round {round}");
         }
-        // The keys of the next round are written at once: no late request removes them.
+        // The next round writes its keys immediately, and no delayed flush may remove them.
         (from, to) = (to, from);
     }
     fill(&cluster);

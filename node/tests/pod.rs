@@ -1,4 +1,4 @@
-//! What a member learns from its pod's environment: its namespace, and its share of the node's disk.
+//! Tests the settings that a member reads from its pod's environment: its namespace, and its share of the node's disk.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::nodes::{Node, folder, formation, until};
 use ringmaster_ring::Ring;
 
-/// Restarts a member with these variables.
+/// Restarts a member with these environment variables.
 fn in_pod(mut node: Node, variables: &[(&str, &str)]) -> Node {
     node.kill();
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
@@ -20,7 +20,7 @@ fn a_copied_member_in_another_namespace_is_refused() {
     let first = in_pod(Node::start(&folder, 1, Some(0), ""), &[("POD_NAMESPACE", "shop")]);
     let seed = format!("127.0.0.1:{}", first.ports[1]);
     let second = in_pod(Node::start(&folder, 2, Some(0), &seed), &[("POD_NAMESPACE", "shop")]);
-    // Like a released member, it names no namespace.
+    // The third member sets no namespace, like a member of an earlier release.
     let nodes = [first, second, Node::start(&folder, 3, None, &seed)];
     let copy = Node::start(&folder.join("copy"), 3, None, &seed);
     std::fs::copy(folder.join("token"), folder.join("copy/token")).unwrap();
@@ -28,7 +28,7 @@ fn a_copied_member_in_another_namespace_is_refused() {
     copy.status();
     assert_eq!(nodes[0].post("/v1/form", &formation(&nodes)).0, 200);
     until("three voters", || nodes[2].get("/v1/ring").filter(|ring: &Ring| ring.voters.len() == 3));
-    // It asks its seed several times a second.
+    // The copy contacts its seed several times a second.
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(copy.status().ring_epoch, None);
     std::fs::remove_dir_all(folder).ok();
@@ -43,21 +43,21 @@ fn a_member_compacts_its_log_by_its_size_and_is_capped_only_by_its_pods_limit() 
         let node = Node::start_with(&folder, 1, Some(0), "", vec![format!("--storage-dir={}", shard.display())]);
         let [size, limit] = [size, limit].map(|mib: u64| (mib * MIB).to_string());
         let nodes = [in_pod(node, &[("RINGMASTER_STORAGE_SIZE", &size), ("RINGMASTER_STORAGE_LIMIT", &limit)])];
-        // It refuses while it reads its disk.
+        // The member refuses to form a ring while it is still reading its disk.
         until("a ring", || {
             let mut formation = formation(&nodes);
             formation.settings.copies = 1;
             (nodes[0].post("/v1/form", &formation).0 == 200).then_some(())
         });
         let value = "x".repeat(60_000);
-        // The data stay small, and the writes are three times the 32 MiB to stay within.
+        // The data stays small, but the writes add up to three times the 32 MiB that the files should stay within.
         for write in 0..1_600 {
             until("a write", || {
                 nodes[0].command(&["SET", &format!("k{}", write % 8), &value]).filter(|it| it == "+OK")
             });
             let files = std::fs::read_dir(&shard).into_iter().flatten().flatten();
             let used: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-            // Nothing stops a write at the size, so a slow snapshot may let the files pass it.
+            // `--storage-size` does not block writes, so the files may exceed it during a slow snapshot.
             assert!(used <= capacity.min(64) * MIB, "{test}: {used} bytes after {write} writes");
         }
         let storage = until("a working disk", || nodes[0].status().storage.filter(|it| it.problem.is_none()));

@@ -1,4 +1,4 @@
-//! The process itself: what it does about signals.
+//! Tests how the node's process handles signals.
 
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Ends a process that a failed test leaves behind.
+/// Kills the process on drop, so that a failed test does not leave it running.
 struct Ended(Child);
 
 impl Drop for Ended {
@@ -26,14 +26,14 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The first process of a container does not hear what it does not listen for: a pod that is deleted while it starts would stay until it is
-/// killed.
+/// PID 1 of a container ignores signals that it has no handler for. A pod that is deleted while it starts would then
+/// run until it is killed.
 #[test]
 fn who_is_asked_to_end_while_starting_ends_once_started() {
     let folder = std::env::temp_dir().join(format!("ringmaster-process-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     let token = folder.join("token");
-    // It waits there for its secret, and so in the middle of its start.
+    // The token file is a FIFO, so the process blocks on it in the middle of its startup.
     assert!(Command::new("mkfifo").arg(&token).status().unwrap().success());
     let [client, peer, http] = [(); 3].map(|()| free_port());
     let child = Command::new(env!("CARGO_BIN_EXE_ringmaster-node"))

@@ -1,13 +1,14 @@
-//! A ring that lost its majority for good: what one process is left with is served again by the next generation.
+//! Tests recovery of a ring that has permanently lost its majority: the next generation serves the data of one
+//! surviving process.
 //!
-//! Real processes, killed with their disks. Each claim is checked on acknowledged writes.
+//! The tests kill real processes and delete their disks. They check the results against acknowledged writes.
 
 use std::collections::BTreeMap;
 
 use crate::support::nodes::{Node, cluster, spawn, until};
 use ringmaster_ring::*;
 
-/// The next generation from one process.
+/// Builds the next generation from a single surviving process.
 fn succession(former: Ring, node: &Node, now: &MemberStatus) -> Succession {
     let former_boot = now.former_boot.unwrap();
     let survivor = Survivor { former_boot, presence: now.presence.clone(), position: now.position };
@@ -35,7 +36,7 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
     assert_eq!((now.former_boot, now.position, now.keys), (Some(before.presence.boot), before.position, 200));
     assert!(now.presence.boot != before.presence.boot && now.presence.voter != before.presence.voter);
     assert!(!now.serves && !now.in_sync);
-    // Whoever asks again, because the first answer was lost, changes nothing.
+    // A retry, as after a lost response, changes nothing.
     assert_eq!(survivor.begin_anew(Generation(2)).presence, now.presence);
     let former: Ring = survivor.get("/v1/ring").unwrap();
     assert_eq!(former.generation, Generation(1), "it tells the ring of before until there is another");
@@ -52,7 +53,8 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
     assert_eq!(survivor.command(&["SET", "after", "1"]).as_deref(), Some("+OK"));
     assert!(survivor.status().position > now.position);
 
-    // Its pod still says the first generation when the process is started again. What it holds is lost then, not its place.
+    // When the process restarts, its pod's options still name the first generation. It loses its data, but stays a
+    // member of the new generation.
     nodes[1].kill();
     nodes[1].process = spawn(&nodes[1].arguments);
     let again = nodes[1].status();
@@ -76,7 +78,7 @@ fn nobody_leaves_a_ring_that_has_a_leader() {
     std::fs::remove_dir_all(folder).unwrap();
 }
 
-/// While the majority lives, the leader waits for a voter to come back. That may take minutes.
+/// While a majority is alive, the leader keeps trying to reach a lost voter, which may take minutes to return.
 #[test]
 fn a_voter_that_is_gone_is_not_called_without_a_pause() {
     let (folder, mut nodes) = cluster("gone", 0);
@@ -84,7 +86,7 @@ fn a_voter_that_is_gone_is_not_called_without_a_pause() {
     let gone = nodes.iter().rposition(|node| node.member != leader).unwrap();
     nodes[gone].kill();
     let port = std::net::TcpListener::bind(("127.0.0.1", nodes[gone].ports[1])).unwrap();
-    // From now on the voter lacks an entry.
+    // Commit an entry that the dead voter lacks.
     let placement = Placement { zone: "elsewhere".to_owned(), node: String::new() };
     let place = Command::Place { member: leader, placement: placement.clone() };
     until("the entry", || {
@@ -101,7 +103,7 @@ fn a_voter_that_is_gone_is_not_called_without_a_pause() {
             Err(_) => std::thread::sleep(std::time::Duration::from_micros(100)),
         }
     }
-    // A slow machine only makes them fewer.
+    // A slow machine can only reduce the number of connection attempts.
     assert!((1..400).contains(&calls), "{calls} calls in two seconds");
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();

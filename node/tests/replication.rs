@@ -1,4 +1,4 @@
-//! The stream to a replica, which the serving thread and the thread of the streams share.
+//! Tests the replication stream, which is driven by both the serving thread and the `streams` thread.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -20,7 +20,7 @@ fn set(mut client: &TcpStream, bytes: usize) {
     assert_eq!(String::from_utf8_lossy(&reply), "+OK\r\n");
 }
 
-/// A client of the primary that has written for long enough to bring the stream to the serving thread.
+/// A client of the primary that has written enough for the replication stream to move to the serving thread.
 fn writer(cluster: &Cluster) -> TcpStream {
     let client = TcpStream::connect(("127.0.0.1", cluster.primary_of(ShardId(0)).port())).unwrap();
     client.set_read_timeout(Some(PATIENCE)).unwrap();

@@ -1,4 +1,4 @@
-//! What a retired member does with its data. Real processes, since it is about their memory.
+//! Tests what a retired member does with its data. It uses real processes, because it measures their memory.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const SHARD: ShardId = ShardId(0);
 const VALUES: u64 = 1_000;
 const VALUE_KIB: u64 = 100;
 
-/// Freeing it would hold up the clients whose requests the member still forwards.
+/// Freeing the memory would delay the clients whose requests the member still forwards.
 #[test]
 fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
     let (folder, mut nodes) = cluster("retired", 0);
@@ -29,7 +29,7 @@ fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
 
     until("its keys to go", || (nodes[0].status().keys == 0).then_some(()));
     assert_eq!(nodes[3].status().keys, VALUES);
-    // What is freed is back with the system by then.
+    // Any freed memory would have been returned to the kernel in this time.
     std::thread::sleep(Duration::from_secs(3));
     let kept_kib = heap_kib(&nodes[0]);
     assert!(kept_kib >= VALUES * VALUE_KIB, "only {kept_kib} KiB are left");
@@ -40,7 +40,7 @@ fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
     std::fs::remove_dir_all(folder).unwrap();
 }
 
-/// In memory or swapped out.
+/// The process's anonymous memory, resident or swapped out.
 fn heap_kib(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap();
     let parts = status.lines().filter_map(|line| line.strip_prefix("RssAnon:").or(line.strip_prefix("VmSwap:")));

@@ -1,4 +1,4 @@
-//! Real members' control planes in one process, over loopback sockets and real directories.
+//! Tests the control planes of real members in one process, with loopback sockets and real directories.
 
 mod disk;
 mod large;
@@ -35,9 +35,9 @@ struct TestMember {
     control: Arc<Control<RealEnv>>,
     engine: Arc<Engine>,
     disk_is_full: Arc<AtomicBool>,
-    /// Until when clients' writes are to wait.
+    /// Until when the control plane wants client writes to be paused.
     held_until: Arc<Mutex<Instant>>,
-    /// Why the process would have ended.
+    /// The fatal error with which the process would have exited.
     failure: Arc<Mutex<Option<String>>>,
 }
 
@@ -49,7 +49,7 @@ async fn start(test: &str, member: MemberId, shard: ShardId, seeds: Vec<(String,
     start_behind("127.0.0.1", test, member, shard, seeds, secret).await
 }
 
-/// One that others find at an address that leads to 127.0.0.1.
+/// Starts a member that advertises `host`, which must forward to 127.0.0.1.
 async fn start_behind(
     host: &str,
     test: &str,
@@ -61,7 +61,7 @@ async fn start_behind(
     start_at(FeatureLevel::SUPPORTED, host, test, member, shard, seeds, secret).await
 }
 
-/// One of a version that supports this feature level at most.
+/// Starts a member that supports at most `feature_level`.
 async fn start_at(
     feature_level: FeatureLevel,
     host: &str,
@@ -180,7 +180,7 @@ async fn a_formed_ring_reaches_every_member_and_gets_three_voters() {
         })
         .await;
     }
-    // Forming again, as an operator does that lost the answer, changes nothing.
+    // Forming the ring again changes nothing. An operator does that if it missed the response.
     let again = members[0].control.form(formation(&members)).await.unwrap();
     assert!(matches!(again, Proposed::Applied(_)), "{again:?}");
     remove_directories("forms");
@@ -217,7 +217,7 @@ async fn a_leader_that_resigns_confirms_leases_until_another_one_leads() {
     let (term, leader) = leading().unwrap();
     let others: BTreeSet<_> = members.iter().map(|member| member.control.consensus().voter()).collect();
     let resigning = async {
-        // It may fail on a busy machine, and is tried again.
+        // Resigning may fail on a busy machine, so retry.
         while !leader.resign(leader.most_advanced(&others).unwrap()).await {}
     };
     let confirming = async {
@@ -236,7 +236,7 @@ async fn a_leader_that_resigns_confirms_leases_until_another_one_leads() {
     remove_directories("resigns");
 }
 
-/// Carries connections to 127.0.0.2 on to 127.0.0.1. What comes back has so many bytes per second on each.
+/// Relays connections from 127.0.0.2 to 127.0.0.1, and limits each connection's responses to `bytes_per_second`.
 async fn slow_line(port: u16, bytes_per_second: u32) {
     let piece_bytes = bytes_per_second / 200;
     let listener = TcpListener::bind(("127.0.0.2", port)).await.unwrap();
@@ -259,7 +259,7 @@ async fn slow_line(port: u16, bytes_per_second: u32) {
     }
 }
 
-/// Writes ever more, five times as fast as the line to the copy is, for as long as nobody has it wait.
+/// Writes at five times the bandwidth of the link to the replica, except while writes are paused.
 fn write_until(stop: &AtomicBool, engine: &Engine, held_until: &Mutex<Instant>) {
     let (ctx, value) =
         (Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None }, [b'x'; 1_000]);
@@ -316,7 +316,7 @@ async fn a_full_sync_ends_although_more_is_written_than_its_line_carries() {
     remove_directories("paces");
 }
 
-/// Each takes its line twice as long as a replica may be late.
+/// Sending each record takes twice as long as a replica is allowed to lag.
 #[tokio::test]
 async fn a_replica_that_gets_long_records_stays_in_sync() {
     const LINE_BYTES_PER_SECOND: u32 = 10_000_000;
@@ -336,7 +336,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
         );
         let executed = loop {
             match primary.engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply) {
-                // As clients' requests, it is asked again.
+                // Retry, as the server does with a client's request.
                 Executed::NotPermitted => tokio::time::sleep(Duration::from_millis(10)).await,
                 executed => break executed,
             }
@@ -376,7 +376,7 @@ async fn a_stranger_without_the_secret_learns_nothing() {
     remove_directories("stranger");
 }
 
-/// Proposes until it is applied, and says where it was applied.
+/// Proposes a new zone for member 1, and retries until the proposal is applied.
 async fn place(on: &TestMember, zone: &str) {
     let placement = Placement { zone: zone.into(), node: "node".into() };
     let command = Command::Place { member: MemberId(1), placement };
@@ -393,7 +393,8 @@ async fn a_proposal_reaches_a_leader_that_only_the_seeds_lead_to() {
     leader.control.form(formation(std::slice::from_ref(&leader))).await.unwrap();
     place(&leader, "formed").await;
     until("it knows the ring", || leader.control.view().ring().is_some() && zone_known_to(&leader) == "formed").await;
-    // The ring gets an address where nothing listens. The leader is superseded by that, and cannot correct it.
+    // Announce another boot of the leader, at an address where nothing listens. That supersedes the leader's process,
+    // so it cannot correct the address.
     let mut presence = leader.control.presence();
     (presence.boot, presence.address.peer_port) = (BootId(1), free_port());
     let if_version = leader.control.view().ring().unwrap().members[&MemberId(1)].version;
@@ -418,7 +419,7 @@ async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_th
     until("one leads", || members.iter().any(|member| leads(&member))).await;
     let (full, others): (Vec<_>, Vec<_>) = members.iter().partition(leads);
     let full = full[0];
-    // The leader's: the hardest case, since others have to take over.
+    // Fill the leader's disk. This is the hardest case, because another voter has to take over.
     full.disk_is_full.store(true, Ordering::SeqCst);
     place(others[0], "without").await;
     assert!(full.control.consensus().disk_is_full(), "it says so");
@@ -427,14 +428,15 @@ async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_th
         .await;
     full.disk_is_full.store(false, Ordering::SeqCst);
     until("it writes again", || !full.control.consensus().disk_is_full()).await;
-    // Now its vote is needed.
+    // Fill another disk, so that the first member's vote is needed.
     others[0].disk_is_full.store(true, Ordering::SeqCst);
     place(others[1], "needed").await;
     until("all know", || members.iter().all(|member| zone_known_to(member) == "needed")).await;
     remove_directories("full-disk");
 }
 
-/// What it would write down is on no other disk, and nobody can take over: its clients are served on.
+/// The entry that it cannot write is on no other disk, and no other member can take over, so it keeps serving its
+/// clients.
 #[tokio::test]
 async fn a_member_alone_leads_on_while_its_disk_is_full() {
     let members = [start("full-alone", MemberId(1), ShardId(0), Vec::new(), "secret").await];
@@ -446,7 +448,7 @@ async fn a_member_alone_leads_on_while_its_disk_is_full() {
     let placement = Placement { zone: "a".into(), node: "node".into() };
     tokio::spawn(async move { control.propose(Command::Place { member: MemberId(1), placement }).await });
     until("a change waits for space", || members[0].control.consensus().disk_is_full()).await;
-    // For longer than any lease.
+    // Check for longer than any lease lasts.
     for _ in 0..100 {
         assert!(leads());
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -1,4 +1,5 @@
-//! The serving side over real sockets, behind a gate and a ring that the tests publish by hand; in `outside` as a part of whole members.
+//! Tests the server over real sockets. Most tests publish the gate's state and the ring by hand. Some, such as those of
+//! the proxy port, run complete members.
 
 mod abuse;
 mod acl;

@@ -1,4 +1,4 @@
-//! Members that keep their data on disks: real processes, killed and started again on their directories.
+//! Tests persistence with real processes, which are killed and restarted on the same directories.
 
 mod cluster;
 mod tier;
@@ -12,11 +12,11 @@ use ringmaster_ring::*;
 use rustix::process::Signal;
 
 const ALWAYS: &str = "--storage-sync=always";
-/// So that a member which was away lacks more than the primary has in its memory.
+/// A small backlog, so that a member that was down has missed more records than the primary keeps in memory.
 const SHORT_LOG: &str = "--log-bytes-max=262144";
 const LIBRARY: &str = "#!lua name=kept\nredis.register_function('seven', function() return 7 end)";
 
-/// A megabyte, in records that are each acknowledged before the next is written.
+/// Writes one megabyte, waiting for each write to be acknowledged before the next.
 fn fill(cluster: &Cluster, node: usize) {
     let (mut client, value) = (cluster.client(node).unwrap(), "v".repeat(10_000));
     for key in 0..100 {
@@ -38,7 +38,8 @@ fn with_always_no_acknowledged_write_is_lost_when_all_members_are_killed() {
     cluster.ask::<()>(primary, &["FUNCTION", "LOAD", LIBRARY]);
     cluster.ask::<()>(primary, &["SET", "expires", "1", "EXAT", "4000000000"]);
     let script: String = cluster.ask(primary, &["SCRIPT", "LOAD", "return 8"]);
-    // From the log alone, from snapshots that were taken under writes, and once more from those.
+    // Round 0 recovers from the log alone, round 1 from snapshots taken under writes, and round 2 from those snapshots
+    // again.
     for round in 0..3 {
         let acknowledged = cluster.under_writes(|await_writes| {
             await_writes(20);
@@ -104,7 +105,7 @@ fn a_restarted_member_gets_only_what_it_missed_also_from_the_disk_of_its_primary
     cluster.settle();
     cluster.assert_copies_are_equal();
     cluster.assert_has(acknowledged);
-    // A full sync is followed by a snapshot.
+    // A full sync would have been followed by a snapshot, so `rdb_saves` shows that there was none.
     assert_eq!([cluster.info(replica, "rdb_last_load_keys_loaded"), cluster.info(replica, "rdb_saves")], ["4", "0"]);
 }
 
@@ -114,7 +115,7 @@ fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() 
     let primary = cluster.primary();
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     cluster.signal(1 - primary, Signal::STOP);
-    // More than the sockets between the two hold.
+    // Write more than the socket buffers between the two members hold.
     let (mut client, before) = (cluster.client(primary).unwrap(), cluster.nodes[primary].status().position);
     let write = redis::cmd("SETRANGE").arg("tail").arg(0).arg(vec![7_u8; 24 << 20]).get_packed_command();
     client.send_packed_command(&write).unwrap();
@@ -128,7 +129,7 @@ fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() 
     cluster.assert_copies_are_equal();
     assert_eq!([cluster.info(primary, "rdb_last_load_keys_loaded"), cluster.info(primary, "rdb_saves")], ["4", "0"]);
 
-    // It has left the disk, too.
+    // The unacknowledged write has also been removed from the former primary's disk.
     cluster.until_synced(primary);
     cluster.kill_all();
     std::fs::remove_dir_all(cluster.directory(1 - primary)).unwrap();
@@ -210,7 +211,7 @@ fn damaged_and_foreign_files_are_told_and_left_alone_while_the_member_serves_fro
         assert!(files(&directory) == before, "the files have changed");
     }
 
-    // A second process on the same directories waits for the first.
+    // A second process on the same directories waits for the first one to exit.
     let boot = cluster.nodes[1].status().presence.boot;
     let second = spawn(&cluster.nodes[1].arguments);
     let mut first = std::mem::replace(&mut cluster.nodes[1].process, second);

@@ -1,4 +1,4 @@
-//! The second tier: members as real processes. `just system` runs it.
+//! The second test tier, in which members are real processes. `just system` runs it.
 
 #![allow(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! TLS between real processes, as the network between them sees it.
+//! Tests TLS between real processes, by inspecting the traffic between them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ const VALUE: &str = "a-value-of-a-client";
 const MESSAGE: &str = "a-message-of-a-client";
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
-/// Two copies without a certificate, and a witness with one. The witness stays, and forwards the requests of clients.
+/// Two copies without a certificate, and a witness with one. The witness is never replaced, and forwards the clients'
+/// requests.
 struct Cluster {
     nodes: Vec<Node>,
     folder: PathBuf,
@@ -58,7 +59,7 @@ impl Cluster {
         self.nodes[0].until(what, holds)
     }
 
-    /// Replaces both copies as the operator does, each by a spare.
+    /// Replaces each of the two copies with a spare, as the operator does in a rolling update.
     fn roll(&mut self, with_certificates: bool) {
         for _ in 0..2 {
             let (old, spare) = (self.nodes[1].member, self.nodes[2].member.next());
@@ -95,7 +96,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A client that writes on one connection, and repeats nothing.
+/// A client that writes on one connection, and never retries.
 struct Writer {
     written: Arc<AtomicUsize>,
     is_to_end: Arc<AtomicBool>,
@@ -137,7 +138,7 @@ fn tls_comes_and_goes_under_writes_and_leaves_nothing_to_read_while_it_is_requir
     let (writer, mut client, long) = (Writer::begin(cluster.connect()), cluster.connect(), VALUE.repeat(20_000));
     client.set::<_, _, ()>("long", &long).unwrap();
     redis::cmd("ACL").arg(&["SETUSER", "ann", &format!("#{DIGEST}")]).exec(&mut client).unwrap();
-    // Each spare is sent all data and the ring.
+    // Each spare receives all data and the ring, so the relay would see them if they were not encrypted.
     let readable = |cluster: &Cluster| {
         writer.goes_on();
         let carried = cluster.relay.take();

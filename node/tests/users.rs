@@ -1,10 +1,11 @@
-//! Users of real processes: who is one at one member is one at all, also after restarts, and nobody else learns of passwords.
+//! Tests ACL users with real processes: a user created at one member exists at all members, also after restarts, and
+//! passwords are not disclosed.
 
 use crate::support::nodes::{Node, cluster, until};
 use ringmaster_ring::{Feature, FeatureLevel, Formation, Ring, UserRules};
 
 const PASSWORD: &str = "open-sesame";
-/// SHA-256 of it.
+/// The SHA-256 of `PASSWORD`.
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
 fn answers(node: &Node, words: &[&str], answer: &str) {

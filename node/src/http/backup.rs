@@ -1,4 +1,5 @@
-//! The routes by which a backup reads a shard, and a restore or the bridge writes it. All need the ring's token.
+//! The routes through which a backup reads a shard, and a restore or the bridge writes to it. All need the ring's
+//! token.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -28,15 +29,16 @@ use crate::status::Reporter;
 
 /// How many snapshots a member sends at a time.
 const SNAPSHOTS_MAX: usize = 2;
-/// A snapshot leaves in frames of this length at most, of which so many may wait for the socket.
+/// A snapshot is sent in frames of at most this size. Up to `FRAMES_QUEUED_MAX` of them may be queued for the socket.
 const FRAME_BYTES: usize = 128 << 10;
 const FRAMES_WAITING: usize = 8;
-/// A reader that takes nothing for so long may be gone with its node.
+/// A client that reads nothing for this long may have been lost with its node.
 const READER_SILENT_MAX: Duration = Duration::from_secs(120);
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
-/// A piece holds at least one record, and no stream between members carries a longer one.
+/// A piece (a unit of restore data) holds at least one record, and no stream between members carries a longer record.
 const PIECE_BYTES_MAX: usize = 2 << 30;
-/// A thread gives up its heap after this much. A followed source sends many tiny pieces, not worth a heap each.
+/// A thread gives up its heap after it has applied this many bytes. A followed source sends many tiny pieces, which are
+/// not worth a heap each.
 const KEPT_BYTES_MAX: usize = 256 << 10;
 
 thread_local! {
@@ -77,7 +79,7 @@ pub(super) async fn snapshot(
         let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &socket));
         let outcome = written.map_or_else(|broken| broken.to_string(), |()| WHOLE.to_owned());
         tracing::info!(outcome, "a snapshot for a backup has ended");
-        // The reader may have gone.
+        // The client may have disconnected.
         drop(socket.finish(&outcome));
     });
     let frames = futures::stream::poll_fn(move |cx| frames.poll_recv(cx).map(|frame| frame.map(Ok::<_, Infallible>)));
@@ -85,7 +87,7 @@ pub(super) async fn snapshot(
     ([format], Body::new(StreamBody::new(frames))).into_response()
 }
 
-/// The body of an answer, for a thread that may block.
+/// Writes a response body from a thread that may block.
 struct Socket {
     sender: mpsc::Sender<Frame<Bytes>>,
     is_framed: bool,
@@ -169,7 +171,7 @@ async fn take_piece(
     body: Body,
     take: impl FnOnce(&Reporter, &[u8]) -> Result<(), PieceError> + Send + 'static,
 ) -> Result<StatusCode, Response> {
-    // The body is read only after this.
+    // Check the token before reading the body.
     if let Some(refused) = refuse_stranger(http, headers) {
         return Err(refused);
     }
@@ -177,7 +179,8 @@ async fn take_piece(
     let piece = piece.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
     let taken = http.aside(move |reporter| {
         let taken = take(reporter, &piece);
-        // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored keys.
+        // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored
+        // keys.
         KEPT_BYTES.set(KEPT_BYTES.get() + piece.len());
         if KEPT_BYTES.get() >= KEPT_BYTES_MAX {
             KEPT_BYTES.set(0);

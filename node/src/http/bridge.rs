@@ -1,4 +1,4 @@
-//! Keeps the bridge's last report for the operator, which can reach members but not the bridge.
+//! Stores the bridge's last report for the operator, which can reach members but not the bridge.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

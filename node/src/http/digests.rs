@@ -1,8 +1,8 @@
-//! `GET /v1/digests`: a digest of each slot's data, by which copies are compared.
+//! `GET /v1/digests`: a digest of each slot's data, for comparing copies.
 //!
-//! A plain digest confirms a guess at a short value, and making one reads all data under the lanes' locks. So in a
-//! cluster with a password, a caller without the ring's token gets digests that are keyed with the ring's secret, and
-//! all such callers together get a tenth of one thread's time.
+//! An unkeyed digest lets a caller confirm a guess at a short value, and computing digests reads all data under the
+//! lanes' locks. So in a cluster with a password, a caller without the ring's token gets digests that are keyed with
+//! the ring's secret, and all such callers together get a tenth of one thread's time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ pub(super) struct DigestsQuery {
     last: Option<u16>,
 }
 
-/// One digest for each slot that has keys, with the log's end before and after: if both are the same, nothing changed
-/// meanwhile.
+/// One digest for each slot that has keys, and the end of the log before and after computing them. If the two positions
+/// are equal, no data changed in between.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Digests {
@@ -50,11 +50,12 @@ pub(super) async fn digests(
 ) -> Result<Response, Response> {
     let is_restricted = !is_known(&http, &headers) && http.reporter.has_passwords();
     let turn = http.digesting.take(is_restricted).await;
-    // All members begin to key their digests at once, so those of two versions stay comparable in a rolling update.
+    // All members start keying their digests at the same time, so that digests of two versions stay comparable during a
+    // rolling update.
     let is_keyed = is_restricted && http.reporter.ring().is_none_or(|ring| ring.has(Feature::KeyedDigests));
     let key = is_keyed.then(|| http.secrets.clone());
     let read = move |reporter: &Reporter| {
-        // The work continues, and so keeps its turn, when the caller has gone.
+        // If the caller disconnects, the work continues, so it keeps its turn in the queue.
         let _turn = turn;
         let lists_all = reporter.ring().is_some_and(|ring| ring.has(Feature::OneServer));
         digests_of(reporter.engine(), &query, key.as_ref(), lists_all)
@@ -62,7 +63,7 @@ pub(super) async fn digests(
     Ok(Json(http.aside(read).await?).into_response())
 }
 
-/// Without `lists_all` it omits slots whose keys are all in buckets, as older members do.
+/// Without `lists_all`, omits slots whose keys are all in buckets, as older members do.
 fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, lists_all: bool) -> Digests {
     let before = engine.log().end();
     let slots = Slot::all().filter(|slot| {
@@ -83,7 +84,7 @@ fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, list
     Digests { position: before.to_string(), position_after: after.to_string(), digests }
 }
 
-/// Admits one request at a time. Throttled requests wait in a queue of their own, so they hold up no others.
+/// Admits one request at a time. Throttled requests wait in a separate queue, so they do not delay other requests.
 #[derive(Clone, Default)]
 pub(super) struct Turns {
     working: Arc<Mutex<()>>,

@@ -1,4 +1,4 @@
-//! `POST /v1/export`, by which `ringmaster export` reads some slots. It needs the ring's token.
+//! `POST /v1/export`, through which `ringmaster export` reads a set of slots. It needs the ring's token.
 //!
 //! ```text
 //! response = RDB entries, the result as JSON, the length of that JSON:u64 (little-endian)

@@ -1,4 +1,4 @@
-//! `POST /v1/held`: a primary confirms that it has stopped forwarding to the source, so that a cut-over can go on.
+//! `POST /v1/held`: a primary confirms that it has stopped forwarding to the source, so that a cut-over can continue.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,8 @@ use super::{Http, refuse_stranger};
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The body has the version of the settings that began the hold, and the shard's epoch. The answer is true or false.
+/// The body has the version of the settings that started the cut-over's hold on requests, and the shard's epoch. The
+/// response is true if the hold is in effect at this primary.
 pub(super) async fn held(
     State(http): State<Http>,
     headers: HeaderMap,

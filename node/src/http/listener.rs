@@ -1,6 +1,8 @@
-//! HTTP with and without TLS on one port: the operator shows the ring's secret over TLS, and probes and metrics come without.
+//! Serves HTTP with and without TLS on one port: the operator sends the ring's secret over TLS, while probes and
+//! metrics scrapes use plain HTTP.
 //!
-//! In: connections. Out: the same, once their first byte has told which kind they are. A silent one holds no other up.
+//! A connection is passed on once its first byte shows whether it uses TLS. A client that sends nothing does not delay
+//! other connections.
 
 use std::io;
 use std::net::SocketAddr;

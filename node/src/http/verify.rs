@@ -1,4 +1,4 @@
-//! `POST /v1/verify`: what the bridge asks a primary in order to compare it with a source. It needs the ring's token.
+//! `POST /v1/verify`: the queries with which the bridge compares a primary with a source. It needs the ring's token.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use super::{Http, refuse_stranger};
 const BODY_BYTES_MAX: usize = 1 << 30;
 const PAGE_KEYS: usize = 1_000;
 const PAGE_BYTES: usize = 256 << 10;
-/// A longer key would make a page exceed what the bridge reads.
+/// A longer key would make a page exceed the bridge's limit on response size.
 const LISTED_KEY_BYTES_MAX: usize = 1 << 20;
 
-/// Only the primary of `epoch` answers.
+/// A query, which only the primary of `epoch` answers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Request {
     pub epoch: ShardEpoch,
@@ -43,7 +43,7 @@ pub struct KeyName {
     pub name: Vec<u8>,
 }
 
-/// The slots that are left, and where to continue in the first of them. It is valid at every member of a shard.
+/// The remaining slots, and where to continue in the first of them. A cursor is valid at every member of a shard.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct KeyCursor {
     pub slots: SlotRange,
@@ -67,7 +67,7 @@ pub struct Summary {
     pub limits: Option<Limits>,
 }
 
-/// What clients will meet after the cut-over.
+/// The limits that clients will be subject to after the cut-over.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Limits {
     /// How much more data the shard holds than its limit allows.
@@ -86,7 +86,7 @@ pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: B
     http.aside(move |reporter| {
         let serves = || reporter.driver().serves_in(epoch);
         let response = serves().then(|| answer(reporter.engine(), reporter.server(), query));
-        // A former primary may have begun a full sync meanwhile.
+        // This member may have lost its role and started a full sync while it was computing the response.
         response.filter(|_| serves()).unwrap_or_else(|| {
             (StatusCode::CONFLICT, "this member does not serve as the primary of that epoch").into_response()
         })

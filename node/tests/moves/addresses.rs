@@ -1,5 +1,6 @@
-//! All members of a shard are replaced, twice, and clients know three addresses alone, whatever is behind them. A relay gives each address, as a Service does:
-//! it leads new connections to the member that the ring has there, and leaves open ones alone.
+//! Replaces all members of a shard, twice, while clients know only three stable addresses. A relay stands in for each
+//! address's Service: it routes new connections to the member that the ring assigns to the address, and leaves open
+//! connections alone.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -15,21 +16,21 @@ use crate::support::ports::free_port;
 
 const SHARD: ShardId = ShardId(0);
 const PLACES: u16 = 3;
-/// After so many redirections of one request Jedis and Lettuce give up.
+/// Jedis and Lettuce give up after this many redirects of one request.
 const REDIRECTIONS_MAX: usize = 5;
-/// For how long a retired member redirects clients before it ends.
+/// How long a retired member redirects clients before it exits.
 const LINGER: Duration = Duration::from_millis(300);
 
 fn host(place: u16) -> String {
     format!("127.0.1.{}", place + 1)
 }
 
-/// Listens at an address, and relays to the port that `target` has when a client comes.
+/// Listens on an address, and relays each new connection to the port that `target` holds at that moment.
 fn relay(host: &str, port: u16, target: Arc<AtomicU16>) {
     let listener = TcpListener::bind((host, port)).unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // Nobody listens: the client is refused.
+            // If the member is not listening, drop the client's connection.
             let Ok(member) = TcpStream::connect(("127.0.0.1", target.load(Ordering::Relaxed))) else { continue };
             for stream in [&client, &member] {
                 stream.set_nodelay(true).unwrap();
@@ -45,11 +46,12 @@ fn relay(host: &str, port: u16, target: Arc<AtomicU16>) {
     });
 }
 
-/// A cluster client that reads the topology never again, as Lettuce in its defaults.
+/// A cluster client that never refreshes the topology, like Lettuce with its default settings.
 struct Client {
     connections: BTreeMap<String, BufReader<TcpStream>>,
     known: String,
-    /// It goes to where it was sent last, as most others do. Lettuce always begins where it did at first.
+    /// Whether a request starts at the address of the last redirect, as in most clients. Lettuce always starts at its
+    /// original address.
     remembers: bool,
 }
 
@@ -58,7 +60,7 @@ impl Client {
         let mut address = self.known.clone();
         let mut way = Vec::new();
         for _ in 0..=REDIRECTIONS_MAX {
-            // A connection that has ended is noticed at its next use.
+            // Try twice, because a closed connection is only noticed at its next use.
             let reply = self.ask_at(&address, words).or_else(|_| self.ask_at(&address, words));
             let reply = reply.map_err(|error| format!("{address}: {error}"))?;
             let Some(moved) = reply.strip_prefix("-MOVED ") else { return Ok(reply) };
@@ -91,10 +93,10 @@ impl Client {
     }
 }
 
-/// How many requests were answered, and how long the longest took; or why one failed.
+/// The number of answered requests and the longest latency, or the reason why a request failed.
 type Served = Result<(usize, Duration), String>;
 
-/// Sets one key after the other until it is stopped.
+/// Writes keys in a loop until `stop` is set.
 fn write_until(stop: &AtomicBool, address: String, name: usize) -> Served {
     let mut client = Client { connections: BTreeMap::new(), known: address, remembers: name.is_multiple_of(2) };
     let (mut count, mut longest) = (0, Duration::ZERO);
@@ -108,15 +110,15 @@ fn write_until(stop: &AtomicBool, address: String, name: usize) -> Served {
     Ok((count, longest))
 }
 
-/// The addresses, and what the operator does with them.
+/// The stable addresses, and the operator's handling of them.
 struct Addresses {
     targets: Vec<Arc<AtomicU16>>,
-    /// Whether those that no member has lead to the port for guests.
+    /// Whether unassigned addresses route to the guest port, which tells a member that the client used such an address.
     know_guests: bool,
 }
 
 impl Addresses {
-    /// Each leads to the member that the ring has there, or to the primary.
+    /// Routes each address to the member that the ring assigns to it, or else to the primary.
     fn lead(&self, cluster: &Cluster) {
         for (place, target) in (0..).zip(&self.targets) {
             let Behind { member, stands_in } = cluster.ring().behind(SHARD, Place(place)).unwrap();
@@ -151,8 +153,8 @@ impl Addresses {
     }
 }
 
-/// Replaces all members so many times, while two clients come by each address. Without the secret that members share, former primaries redirect at
-/// once.
+/// Replaces all members `times` times, while two clients use each address. Without the members' shared secret, a former
+/// primary redirects immediately instead of forwarding.
 fn replace_all(test: &'static str, times: usize, know_guests: bool, have_secret: bool) -> Vec<Served> {
     let mut cluster = Cluster::new(test, Shape { shards: 1, have_secret, ..SHAPE });
     cluster.until("both members are in sync", |ring| ring.shards[&SHARD].in_sync.len() == 2);
@@ -168,7 +170,8 @@ fn replace_all(test: &'static str, times: usize, know_guests: bool, have_secret:
         let addresses = PlaceAddresses { port, hosts, names: String::new() };
         Command::NamePlaces { if_version: ring.places.version, addresses }
     });
-    // A member that has not heard of them yet would redirect a client to a member's own address, which does not stay.
+    // A member that does not have the stable addresses yet would redirect a client to a pod's own address, which is not
+    // stable.
     cluster.until("every member knows the addresses", |_| {
         cluster.members.iter().all(|member| member.control.view().ring().is_some_and(|ring| are_named(&ring)))
     });
@@ -201,7 +204,7 @@ fn no_request_fails_while_all_members_behind_three_addresses_are_replaced() {
     }
 }
 
-/// What the port for guests is for.
+/// Shows why the guest port is needed.
 #[test]
 fn a_client_is_sent_around_where_its_member_does_not_know_that_it_is_a_guest() {
     let served = replace_all("guests", 1, false, false);

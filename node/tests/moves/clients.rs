@@ -1,4 +1,5 @@
-//! Clients as those of Redis Cluster: each request goes to the member that served its slot last, and on to where MOVED says.
+//! Clients that behave like Redis Cluster clients: each request goes to the member that last served its slot, and
+//! follows MOVED redirects.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,26 +13,26 @@ use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use crate::support::cluster::PATIENCE;
 
-/// One client. It knows where each slot was served last.
+/// A cluster client, which remembers the member that last served each slot.
 pub struct Client {
     connections: BTreeMap<u16, BufReader<TcpStream>>,
     port_of_slot: Vec<u16>,
-    /// Slots of which a member has answered requests.
+    /// For each slot, whether a member has answered a request for it.
     was_served: Vec<bool>,
-    /// How often a member sent it on that had served the slot before.
+    /// How often a member that had served a slot redirected this client.
     pub moved: u64,
 }
 
-/// Why a request has no reply.
+/// Why a request failed.
 #[derive(Debug)]
 pub enum Failed {
-    /// Nobody knows whether it was executed.
+    /// The connection broke, so it is unknown whether the request was executed.
     Broken,
     Error(String),
 }
 
 impl Client {
-    /// One that knows a member that listens on this port.
+    /// Creates a client whose seed member listens on `port`.
     pub fn new(port: u16) -> Self {
         let slots = usize::from(SLOT_COUNT);
         Self { connections: BTreeMap::new(), port_of_slot: vec![port; slots], was_served: vec![false; slots], moved: 0 }
@@ -60,17 +61,17 @@ impl Client {
         }
     }
 
-    /// Has all keys of one member removed.
+    /// Sends FLUSHALL to the member on `port`.
     pub fn flush(&mut self, port: u16) {
         assert_eq!(self.ask_at(port, &["FLUSHALL"]).unwrap(), "+OK");
     }
 
-    /// Has the next request of a slot go to this port.
+    /// Sends the next request for the slot of `key` to `port`.
     pub fn try_at(&mut self, key: &str, port: u16) {
         self.port_of_slot[usize::from(Slot::of_key(key.as_bytes()).number())] = port;
     }
 
-    /// The reply's first line, or the text that it announces.
+    /// Returns the reply's first line, or the contents of a bulk string.
     fn ask_at<S: AsRef<str>>(&mut self, port: u16, words: &[S]) -> std::io::Result<String> {
         let connection = match self.connections.entry(port) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
@@ -99,10 +100,10 @@ impl Client {
     }
 }
 
-/// What a writer knows of its counters.
+/// A writer's record of its increments.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// For each key, how many increments were acknowledged, and how many nobody knows of.
+    /// For each key, the number of acknowledged increments, and the number whose outcome is unknown.
     counters: BTreeMap<String, (u64, u64)>,
     /// Replies that no client should see.
     errors: Vec<String>,
@@ -110,13 +111,13 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// How many requests nobody answered.
+    /// How many requests got no reply.
     pub fn unanswered(&self) -> u64 {
         self.counters.values().map(|(_, unknown)| unknown).sum()
     }
 }
 
-/// Clients that each increment counters of their own all over the slots, until they are stopped.
+/// Clients that each increment their own counters, spread over the slots, until they are stopped.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Ledger>>,
@@ -168,7 +169,7 @@ fn write_until(stop: &AtomicBool, ports: &[u16], client: usize, keys: usize) -> 
     ledger
 }
 
-/// Compares what is there with what writers were told. Returns how many increments they were told of.
+/// Compares the stored counters with the writers' ledgers. Returns the number of acknowledged increments.
 pub fn check(ledgers: &[Ledger], ports: &[u16]) -> u64 {
     let mut client = Client::new(ports[0]);
     let mut acknowledged = 0;
@@ -196,7 +197,7 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// One client for each key.
+    /// Starts one client for each key.
     pub fn start(port: u16, keys: impl Iterator<Item = String>, bytes: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = keys.map(|key| {
@@ -213,7 +214,7 @@ impl Flood {
         Self { threads: threads.collect(), stop }
     }
 
-    /// Stops them, and checks that the last value of each is there.
+    /// Stops the clients, and checks that each key has the last value that was written.
     pub fn stop(self, port: u16) {
         self.stop.store(true, Ordering::Relaxed);
         let mut client = Client::new(port);

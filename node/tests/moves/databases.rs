@@ -1,4 +1,4 @@
-//! Numbered databases and buckets on one shard, in a cluster whose slots move.
+//! Tests numbered databases and single-shard buckets during slot migrations.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
 
-/// `jobs` is in slot 544, and `shop` is spread.
+/// A cluster with two buckets: `jobs` is in slot 544, and `shop` is spread over all shards.
 pub fn with_buckets(test: &'static str) -> Cluster {
     let cluster = Cluster::new(test, Shape { is_patient: true, ..SHAPE });
     let jobs = Bucket { placement: BucketPlacement::OneShard, memory_bytes: 1 << 20, ..bucket(16) };
@@ -26,7 +26,7 @@ fn url(port: u16, user: &str, db: u8) -> String {
     format!("redis://{credentials}127.0.0.1:{port}/{db}")
 }
 
-/// Waits until the member knows the user.
+/// Connects as `user`, retrying until the member has that user.
 pub fn connect(port: u16, user: &str, db: u8) -> Connection {
     let (client, began) = (redis::Client::open(url(port, user, db)).unwrap(), Instant::now());
     loop {

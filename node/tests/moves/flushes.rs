@@ -1,4 +1,5 @@
-//! A flush removes the keys before it and none after it, although slots have just moved. The key `b` is in slot 3300.
+//! Tests that a flush removes the keys written before it and none written after it, even right after a slot migration.
+//! The key `b` is in slot 3300.
 
 use super::databases::{ask, connect, with_buckets};
 use super::{SOURCE, TARGET, slots};

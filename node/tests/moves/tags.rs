@@ -1,4 +1,5 @@
-//! Tags and buckets over several shards: a flush reaches each slot wherever it is, and nothing but what it means.
+//! Tests tags and buckets across shards: a flush reaches each slot wherever it is, and removes only the keys that it
+//! targets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -12,7 +13,7 @@ use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
 
 const KEYS: usize = 40;
 
-/// At the outside port of a member, as `name:password@` or as nobody.
+/// Connects to a member's proxy port. `user` is `name:password@`, or empty for no login.
 fn connect(cluster: &Cluster, member: usize, user: &str) -> Connection {
     let client =
         redis::Client::open(format!("redis://{user}127.0.0.1:{}/", cluster.members[member].outside_port())).unwrap();
@@ -66,7 +67,7 @@ fn a_flushed_tag_leaves_no_key_and_takes_no_later_one_while_slots_move_and_prima
             }
             rounds
         });
-        // The writer has to end also if a change fails.
+        // Use a separate thread, so that the writer is also stopped if a change panics.
         let changes = scope.spawn(|| {
             for (first, last) in [(0, 2_047), (2_048, 6_000)] {
                 cluster.move_slots(slots(first, last), SOURCE, TARGET);
@@ -95,7 +96,7 @@ fn what_covers_all_shards_at_the_outside_port_covers_one_bucket() {
     for (connection, tag) in [(&mut shop, "shop"), (&mut blog, "blog"), (&mut owner, "owner")] {
         fill(tag).exec(connection).unwrap();
     }
-    // Slots that have just left are flushed where they are now.
+    // Slots that have just migrated are flushed at their new shard.
     cluster.move_slots(slots(0, 4_000), SOURCE, TARGET);
     let keys: Vec<String> = redis::cmd("KEYS").arg("*").query(&mut shop).unwrap();
     let scanned: Vec<String> =

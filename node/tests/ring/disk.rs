@@ -1,4 +1,4 @@
-//! A real disk, but that it is full when a test says so.
+//! A real disk that a test can switch to reporting that it is full.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! How rings reach members that neither vote nor ask everybody.
+//! Tests how rings reach members that do not vote and that contact only a sample of their seeds.
 
 use super::*;
 
@@ -10,7 +10,7 @@ async fn a_member_finds_the_ring_and_its_leader_behind_one_of_many_seeds() {
     let seeds = ports.map(|port| ("127.0.0.1".to_owned(), port)).collect();
     let other = start("sampled", MemberId(8), ShardId(0), seeds, "secret").await;
     until("it has the ring", || other.control.view().ring().is_some()).await;
-    // As after a request that timed out. No later ring names the leader again.
+    // Forget the leader, as after a request that timed out. No later ring update will name the leader again.
     other.control.view().set_leader(None);
     until("it knows the leader again", || other.control.ring_leader() == Some(MemberId(1))).await;
     remove_directories("sampled");

@@ -1,4 +1,4 @@
-//! A member that was asked to end while no operator is at work, and is killed when its time is up.
+//! Tests a member that gets SIGTERM while no operator is running, and is killed at the end of its grace period.
 
 use std::sync::atomic::AtomicU32;
 
@@ -11,7 +11,7 @@ use super::*;
 
 const SHARD: ShardId = ShardId(0);
 
-/// Writes a key wherever it is served, and returns once the write is acknowledged.
+/// Writes a key at whichever member serves it, and returns once the write is acknowledged.
 fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
     let key = key.to_string();
     loop {
@@ -36,7 +36,7 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
 
 #[test]
 fn a_primary_that_is_killed_after_a_short_grace_has_handed_over_although_there_is_no_operator() {
-    // A runtime for each, so that one can be killed.
+    // One runtime for each member, so that a single member can be killed.
     let runtime = || Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (of_founder, of_second, of_third) = (runtime(), runtime(), runtime());
     let begin = |(runtime, serial): (&Runtime, u32)| {
@@ -60,7 +60,7 @@ fn a_primary_that_is_killed_after_a_short_grace_has_handed_over_although_there_i
     });
     wait("the shard is served", &|| written.load(Ordering::Relaxed) > 0);
 
-    // What the process does on SIGTERM.
+    // Simulate SIGTERM.
     founder.control.leave();
     let shard = || second.control.view().ring().unwrap().shards[&SHARD].clone();
     let leaving = founder.control.driver().holder();
@@ -69,7 +69,7 @@ fn a_primary_that_is_killed_after_a_short_grace_has_handed_over_although_there_i
     let Shard { primary: successor, in_sync, .. } = shard();
     assert_eq!(in_sync.len(), 3, "it stays as a replica");
 
-    // SIGKILL.
+    // Simulate SIGKILL.
     of_founder.shutdown_background();
     wait("the shard goes on without it", &|| !shard().in_sync.contains_key(&leaving.member));
     let before = written.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Members of two versions in one ring.
+//! Tests rings whose members support different feature levels.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ fn versions(ring: &Ring) -> Vec<Version> {
     ring.members.values().map(|member| member.version).collect()
 }
 
-/// The ring has no room for all that it says of itself: it would never be content.
+/// At this level the ring cannot store every field of the member's announcement. If the member waited to see them all,
+/// it would announce itself forever.
 #[tokio::test]
 async fn a_member_that_says_more_than_an_older_one_knows_announces_itself_once() {
     let newer = start("two-versions", MemberId(1), ShardId(0), Vec::new(), "secret").await;
@@ -27,13 +28,13 @@ async fn a_member_that_says_more_than_an_older_one_knows_announces_itself_once()
     until("the ring is formed", || ring().is_some()).await;
     assert!(!ring().unwrap().has(Feature::PodOfProcess));
     let before = versions(&ring().unwrap());
-    // A member that is not content announces itself several times in this time.
+    // A member that considered its entry outdated would announce itself several times during this wait.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(versions(&ring().unwrap()), before);
     remove_directories("two-versions");
 }
 
-/// Waits for a process to end, and checks that it says which levels do not go together.
+/// Waits for a member's fatal error, and checks that it names the two incompatible feature levels.
 async fn ends_by_its_level(member: &TestMember) {
     until("it ends", || member.failure.lock().unwrap().is_some()).await;
     let why = member.failure.lock().unwrap().clone().unwrap();

@@ -1,4 +1,4 @@
-//! A vote that moves while something goes wrong.
+//! Tests changes of the set of voters that are interrupted by a fault.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ fn leads(member: &&TestMember) -> bool {
     matches!(member.control.consensus().leadership(), Leadership::Leading { .. })
 }
 
-/// The leader and the other two, once three vote.
+/// Waits for three voters, and returns the leader and the other two.
 async fn three_voters(members: &[TestMember]) -> (&TestMember, [VoterId; 2]) {
     let has_three = |member: &TestMember| member.control.consensus().electorates().iter().map(BTreeSet::len).eq([3]);
     until("three vote", || members.iter().all(has_three) && members.iter().any(|member| leads(&member))).await;
@@ -29,7 +29,8 @@ async fn a_vote_that_moved_by_half_moves_all_the_way() {
     let members = formed("halves").await;
     until("somebody leads", || members.iter().any(|member| leads(&member))).await;
     let leader = members.iter().find(leads).unwrap().control.consensus();
-    // The first ring with all three is from the first half of the last one's coming.
+    // Wait for the second ring with three voters. The first one is from the joint consensus step that adds the last
+    // voter.
     let of_three = || leader.rings_after(RingEpoch(0)).iter().filter(|ring| ring.voters.len() == 3).count();
     until("there are three voters", || of_three() >= 2).await;
     let from = members.iter().map(|member| member.control.consensus().voter()).find(|voter| *voter != leader.voter());
@@ -38,7 +39,7 @@ async fn a_vote_that_moved_by_half_moves_all_the_way() {
     let before = rings.borrow_and_update().clone().unwrap();
     tokio::select! {
         biased;
-        // The first half is applied: nobody is there any more to ask for the second.
+        // The joint consensus step is applied. Dropping `move_vote` here leaves no caller to request the final step.
         changed = rings.changed() => changed.unwrap(),
         moved = leader.move_vote(step, &members[0].control.config().address) => panic!("not cut in half: {moved:?}"),
     }
@@ -68,7 +69,7 @@ async fn a_vote_is_not_given_if_the_ring_would_depend_on_voters_that_went_while_
     let (leader, [gone, from]) = three_voters(&members).await;
     place(leader, "behind the third vote").await;
     let mut moving = Box::pin(leader.control.consensus().move_vote(VoteMove::Give { to, from: Some(from) }, address));
-    // The move begins, and is held up while the newcomer gets the log.
+    // Start the change, and leave it suspended while the newcomer receives the log.
     assert!(futures::poll!(&mut moving).is_pending());
     place(leader, "behind the newcomer").await;
     let epoch = |member: &TestMember| member.control.consensus().ring().borrow().as_ref().map(|ring| ring.epoch);

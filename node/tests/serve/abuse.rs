@@ -1,4 +1,5 @@
-//! Clients that take more than their share: each ends as documented, and others on the same thread are served meanwhile.
+//! Tests clients that use more than their share of resources: each is handled as documented, while other clients on the
+//! same thread are still served.
 
 use std::io::{ErrorKind, Write};
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use ringmaster_node::serve::{ClientLimits, DebugCommand};
 
 use super::harness::{Client, Node, PATIENCE};
 
-/// One serving thread, and so much memory for all clients together.
+/// A node with one serving thread, and `memory_bytes_max` for all clients together.
 fn node(memory_bytes_max: usize) -> Node {
     Node::with(|config| {
         config.threads = 1;
@@ -16,7 +17,7 @@ fn node(memory_bytes_max: usize) -> Node {
     })
 }
 
-/// A number that INFO shows.
+/// Reads a numeric field of INFO.
 fn info(client: &mut Client, name: &str) -> usize {
     let text = client.ask("INFO everything");
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -224,7 +225,7 @@ fn nothing_that_is_no_request_harms_anybody() {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             noise.extend_from_slice(&[b"*$3\r\n"[(random >> 33) as usize % 5], (random >> 40) as u8]);
         }
-        // It may have been closed for the first of them.
+        // The node may already have closed the connection because of the first bytes.
         let _ = node.connect().stream.write_all(&noise);
     }
     assert_eq!(other.ask("PING"), "PONG");

@@ -1,4 +1,4 @@
-//! Users: who may do what, at once, in transactions, in scripts and through another member.
+//! Tests ACL permissions for single commands, transactions and scripts, and the ACL commands.
 
 use super::harness::Node;
 
@@ -244,7 +244,7 @@ fn a_queued_command_is_checked_in_the_database_that_it_will_run_in() {
     assert_eq!(["SELECT 0", "MULTI", "SELECT 1"].map(|line| client.ask(line)), ["OK", "OK", "QUEUED"]);
     assert!(client.ask("STRLEN k").starts_with("-NOPERM"));
 
-    // In cluster mode that SELECT will fail.
+    // In cluster mode the queued SELECT will fail, so the GET is checked against database 0.
     let node = Node::primary();
     let mut client = node.connect();
     for line in [&format!("ACL SETUSER ann {RULES}"), "AUTH ann pw", "MULTI"] {

@@ -1,4 +1,4 @@
-//! What an administrator asks of and does to clients.
+//! Tests administrative commands: CLIENT, SLOWLOG, MONITOR, LATENCY, CONFIG, INFO, DEBUG and SHUTDOWN.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,7 +56,7 @@ fn clients_are_listed_and_closed_by_what_they_are() {
     assert_eq!(admin.ask("CLIENT KILL MAXAGE 1000"), "0");
     assert_eq!(admin.ask("CLIENT KILL NAME worker"), "1");
     worker.expect_closed();
-    // Its connection is closed before what it waited for is withdrawn.
+    // The worker's connection closes before its BLPOP is removed from the engine.
     let begin = std::time::Instant::now();
     while node.engine.waiting() > 0 {
         assert!(begin.elapsed() < std::time::Duration::from_secs(5), "it waits on");
@@ -83,7 +83,7 @@ fn slow_commands_are_remembered() {
     assert_eq!(client.ask("CONFIG GET slowlog-*"), "[slowlog-log-slower-than -1 slowlog-max-len 2]");
 }
 
-/// With 0 it shows what an application sends, whatever that is and whoever it is.
+/// A threshold of 0 is used to see everything that an application sends, whatever the command and the client.
 #[test]
 fn the_slow_log_has_every_command_of_every_client_once_its_threshold_is_zero() {
     let node = Node::primary();
@@ -102,7 +102,8 @@ fn the_slow_log_has_every_command_of_every_client_once_its_threshold_is_zero() {
     assert_eq!(admin.ask("COMMANDLOG LEN slow"), "1", "that request");
 }
 
-/// A command that is short as a rule may have to wait for others, and is not timed beforehand.
+/// A normally fast command may have to wait for a lock, and the server cannot know in advance that it should time that
+/// command.
 #[test]
 fn the_slow_log_has_short_commands_that_took_long_for_once() {
     let node = Node::primary();
@@ -229,7 +230,7 @@ fn settings_shorten_the_log_of_refusals_and_hide_the_times_of_commands() {
     assert!(client.ask("INFO latencystats").contains("p50"));
 }
 
-/// Status pages and exporters read these without asking whether they are there.
+/// Status pages and exporters read these fields without checking that they exist.
 #[test]
 fn info_has_the_fields_that_dashboards_read() {
     const FIELDS: &str = "redis_version redis_mode os tcp_port uptime_in_seconds uptime_in_days connected_clients \
@@ -302,7 +303,7 @@ fn digests_are_those_of_valkey() {
         client.ask(words);
     }
     client.send_args(&[b"SET", b"b", b""]).reply();
-    // As Valkey 9.1.2 says of the same data.
+    // The digests that Valkey 9.1.2 returns for the same data.
     assert_eq!(
         client.ask("DEBUG DIGEST-VALUE s n b l u i z h x e nosuch"),
         "[36b23a1456b2dce2c3ed252c456761301dba8060 e1cf90774e995ae03de66e8109dc5cb9d9c2dc83 \

@@ -1,4 +1,4 @@
-//! Commands that wait for data, over sockets and through changes of the role.
+//! Tests blocking commands over sockets, also while the member's role changes.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,8 @@ use ringmaster_ring::{Seq, ShardEpoch};
 
 use super::harness::{Client, Node};
 
-/// `b` and its namesakes are in slots of the member under test.
+/// Sends `request` on a new connection, and returns once it blocks. The member under test owns the slot of `b` and
+/// `{b}…`.
 fn waiting(node: &Node, request: &str) -> Client {
     let before = node.engine.waiting();
     let mut client = node.connect();

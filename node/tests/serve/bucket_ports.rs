@@ -1,4 +1,5 @@
-//! Buckets over memcached and HTTP: their ports come and go with them, and the credential or the port decides whose keys a client sees.
+//! Tests buckets over memcached and HTTP. The ports are open only while a bucket needs them, and the credentials or the
+//! port decide which keys a client sees.
 
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 use crate::support::ports::free_port;
 
-/// The users `shop` and `blog` with [`PASSWORD`].
+/// Headers that log in the users `shop` and `blog` with [`PASSWORD`].
 const SHOP: &str = "|Authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==";
 const BLOG: &str = "|Authorization: Basic YmxvZzpvcGVuLXNlc2FtZQ==";
 
@@ -24,7 +25,7 @@ fn listens(port: u16) -> bool {
 
 #[test]
 fn ports_are_open_while_a_bucket_needs_them() {
-    // The bucket's own port is as far behind the common one as its database says.
+    // A bucket's own port is the shared port plus its database number, so find two free ports that are 16 apart.
     let (http, mut free) = (free_port(), Vec::new());
     let open = std::iter::repeat_with(free_port).find(|port| {
         free.push(*port);
@@ -76,7 +77,7 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
         until("the member knows them", || Client::connect(member.port()).ask(&format!("AUTH blog {PASSWORD}")) == "OK");
     }
     let mut web = Http::connect(cluster.primary_of(ShardId(0)).serving().http_api_port().unwrap());
-    // This member has the first key, and the other one the second.
+    // The member behind `web` owns the key `b`, and the other member owns `a`.
     for key in ["b", "a"] {
         assert_eq!(web.ask(&format!("PUT /keys/{key}{SHOP}"), "shop"), "204");
         assert_eq!(
@@ -90,7 +91,7 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
         assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
         assert_eq!(web.ask(&format!("GET /keys/{key}{SHOP}"), ""), "200 shop");
     }
-    // It is longer than what the rate allows at once.
+    // The batch has more keys than the rate limit allows in one burst.
     let batch = serde_json::json!({ "keys": vec!["a"; 25] }).to_string();
     let mut answers = std::iter::repeat_with(|| web.send(&format!("POST /get{BLOG}"), &batch).status);
     assert_eq!(answers.find(|status| *status != 429), Some(200));
@@ -116,13 +117,13 @@ fn beyond_its_rate_a_bucket_s_pipelines_wait_and_keep_their_order() {
     let member = cluster.primary_of(ShardId(0));
     let mut client = Memcached::connect(member.serving().memcached_port().unwrap());
     assert_eq!(client.ask(&format!("set x 0 0 16|shop {PASSWORD}")), "STORED");
-    // This member has the first key, and the other one the second. Each shard admits 200 requests at once.
+    // This member owns the key `b`, and the other member owns `a`. Each shard admits a burst of 200 requests.
     for key in ["b", "a"] {
         let requests: Vec<String> = (0..130).map(|n| format!("set {key} 0 0 3 noreply|{n:03}|mg {key} v")).collect();
         let due: Vec<String> = (0..130).map(|n| format!("VA 3|{n:03}")).collect();
         assert_eq!(client.ask(&requests.join("|")), due.join("|"));
     }
-    // A value that finds no room takes the old one with it, and no later one.
+    // A `set` whose value does not fit deletes the key's old value, but not a value that is written later.
     let large = format!("set b 0 0 {} noreply|{}", 600 << 10, "x".repeat(600 << 10));
     assert_eq!(client.ask(&format!("{large}|set b 0 0 1|y")), "STORED");
     assert_eq!([client.ask("mg b v"), client.ask(&large), client.ask("mg b v")], ["VA 1|y", "", "EN"]);

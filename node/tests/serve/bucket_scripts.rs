@@ -1,4 +1,4 @@
-//! Scripts of buckets: their limits, their rollback, and their isolation from neighbours.
+//! Tests the scripts of buckets: their limits, their rollback, and their isolation from other buckets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn queue() -> Bucket {
     Bucket { rejects_when_full: true, memory_bytes: 1 << 20, ..bucket(18) }
 }
 
-/// It has one thread, so that all clients compete for the same interpreters and stacks.
+/// The node has one thread, so that all clients compete for the same interpreters and stacks.
 fn node_at(level: FeatureLevel) -> Node {
     let node = Node::with_first_ring(
         |config| (config.cluster_mode, config.threads, config.script_memory_bytes_max) = (false, 1, 8 << 20),
@@ -99,7 +99,7 @@ fn neighbours_are_served_while_a_bucket_keeps_sending_endless_scripts() {
     assert_eq!(node.connect().ask("CONFIG SET busy-reply-threshold 1"), "OK");
     let mut neighbour = log_in(node.port(), "jobs");
     let mut shops = ["shop"; 6].map(|name| log_in(node.port(), name));
-    // Together these would run for minutes. The first kind holds all lanes.
+    // Together these scripts would run for minutes. The ones that write hold all lanes.
     for (shop, writes) in shops.iter_mut().zip([WRITES, ""].into_iter().cycle()) {
         (0..300).for_each(|_| _ = send_eval(shop, &format!("{writes} {SPIN}"), &[]));
     }

@@ -1,4 +1,4 @@
-//! What the user of a bucket can see and do at one member: nothing of its neighbours, whatever the command.
+//! Tests bucket isolation at one member: no command lets a bucket's user see or change the data of other tenants.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ fn node_with(shop: Bucket) -> Node {
     node
 }
 
-/// A member takes a ring a moment after it was published.
+/// Logs in as the bucket `name`. It retries, because a member applies a ring shortly after it is published.
 fn client_of(node: &Node, name: &str) -> Client {
     let (mut client, began) = (node.connect(), Instant::now());
     while client.ask(&format!("AUTH {name} {PASSWORD}")) != "OK" {
@@ -44,7 +44,7 @@ fn client_of(node: &Node, name: &str) -> Client {
     client
 }
 
-/// Each command and subcommand, with the words that name it.
+/// Lists every command and subcommand, with the words of its name.
 fn whole_table() -> Vec<(&'static CommandSpec, Vec<&'static str>)> {
     let of = |spec: &'static CommandSpec| match spec.subcommands().next() {
         None => vec![(spec, vec![spec.name])],
@@ -53,7 +53,8 @@ fn whole_table() -> Vec<(&'static CommandSpec, Vec<&'static str>)> {
     commands().flat_map(of).collect()
 }
 
-/// Requests of each length that a command may take, and two more. Their arguments are keys of neighbours, databases, counts and patterns.
+/// Builds requests for a command's minimum length and, if it is variadic, a few longer ones. The arguments are other
+/// tenants' keys, database numbers, counts and patterns.
 fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
     let (least, most) = match spec.arity {
         _ if name.len() > 1 => (2, 6),
@@ -71,7 +72,7 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
     all
 }
 
-/// All that a bucket may do beside commands on keys that the request names.
+/// The commands that a bucket may use, apart from those that name their keys in the request.
 const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa client|forwarded client|getname client|getredir client|id client|info client|maint_notifications client|no-touch client|reply \
     client|setinfo client|setname client|tracking client|trackinginfo \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
@@ -88,7 +89,7 @@ fn of_the_whole_table_a_bucket_may_use_its_own_keys_and_a_short_list() {
     let node = node_with(bucket(SHOP));
     let (mut permitted, mut refused) = (Vec::new(), Vec::new());
     for (spec, name) in whole_table() {
-        // A transaction is refused what its user may not do, and executes nothing before EXEC.
+        // Use MULTI: queuing checks the user's permissions, but executes nothing before EXEC.
         let mut shop = client_of(&node, "shop");
         shop.ask("MULTI");
         let mut replies = requests(spec, &name).into_iter().map(|request| shop.ask(&request));
@@ -124,12 +125,12 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
     let before = digests();
     let mut clients = [&crowded, &alone].map(|node| client_of(node, "shop"));
     for (spec, name) in whole_table() {
-        // These tell the time, the member's address or the connection's number.
+        // These commands return the time, the member's address or the client ID.
         let may_differ = ["client", "cluster", "hello", "info", "time"].contains(&spec.name);
         for request in requests(spec, &name) {
             let [with_neighbours, without] = match spec.handler {
                 Handler::Session(_) => [&crowded, &alone].map(|node| client_of(node, "shop").ask(&request)),
-                // In a transaction nothing waits.
+                // Use a transaction, in which blocking commands do not block.
                 Handler::Data(_) if spec.flags.has(Flags::BLOCKING) => clients.each_mut().map(|client| {
                     client.send("MULTI").send(&request).send("EXEC");
                     [(); 3].map(|()| client.reply()).join(" ")
@@ -170,7 +171,7 @@ fn no_database_number_leads_into_a_bucket_or_out_of_it() {
         ["nil", "0", "OK", "[default]"]
     );
     assert_eq!(["MULTI", "SELECT 0", "GET k", "EXEC"].map(|request| shop.ask(request))[3], "[OK shop]");
-    // Whoever becomes another user leaves the bucket, but not in the middle of a transaction.
+    // A client leaves the bucket by logging in as another user, which is refused inside a transaction.
     let exec = ["MULTI", "AUTH default any", "GET k", "EXEC"].map(|request| shop.ask(request));
     assert_eq!(exec[3], "-EXECABORT Transaction discarded because of previous errors.");
     assert_eq!(["AUTH default any", "GET k"].map(|request| shop.ask(request)), ["OK", "nil"]);
@@ -213,7 +214,7 @@ fn nobody_who_tracks_keys_or_listens_to_events_hears_of_a_bucket() {
 
 #[test]
 fn requests_beyond_the_rate_wait_or_are_refused_while_others_are_served() {
-    // This shard has half of the slots, and so one request in two seconds.
+    // This shard has half of the slots, so it admits one request every two seconds.
     let node = node_with(Bucket { requests_per_s: Some(1), ..bucket(SHOP) });
     let (mut patient, mut impatient) = (client_of(&node, "shop"), client_of(&node, "shop"));
     assert_eq!(impatient.ask("CLIENT FORWARDED IMPATIENT"), "OK");
@@ -296,7 +297,8 @@ fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
     }
     let mut client = Client::connect(source.handle.as_ref().unwrap().outside_port().unwrap());
     assert_eq!([client.ask(&format!("AUTH shop {PASSWORD}")), client.ask("SET c v")], ["OK", "OK"]);
-    // The flush stands on the way behind a request for these slots, and comes back with it. The slot of `c` stays.
+    // On the upstream connection the flush is queued behind a request for the migrating slots, and is returned
+    // unexecuted along with it. The slot of `c` does not migrate.
     let leaving = SlotRange::new(0, 3_999).unwrap();
     source.share_slots(&[leaving]);
     client.send("GET b").send("FLUSHDB").expect_silence();
@@ -313,7 +315,7 @@ fn a_client_of_a_bucket_is_shown_in_database_0() {
     assert!(info.contains(" db=0 "), "{info}");
 }
 
-/// In cluster mode, with the bucket `jobs` in slot 544.
+/// A node in cluster mode, with the bucket `jobs` in slot 544.
 fn node_with_jobs() -> Node {
     let jobs = Bucket { placement: BucketPlacement::OneShard, ..bucket(16) };
     let node = Node::with_first_ring(

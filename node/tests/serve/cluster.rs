@@ -1,4 +1,4 @@
-//! What cluster clients are told of the ring.
+//! Tests how the ring appears to cluster clients: redirects and the CLUSTER commands.
 
 use redis::Commands;
 use ringmaster_replica::Phase;
@@ -35,7 +35,7 @@ fn a_process_sends_nobody_anywhere_before_the_ring_names_it() {
     let boot_of_me = |ring: &mut ringmaster_ring::Ring, boot| {
         ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().boot = boot;
     };
-    // The ring as it was before the restart: its other members may be gone.
+    // Start with the ring from before the restart, whose other members may no longer exist.
     let mut node = Node::with_first_ring(|_| {}, |ring| boot_of_me(ring, BootId(9)));
     let mut early = node.connect();
     early.send("GET foo");
@@ -92,7 +92,7 @@ fn slots_name_primaries_first_and_only_members_that_may_be_used() {
     let nodes = client.ask("CLUSTER NODES");
     assert_eq!((nodes.lines().count(), nodes.lines().last()), (3, Some(own_line.as_str())));
     assert!(client.ask("CLUSTER INFO").contains("cluster_known_nodes:3"));
-    // Lettuce takes no reply in which the member that gives it has no address.
+    // Lettuce rejects a reply in which the replying member has no address.
     let in_its_place = nodes.replace(&format!("{own_line}\n"), "").replacen(" master ", " myself,master ", 1);
     for naming in ["SETINFO lib-name Lettuce", "SETNAME lettuce#ClusterTopologyRefresh"] {
         let mut lettuce = node.connect();
@@ -208,7 +208,7 @@ fn a_copy_sends_scripts_to_the_primary_that_need_data_without_naming_keys() {
     }
     assert_eq!(client.ask("READONLY"), "OK");
     assert_eq!(client.send_args(&[b"EVAL_RO", b"return redis.call('GET', 'b')", b"0"]).reply(), "nil");
-    // Another shard's key is an error at every member, as in the field.
+    // Accessing another shard's key is an error at every member, as in Redis.
     let refused = client.send_args(&[b"EVAL", b"return redis.call('GET', 'foo')", b"0"]).reply();
     assert!(refused.starts_with("-ERR Script attempted to access a non local key in a cluster node"), "{refused}");
 }

@@ -1,4 +1,4 @@
-//! Parts of a control plane that a test plays itself.
+//! Fake control planes, each of which implements only the part that a test needs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;

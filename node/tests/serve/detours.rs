@@ -1,5 +1,6 @@
-//! What cluster clients see of a handover: for a while their requests are executed by way of the member that they know, and then they are redirected, one
-//! after another. Both members have data of their own here, so that it shows which of them has executed a request.
+//! Tests handover forwarding. After a handover, the former primary forwards the requests of cluster clients for a
+//! while, and then redirects the clients one by one. The two members have separate data here, so a reply shows which
+//! one executed the request.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 use super::forwarding::{Pair, until, waits_for_data};
 use super::harness::{Client, ME, Node, OTHER};
 
-/// The slot of `b` is served by both members, one after the other.
+/// The redirect to `to` for the slot of `b`, which both members serve in turn.
 fn moved(to: &Node) -> String {
     format!("-MOVED 3300 127.0.0.1:{}", to.port())
 }
@@ -61,7 +62,7 @@ fn a_client_goes_on_through_a_handover_and_may_learn_of_it() {
     assert_eq!((stats.forwarded, stats.moved), (2, 1));
 }
 
-/// Libraries load a script when they hear that it is not known, and give up if they hear that again.
+/// Client libraries load a script when they get NOSCRIPT, and give up if they get it again.
 #[test]
 fn a_script_that_is_loaded_at_the_former_primary_is_known_where_it_runs() {
     let mut pair = pair();
@@ -86,7 +87,8 @@ fn a_retired_member_forwards_as_well() {
     assert_eq!(client.ask("EXISTS b"), "0");
 }
 
-/// Sends requests that are executed here and there by turns. Returns the replies that are due if the key held this number before.
+/// Sends requests that alternate between local execution and forwarding. Returns the expected replies if the key's
+/// value was `before`.
 fn send_mixed(client: &mut Client, rounds: i32, before: i32) -> Vec<String> {
     let round = |n: i32| {
         client.send("INCR b").send(&format!("CLUSTER KEYSLOT {{b}}{n}")).send(&format!("PING {n}"));
@@ -130,21 +132,21 @@ fn a_transaction_is_executed_as_a_whole_by_the_successor() {
     assert_eq!(watching.ask("EXEC"), "nil", "nobody knows whether the key has changed");
     assert_eq!(watching.ask("WATCH b"), moved(&pair.second), "what is watched has to be watched there");
     assert_eq!(watching.ask("INCR b"), "4");
-    // What it asks for its connection the successor could not do.
+    // The successor could not execute a command that changes the client's connection, such as SUBSCRIBE.
     assert_eq!(client.ask("MULTI"), "OK");
     assert_eq!(client.ask("INCR b"), "QUEUED");
     assert_eq!(client.ask("SUBSCRIBE news"), "QUEUED");
     assert_eq!(client.ask("EXEC"), moved(&pair.second));
 }
 
-/// The member that forwards them sends them all to another one.
+/// The forwarding member will resend the redirected request and all later ones to another member.
 #[test]
 fn behind_a_request_for_another_member_nothing_is_executed() {
     let pair = pair();
     for requests in [&["SET a 1"][..], &["MULTI", "SET a 1", "EXEC"], &["WATCH a"]] {
         let mut member = pair.first.connect();
         assert_eq!(member.ask("CLIENT FORWARDED MARKED"), "OK");
-        // In one piece: the connection may be closed before a later write.
+        // Use a single write, because the connection may be closed before a second one.
         member.send_bytes(format!("{}\r\nINCR b\r\n", requests.join("\r\n")).as_bytes());
         if requests.len() > 1 {
             assert_eq!(member.reply(), "OK");
@@ -174,7 +176,7 @@ fn who_waits_for_data_or_replicas_is_answered_by_the_successor() {
     assert_eq!(after.ask("LLEN {b}list"), "1");
 }
 
-/// The first member is the primary again.
+/// Makes the first member the primary again.
 fn hand_back(pair: &mut Pair) {
     pair.publish_ring(|ring| {
         let shard = ring.shards.get_mut(&ShardId(0)).unwrap();
@@ -247,7 +249,7 @@ fn who_listens_or_has_watched_is_redirected_at_once() {
     silent.send("CLIENT REPLY OFF");
     pair.hand_over();
     tracking.send("GET b");
-    // Whatever it keeps may have changed.
+    // Skip the invalidations: any key that the client has cached may have changed.
     let reply = std::iter::repeat_with(|| tracking.reply()).find(|reply| reply != "[invalidate nil]");
     assert_eq!(reply.unwrap(), moved(&pair.second));
     assert_eq!(watching.ask("GET b"), moved(&pair.second));
@@ -310,7 +312,8 @@ fn clients_are_redirected_if_the_successor_cannot_be_reached() {
     assert_eq!(client.ask("INCR b"), to);
 }
 
-/// A port at which nobody is answered, as behind a NetworkPolicy: as many connections as may wait there do. With them.
+/// Opens a port at which connection attempts hang, as behind a NetworkPolicy, by filling its listen backlog. Also
+/// returns the listener and the connections that fill the backlog.
 fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
     let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     listener.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
@@ -322,7 +325,8 @@ fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
 
 #[test]
 fn a_successor_that_answers_no_member_holds_clients_up_once() {
-    // A member waits a second for other connections. A busy machine can make one try slow, but no try quicker than the member's timeout.
+    // Other connections between members have a timeout of one second. Retry, because a busy machine can make one
+    // attempt slow, but cannot make it faster than the member's timeout.
     until("the first client is redirected before an ordinary timeout", || {
         redirect_from_a_silent_successor() < Duration::from_millis(700)
     });
@@ -341,7 +345,7 @@ fn redirect_from_a_silent_successor() -> Duration {
     let began = Instant::now();
     assert_eq!(first.ask("INCR b"), moved);
     let waited = began.elapsed();
-    // From now on, whoever tries the port is seen.
+    // Drain the backlog, so that any further connection attempt is visible.
     listener.set_nonblocking(true).unwrap();
     while listener.accept().is_ok() {}
     for client in others {
@@ -365,7 +369,7 @@ fn who_makes_a_detour_takes_no_place_at_the_successor() {
     let mut there = [(); 8].map(|()| pair.second.connect());
     assert!(there.iter_mut().all(|client| client.ask("PING") == "PONG"));
     assert_eq!(pair.second.connect().reply(), "-ERR max number of clients reached");
-    // Each of them leaves the place that it has.
+    // Closing the forwarded clients must not free any of the successor's regular connections.
     drop(clients);
     pair.second.wait_for_clients(8);
     assert_eq!(pair.second.connect().reply(), "-ERR max number of clients reached");

@@ -1,4 +1,4 @@
-//! What a retired member with automatic lingering waits for, and how it sends clients on.
+//! Tests automatic lingering: which clients a retired member waits for, and how it moves them to other members.
 
 use std::io::Write;
 use std::time::Duration;

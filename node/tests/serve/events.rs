@@ -1,4 +1,4 @@
-//! Channels, keyspace notifications and client tracking across the members of a cluster, and in buckets.
+//! Tests channels, keyspace notifications and client tracking across the members of a cluster, and in buckets.
 
 use std::collections::BTreeSet;
 
@@ -286,7 +286,8 @@ fn caches_are_flushed_for_as_long_as_a_primary_is_unreachable() {
     assert_eq!(proxied(&cluster, 0, "default").ask("SUBSCRIBE news"), "[subscribe news 1]");
 }
 
-/// Publishes to a channel without subscribers until the first member sends only to the one that has `marker`.
+/// Waits until the first member sends messages only to members with subscribers. Each attempt publishes to an unused
+/// channel and to `marker`, and expects a single send.
 fn until_filtered(cluster: &Cluster, publisher: &mut Client, marker: &mut Client) {
     let sent =
         || match cluster.members[0].shared().samples().iter().find(|it| it.name == "messages_sent").unwrap().value {
@@ -308,7 +309,7 @@ fn a_large_cluster_sends_messages_only_to_subscribers_and_a_new_one_misses_none(
     run(&mut marker, "SUBSCRIBE marker");
     let ports = [cluster.members[1].port(), cluster.members[2].port(), cluster.members[3].outside_port()];
     let ways = ["SUBSCRIBE ?", "PSUBSCRIBE ?*", "MULTI; SUBSCRIBE ?; EXEC"];
-    // The proxy port does not subscribe in a transaction.
+    // Skip one case: the proxy port does not support SUBSCRIBE in a transaction.
     let cases =
         ports.into_iter().flat_map(|port| ways.map(|way| (port, way))).filter(|case| *case != (ports[2], ways[2]));
     for (round, (port, way)) in cases.cycle().take(80).enumerate() {

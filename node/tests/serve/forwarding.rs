@@ -1,5 +1,5 @@
-//! With cluster mode off a client may be connected to any member, and stays connected while the primary changes. Both members have
-//! data of their own here, so that it shows which of them has executed a request.
+//! Tests forwarding with cluster mode off: a client may connect to any member, and stays connected when the primary
+//! changes. The two members have separate data here, so a reply shows which one executed the request.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, 
 use super::control_plane::Replicas;
 use super::harness::{Client, ME, Node, OTHER, PATIENCE, SILENCE};
 
-/// The two members of a shard; the first is its primary at the beginning.
+/// The two members of a shard. The first one starts as the primary.
 pub struct Pair {
     pub first: Node,
     pub second: Node,
@@ -47,7 +47,7 @@ impl Pair {
         self.second.publish_ring(&change);
     }
 
-    /// The ring's word, and the first member's freeze.
+    /// Publishes a ring in which the second member is the primary, and freezes the first member.
     pub fn begin_handover(&mut self) {
         self.publish_ring(|ring| {
             let shard = ring.shards.get_mut(&ShardId(0)).unwrap();
@@ -62,7 +62,7 @@ impl Pair {
         });
     }
 
-    /// The second member serves, and the first one knows it.
+    /// Makes the second member serve, and the first member its replica.
     pub fn end_handover(&mut self) {
         self.second.publish(|state| state.phase = Phase::Primary);
         self.first.publish(|state| {
@@ -76,7 +76,7 @@ impl Pair {
         self.end_handover();
     }
 
-    /// The ring's word that the first member is retired.
+    /// Retires the first member, in the ring and in its gate.
     pub fn retire_first(&mut self, linger_s: u32) {
         self.publish_ring(|ring| {
             ring.settings.linger_s = linger_s;
@@ -187,7 +187,7 @@ fn transactions_and_watches_work_through_a_copy() {
     assert_eq!(client.ask("INCR a"), "QUEUED");
     assert_eq!(client.ask("EXEC"), "nil");
     assert_eq!(client.ask("GET a"), "7");
-    // Begun at the copy, which executes MULTI by itself.
+    // This transaction starts at the replica, which executes MULTI itself.
     let mut fresh = pair.second.connect();
     assert_eq!(fresh.ask("MULTI"), "OK");
     assert_eq!(fresh.ask("INCR a"), "QUEUED");
@@ -378,7 +378,7 @@ fn a_retired_member_forwards_while_its_clients_work_and_lets_them_go_in_a_pause(
         assert_eq!(client.ask("INCR a"), count.to_string(), "by the successor");
     }
     client.expect_silence();
-    // It has lingered for long enough.
+    // End the linger period.
     pair.retire_first(0);
     client.expect_end();
     assert_eq!(late.ask("INCR a"), "51", "whatever comes is still executed");
@@ -412,7 +412,7 @@ fn a_busy_client_of_redis_py_gets_the_end_of_its_connection_with_a_reply() {
         let mut client = Client::connect(pair.first.handle.as_ref().unwrap().outside_port().unwrap());
         assert_eq!(client.ask("CLIENT SETINFO LIB-NAME redis-py"), "OK");
         pair.retire_first(2);
-        // Like redis-py, it checks the socket and then sends. A request that meets a closed connection panics.
+        // Like redis-py, check the socket and then send. The test panics if a request hits a closed connection.
         for count in 1.. {
             assert_eq!(client.ask("INCR b"), count.to_string());
             client.stream.set_nonblocking(true).unwrap();
@@ -435,7 +435,7 @@ fn a_request_that_came_while_its_thread_was_busy_is_executed_before_the_connecti
         client.ask("INCR a");
     }
     busy.send("DEBUG SLEEP 3");
-    // By now each of them has been silent for long enough.
+    // Wait until every client has been idle for long enough to be closed.
     std::thread::sleep(Duration::from_millis(1_200));
     for client in &mut clients {
         client.send("INCR a");
@@ -504,7 +504,8 @@ fn what_a_primary_that_is_gone_has_not_answered_is_not_known() {
     waits_for_data(&pair.first);
     pair.first.handle.take().unwrap().shutdown();
     waiting.expect_closed();
-    // Whoever forwards for the other hears of the end at the same time, more or less: what was sent before that may have been executed.
+    // Wait until the idle client's upstream connection has also noticed the shutdown. A request sent before that would
+    // count as possibly executed.
     std::thread::sleep(SILENCE);
     idle.send("SET a 2").expect_silence();
     pair.hand_over();
@@ -536,7 +537,8 @@ fn subscriptions_and_tracking_go_along() {
     assert_eq!(other.ask("PUBLISH news hello"), "1");
     assert_eq!(client.reply(), "[message news hello]");
     assert_eq!(client.ask("GET a"), "1");
-    // It hears of nothing while it is carried elsewhere, so it is let go instead, and agrees anew.
+    // The client would miss messages while its upstream connection moves. So it is disconnected instead, and sets up
+    // its state again.
     pair.hand_over();
     client.expect_closed();
 }
@@ -559,7 +561,7 @@ fn requests_without_replies_are_taken_no_faster_than_the_primary_executes_them()
     let mut client = pair.second.connect();
     client.send("CLIENT REPLY OFF").send("BLPOP none 0");
     waits_for_data(&pair.first);
-    // The primary reads nothing more, and so, after a while, does this member.
+    // The primary has stopped reading, so after a while this member must stop reading too.
     client.stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     let (value, mut written) = (vec![b'v'; 1 << 20], 0);
     while client.stream.write_all(&value).is_ok() {
@@ -586,7 +588,7 @@ fn a_client_that_says_nothing_more_is_given_its_replies() {
     silent.send("CLIENT REPLY OFF").send("INCR a").send("INCR a").say_nothing_more();
     silent.expect_closed();
     assert_eq!(pair.first.connect().ask("GET a"), "5003");
-    // Who waits for data and goes takes none along.
+    // A blocked client that disconnects must not pop an element.
     let mut waiting = pair.second.connect();
     waiting.send("BLPOP list 0");
     waits_for_data(&pair.first);
@@ -642,7 +644,7 @@ fn who_waits_for_copies_is_answered_by_the_successor() {
     assert_eq!(client.ask("SET a 1"), "OK");
     client.send("WAIT 1 0").expect_silence();
     pair.hand_over();
-    // The replica follows, and does not have the client's write yet.
+    // The successor's replica is connected, but does not have the client's write yet.
     client.expect_silence();
     copy_holds.store(1, Ordering::Relaxed);
     assert_eq!(client.reply(), "1");

@@ -1,4 +1,4 @@
-//! Functions over sockets, and scans of a whole cluster.
+//! Tests FUNCTION, FCALL and CLUSTERSCAN over sockets.
 
 use std::time::Instant;
 

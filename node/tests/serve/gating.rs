@@ -1,4 +1,4 @@
-//! What a client sees while its member's role changes: never an error, never an answer that could turn out wrong.
+//! Tests the gate while a member's role changes: a client never gets an error, or a reply that could later prove wrong.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -187,7 +187,7 @@ fn a_script_that_read_what_was_discarded_reads_again() {
     writer.send("SET b 1").expect_silence();
     node.until_executed(2);
     reader.send_args(&script).expect_silence();
-    // What is there instead.
+    // Store the value that replaces the discarded write.
     node.execute(&[b"SET".to_vec(), b"b".to_vec(), b"2".to_vec()]);
     node.publish(|state| {
         state.epoch = ShardEpoch(3);
@@ -262,7 +262,7 @@ fn a_ring_that_is_ahead_of_the_gate_parks_instead_of_sending_clients_in_circles(
     assert_eq!(client.reply(), "1");
 }
 
-/// Every acknowledged INCR counts once, however often the role goes and comes back, and no wake-up is missed.
+/// Every acknowledged INCR counts once, however often the primary freezes and resumes, and no wake-up is missed.
 #[test]
 fn increments_count_once_through_many_changes_of_role() {
     const CLIENTS: usize = 16;

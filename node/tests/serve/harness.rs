@@ -1,4 +1,5 @@
-//! A serving node in this process, and a client that sees every byte.
+//! The fixture for server tests: a server in this process without a control plane, and a client that exposes the raw
+//! protocol.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,11 +18,11 @@ use ringmaster_ring::{
 };
 use tokio::sync::watch;
 
-/// Long enough that what should come has come.
+/// How long to wait for an expected reply or event.
 pub const PATIENCE: Duration = Duration::from_secs(10);
-/// Long enough that what should not come would have come.
+/// How long to wait before concluding that no reply is coming.
 pub const SILENCE: Duration = Duration::from_millis(150);
-/// The member under test: the first of two in shard 0. Shard 1 has one member, 3.
+/// The member under test, which is the first of two in shard 0. Shard 1 has only member 3.
 pub const ME: Holder = Holder { member: MemberId(1), boot: BootId(101) };
 pub const OTHER: Holder = Holder { member: MemberId(2), boot: BootId(102) };
 
@@ -36,12 +37,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// A primary with a lease without an end, whose writes count as committed at once.
+    /// A primary whose lease never expires, and whose writes count as committed immediately.
     pub fn primary() -> Self {
         Self::with(|_| {})
     }
 
-    /// Changes its data, whoever serves: as if that had come from its primary.
+    /// Executes a command directly in the engine, whatever the member's role, as if it had been replicated from the
+    /// primary.
     pub fn execute(&self, args: &[Vec<u8>]) {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
@@ -52,12 +54,12 @@ impl Node {
         Self::with_first_ring(configure, |_| {})
     }
 
-    /// One that begins with a ring that was changed so.
+    /// Starts a node whose first ring is modified by `change`.
     pub fn with_first_ring(configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
         Self::of(ME, configure, change)
     }
 
-    /// One that is another member.
+    /// Starts a node as the member `me`.
     pub fn of(me: Holder, configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
         let mut config = ServeConfig { client_port: 0, threads: 2, ..ServeConfig::default() };
         configure(&mut config);
@@ -84,7 +86,7 @@ impl Node {
         node
     }
 
-    /// Changes the gate, and wakes those who wait for it, as the control side does.
+    /// Changes the gate's state and wakes the waiting requests, as the control plane does.
     pub fn publish(&mut self, change: impl FnOnce(&mut GateState)) {
         change(&mut self.state);
         if self.gate.publish(&self.state) {
@@ -102,7 +104,7 @@ impl Node {
         self.rings.send_replace(None);
     }
 
-    /// The ring's word that the other member of the shard is the primary now.
+    /// Publishes a ring in which the shard's other member is the primary. The gate does not change.
     pub fn hand_over_in_ring(&mut self) {
         self.publish_ring(|ring| {
             let shard = ring.shards.get_mut(&ShardId(0)).unwrap();
@@ -112,7 +114,7 @@ impl Node {
         });
     }
 
-    /// The same, and this member has become a copy.
+    /// Like `hand_over_in_ring`, and also makes this member a replica.
     pub fn hand_over(&mut self) {
         self.hand_over_in_ring();
         self.publish(|state| {
@@ -121,14 +123,15 @@ impl Node {
         });
     }
 
-    /// Serves the slots of its shard by the ring, and has requests wait for some of them, as the control side does for slots that move.
+    /// Serves the slots that the ring assigns to this shard, but parks requests for the slots in `parked`, as the
+    /// control plane does during a migration.
     pub fn share_slots(&self, parked: &[SlotRange]) {
         let served = SlotRange::difference(&self.ring.shards[&ShardId(0)].slots, parked);
         self.engine.slots().set(self.ring.epoch, &served, parked);
         self.shared.wake();
     }
 
-    /// The ring's word that slots of its shard are those of the other shard now.
+    /// Publishes a ring in which `slots` belong to the other shard, and unparks all requests.
     pub fn give_away(&mut self, slots: SlotRange) {
         self.publish_ring(|ring| {
             let source = ring.shards.get_mut(&ShardId(0)).unwrap();
@@ -147,12 +150,13 @@ impl Node {
         self.publish(|state| state.phase = Phase::Retired);
     }
 
-    /// A lease that ends so soon from now.
+    /// Sets a lease that expires `lease` from now.
     pub fn lease_for(&mut self, lease: Duration) {
         self.publish(|state| state.lease_until = boot_now().plus(lease));
     }
 
-    /// Waits until that many clients are connected: the node learns of each a moment after the client.
+    /// Waits until `count` clients are connected. The node notices a connect or disconnect slightly later than the
+    /// client.
     pub fn wait_for_clients(&self, count: u64) {
         let began = Instant::now();
         while self.shared.clients() != count {
@@ -161,7 +165,7 @@ impl Node {
         }
     }
 
-    /// Until the log has this record. That its client hears nothing does not show it.
+    /// Waits until the log has record `seq`. A missing reply alone does not prove that a write was executed.
     pub fn until_executed(&self, seq: u64) {
         super::forwarding::until("the write is executed", || self.engine.log().end().seq >= Seq(seq));
     }
@@ -215,7 +219,7 @@ fn ring(port: u16) -> Ring {
     .unwrap()
 }
 
-/// A client that sends what it is told and reads replies as they are encoded.
+/// A raw RESP client, which sends requests verbatim and returns replies as text.
 pub struct Client {
     pub stream: TcpStream,
     read: Vec<u8>,
@@ -228,7 +232,7 @@ impl Client {
         Self { stream, read: Vec::new() }
     }
 
-    /// Sends one request of words.
+    /// Sends one request, whose arguments are separated by spaces.
     pub fn send(&mut self, words: &str) -> &mut Self {
         let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
         self.send_args(&args)
@@ -249,19 +253,19 @@ impl Client {
         self
     }
 
-    /// Closes its own side of the connection.
+    /// Closes the sending half of the connection.
     pub fn say_nothing_more(&mut self) -> &mut Self {
         self.stream.shutdown(std::net::Shutdown::Write).unwrap();
         self
     }
 
-    /// One reply: nested ones in brackets, `nil` for nulls, errors with their `-`.
+    /// Reads one reply as text: arrays in brackets, `nil` for nulls, and errors with their leading `-`.
     pub fn reply(&mut self) -> String {
         let deadline = Instant::now() + PATIENCE;
         self.reply_until(deadline).expect("a reply in time")
     }
 
-    /// A reply, if one comes within so long.
+    /// Returns the next reply, or `None` if there is none within `timeout`.
     pub fn reply_within(&mut self, limit: Duration) -> Option<String> {
         self.reply_until(Instant::now() + limit)
     }
@@ -275,7 +279,7 @@ impl Client {
         assert_eq!(early, None, "no reply was due");
     }
 
-    /// Whether the node closes the connection; replies before that are dropped.
+    /// Asserts that the node closes or resets the connection. Replies before that are ignored.
     pub fn expect_closed(&mut self) {
         self.stream.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut rest = Vec::new();
@@ -285,7 +289,7 @@ impl Client {
         }
     }
 
-    /// Waits until the node closes the connection, and nothing comes before that.
+    /// Asserts that the node closes the connection without sending anything more.
     pub fn expect_end(&mut self) {
         let mut rest = std::mem::take(&mut self.read);
         self.stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -313,7 +317,7 @@ impl Client {
     }
 }
 
-/// One encoded value at the front of the bytes as text, and its length.
+/// Parses the first RESP value in `bytes`. Returns it as text, with its encoded length.
 pub fn parse(bytes: &[u8]) -> Option<(String, usize)> {
     let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
     let line = String::from_utf8_lossy(&bytes[1..end]).into_owned();

@@ -1,4 +1,5 @@
-//! The HTTP API: its statuses, and the same keys as over RESP. `e2e/patterns/test_http.py` runs the lines of its page.
+//! Tests the HTTP API: its status codes, and that it serves the same keys as RESP. `e2e/patterns/test_http.py` runs the
+//! examples of its manual page.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,7 +14,7 @@ use super::memcached::{node, node_with};
 use crate::support::buckets::bucket;
 use crate::support::cluster::{Cluster, PATIENCE, SHAPE};
 
-/// One connection for all its requests.
+/// An HTTP client that uses one connection for all requests.
 pub struct Http(BufReader<TcpStream>);
 
 #[derive(Debug)]
@@ -40,7 +41,7 @@ impl Http {
         Self::connect(node.handle.as_ref().unwrap().http_api_port().unwrap())
     }
 
-    /// `request` is the method and the path. Headers follow, each behind a `|`.
+    /// `request` is the method and the path, followed by any headers, each preceded by `|`.
     pub fn send(&mut self, request: &str, body: &str) -> Response {
         let (line, headers) = request.split_at(request.find('|').unwrap_or(request.len()));
         let head = format!("{line} HTTP/1.1{headers}|content-length: {}||", body.len()).replace('|', "\r\n");
@@ -59,7 +60,7 @@ impl Http {
         response
     }
 
-    /// The status and the body.
+    /// Sends a request, and returns the status and the body as one string.
     pub fn ask(&mut self, request: &str, body: &str) -> String {
         let response = self.send(request, body);
         format!("{} {}", response.status, response.body).trim_end().to_owned()
@@ -200,7 +201,7 @@ fn a_body_that_is_too_large_is_refused_before_it_is_sent() {
         client
     };
     begin("expect: 100-continue|authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==|", 2 << 20);
-    // The response did not wait for the end of the time in which the body is still taken.
+    // The 413 arrives while the member is still willing to read and discard the body, so the connection stays usable.
     let mut client = begin("", 5 << 20);
     client.0.get_mut().write_all(&vec![b'x'; 5 << 20]).unwrap();
     assert_eq!(client.ask("GET /keys/k", ""), "404");

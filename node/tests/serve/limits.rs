@@ -1,4 +1,4 @@
-//! What one client may take from the others.
+//! Tests the limits on connections, and on the memory that one client may use.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::harness::{Client, Node, PATIENCE, SILENCE};
 fn connections_beyond_the_limit_are_told_so_and_there_is_room_again_when_one_ends() {
     let node = Node::with(|config| config.limits.connections_max = 2);
     let (mut one, mut two) = (node.connect(), node.connect());
-    // Each may be taken in by another thread: see that both are.
+    // Each connection may be accepted by a different thread, so make sure that both have been accepted.
     assert_eq!(one.ask("PING"), "PONG");
     assert_eq!(two.ask("PING"), "PONG");
     let mut third = node.connect();
@@ -96,7 +96,7 @@ fn a_request_beyond_the_query_limit_ends_the_connection() {
     assert_eq!(node.connect().ask("PING"), "PONG");
 }
 
-/// What a member with 256 MiB for data has for its clients.
+/// A small member, with 128 MiB of memory for its clients.
 fn small_member() -> Node {
     Node::with(|config| {
         (config.threads, config.cluster_mode) = (1, false);
@@ -104,7 +104,7 @@ fn small_member() -> Node {
     })
 }
 
-/// Sends a pipeline as a whole before it reads, as many clients do, and returns as many bytes of replies as are due.
+/// Sends the whole pipeline before reading, as many clients do. Then reads and returns `reply_bytes` bytes of replies.
 fn send_all_then_read(client: &mut Client, requests: &[Vec<&[u8]>], reply_bytes: usize) -> Vec<u8> {
     let mut wire = Vec::new();
     for args in requests {
@@ -115,7 +115,7 @@ fn send_all_then_read(client: &mut Client, requests: &[Vec<&[u8]>], reply_bytes:
             wire.extend_from_slice(b"\r\n");
         }
     }
-    // Neither side goes on if the node waits for the client to read.
+    // Use timeouts, because both sides would deadlock if the node waited for the client to read.
     client.stream.set_write_timeout(Some(PATIENCE)).unwrap();
     client.stream.set_read_timeout(Some(PATIENCE)).unwrap();
     client.stream.write_all(&wire).unwrap();
@@ -145,7 +145,7 @@ fn values_and_replies_of_forty_megabytes_pass() {
 #[test]
 fn a_long_pipeline_passes_whose_replies_are_read_at_its_end() {
     let (node, pair) = (small_member(), Pair::new());
-    // With cluster mode off a copy forwards the requests.
+    // With cluster mode off, a replica forwards the requests.
     for mut client in [node.connect(), pair.second.connect()] {
         const READS: usize = 150;
         const WRITES: usize = 300;
@@ -156,7 +156,7 @@ fn a_long_pipeline_passes_whose_replies_are_read_at_its_end() {
         let requests: Vec<_> = reads.chain(writes).collect();
         let replies = send_all_then_read(&mut client, &requests, READS * (value.len() + 11) + WRITES * 5);
         assert!(replies.starts_with(b"$100000\r\nv") && replies.ends_with(&b"+OK\r\n".repeat(WRITES)));
-        // Short requests and replies, many of them.
+        // Now many short requests and replies.
         let requests = vec![vec![&b"SET"[..], b"counter", b"12345678901234567890"]; 1_000_000];
         let replies = send_all_then_read(&mut client, &requests, requests.len() * 5);
         assert!(replies.chunks(5).all(|reply| reply == b"+OK\r\n"));
@@ -178,7 +178,7 @@ fn a_transaction_of_forty_megabytes_passes() {
     assert!(send_all_then_read(&mut client, &requests, expected.len()) == expected);
 }
 
-/// It could send nothing more, and would never read the reason, if the connection were closed at once.
+/// If the connection were closed immediately, the client's write would fail and it would never read the error.
 #[test]
 fn a_client_that_sends_too_long_a_value_learns_why_it_is_refused() {
     let node = small_member();

@@ -1,5 +1,5 @@
-//! Clients of memcached: what they share with clients of RESP, and what they are told while roles change. `e2e/frameworks/test_memcached.py` compares
-//! the replies with those of memcached itself.
+//! Tests the memcached protocol: the data that it shares with RESP, and its replies while roles change.
+//! `e2e/frameworks/test_memcached.py` compares the replies with those of memcached itself.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -31,7 +31,7 @@ impl Memcached {
         Self::connect(member.serving().memcached_port().unwrap())
     }
 
-    /// Sends lines, which `|` separates.
+    /// Sends lines that are separated by `|`.
     fn send(&mut self, lines: &str) -> &mut Self {
         self.0.get_mut().write_all(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
         self
@@ -43,7 +43,7 @@ impl Memcached {
         line.strip_suffix("\r\n").unwrap().to_owned()
     }
 
-    /// All reply lines, in the same form.
+    /// Sends `lines`, and returns all reply lines, also separated by `|`.
     pub fn ask(&mut self, lines: &str) -> String {
         self.send(&format!("{lines}|mn"));
         std::iter::repeat_with(|| self.line()).take_while(|line| line != "MN").collect::<Vec<_>>().join("|")
@@ -58,7 +58,8 @@ impl Memcached {
     }
 }
 
-/// A primary with both ports. Of the keys here `a` is the other shard's, whose member is not there.
+/// A primary with the memcached and HTTP API ports. Of the keys in these tests, `a` belongs to the other shard, whose
+/// member is unreachable.
 pub fn node() -> Node {
     node_with(|_| {})
 }
@@ -171,10 +172,10 @@ fn a_refill_never_brings_back_what_was_deleted() {
     assert_eq!((winner.ask("mg k v N90"), other.ask("mg k v N90|get k")), ("VA 0 W|".into(), "VA 0 Z||END".into()));
     assert_eq!(resp.ask("GETEX k FILL 9"), "[nil nil]", "one client refills, whichever protocol it speaks");
     assert_eq!(winner.ask("set k 0 0 3|new|get k|delete k"), "STORED|VALUE k 0 3|new|END|DELETED");
-    // Without a CAS value.
+    // A refill without a CAS value.
     assert_eq!((winner.ask("mg k N90"), resp.ask("DEL k")), ("HD W".into(), "0".into()));
     assert_eq!(winner.ask("set k 0 0 3|old|get k"), "STORED|END");
-    // With one.
+    // A refill with a CAS value.
     for (deletes, reply) in [(true, "NF|EN"), (false, "HD|VA 1|x")] {
         let won = winner.ask("mg k c N90");
         let cas = won.strip_prefix("HD c").unwrap().strip_suffix(" W").unwrap();
@@ -251,7 +252,7 @@ fn clients_are_users_with_their_rights() {
         let refusal = client.ask(request);
         assert!(refusal.starts_with("CLIENT_ERROR ") && refusal.contains("o permissions"), "{request}: {refusal}");
     }
-    // No write passes for a read.
+    // A write cannot be disguised as a read.
     assert_eq!(resp.send_args(&[b"MC.GET", b"k", b"delete k"]).reply(), "-ERR syntax error");
 }
 

@@ -1,4 +1,4 @@
-//! memcached's binary protocol, SASL, and the counters of `stats`.
+//! Tests memcached's binary protocol, SASL, and the counters of `stats`.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -62,7 +62,7 @@ impl Binary {
         Response { status: header[7], key, value }
     }
 
-    /// The value of the response, or its status if it is a failure.
+    /// Sends a request, and returns the response's value, or its status if the request failed.
     fn ask(&mut self, opcode: u8, extras: &[u8], key: &str, value: &str) -> String {
         let Response { status, value, .. } = self.send(opcode, extras, key, value).response();
         if status == 0 { value } else { format!("{status:#04x}") }
@@ -80,7 +80,7 @@ impl Binary {
         self.ask(SASL_AUTH, &[], "PLAIN", &format!("\0{user}\0{password}"))
     }
 
-    /// Checks figures that are given as `name=value`.
+    /// Checks the values of `stats`, which are given as `name=value`.
     fn expect_stats(&mut self, expected: &str) {
         self.send(STATS, &[], "", "");
         let responses = std::iter::repeat_with(|| self.response()).take_while(|response| !response.key.is_empty());

@@ -1,4 +1,4 @@
-//! What clients see of slots that move to another shard: they wait for a moment, and are then sent there.
+//! Tests what clients see of a slot migration: their requests wait briefly, and are then redirected to the new shard.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use super::control_plane::Flushes;
 use super::forwarding::until;
 use super::harness::{Client, Node};
 
-/// The slot of `b` is one of these; that of `c` is another one of the same shard.
+/// The slots that migrate. They include the slot of `b`, but not that of `c`, which is in the same shard.
 fn leaving() -> SlotRange {
     SlotRange::new(3_000, 3_999).unwrap()
 }
@@ -50,7 +50,7 @@ fn requests_go_on_where_the_slots_stay_after_all() {
     assert_eq!((client.reply(), client.reply()), ("1".into(), "2".into()));
 }
 
-/// The source may have seen the commit already, and send its clients here.
+/// The source may already have seen the migration's commit, and be redirecting its clients here.
 #[test]
 fn requests_wait_for_slots_that_are_about_to_come() {
     let mut node = Node::primary();
@@ -155,7 +155,7 @@ fn a_replica_answers_by_no_older_ring_than_its_data_names() {
     let mut reader = node.connect();
     reader.ask("READONLY");
     assert_eq!(reader.ask("GET b"), "1");
-    // The primary knew the next ring, by which these slots are another shard's.
+    // The primary already had the next ring, in which these slots belong to another shard.
     let next = RingEpoch(node.ring.epoch.0 + 1);
     assert!(node.engine.empty_slots(&[leaving()], next, &|_| true).is_some());
     reader.send("GET b").expect_silence();
@@ -163,7 +163,8 @@ fn a_replica_answers_by_no_older_ring_than_its_data_names() {
     assert_eq!(reader.reply(), MOVED);
 }
 
-/// Begins to flush slots elsewhere for each request that flushes this shard, and leaves it to the test when that is done.
+/// Records the flushes of migrated slots that the node requests from other shards. The test decides when each one
+/// completes.
 fn flushes_elsewhere(node: &Node) -> Arc<Mutex<Vec<Flushed>>> {
     let begun = Arc::<Mutex<Vec<Flushed>>>::default();
     node.shared.attach(Flushes(Arc::clone(&begun)));
@@ -191,7 +192,7 @@ fn slots_that_left_are_flushed_by_transactions_and_scripts_too() {
         }
         assert_eq!(client.reply(), due, "reply {at}");
     }
-    // Nothing is flushed by what only looks so.
+    // A FLUSHALL that fails does not flush other shards.
     assert_eq!(client.ask("FLUSHALL now"), "-ERR syntax error");
     client.send("MULTI").send("FLUSHALL now").send("EXEC");
     assert_eq!([client.reply(), client.reply(), client.reply()], ["OK", "QUEUED", "[-ERR syntax error]"]);

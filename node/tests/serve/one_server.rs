@@ -1,4 +1,4 @@
-//! With cluster mode off all members together are one server: whatever a client asks any of them is answered as the primary would.
+//! Tests that with cluster mode off the members act as one server: every member answers a request as the primary would.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use ringmaster_ring::FeatureLevel;
 use super::forwarding::{Pair, until};
 use super::harness::{Client, Node};
 
-/// Two members of this version. The first one is the primary.
+/// Two members at the current feature level. The first one is the primary.
 fn pair() -> Pair {
     let mut pair = Pair::new();
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
@@ -46,7 +46,7 @@ fn every_member_calls_itself_the_master_and_describes_the_primary() {
         assert_eq!(client.ask("SLOWLOG RESET"), "OK");
         assert_eq!(client.ask("SLOWLOG LEN"), "0");
     }
-    // What a connection sets for itself needs no primary.
+    // Commands that only set connection state are not forwarded to the primary.
     let before = pair.second.shared.stats().forwarded;
     let mut client = pair.second.connect();
     for line in ["CLIENT SETNAME shop", "CLIENT SETINFO lib-name x", "SELECT 3"] {
@@ -88,7 +88,7 @@ fn clients_are_listed_and_closed_through_any_member() {
         client.expect_closed();
     }
     assert_eq!(admin.ask("PING"), "PONG");
-    // A client may close itself, and is given the reply.
+    // A client may kill its own connection, and still gets the reply.
     let id = admin.ask("CLIENT ID");
     assert_eq!(admin.ask(&format!("CLIENT KILL ID {id} SKIPME no")), "1");
     admin.expect_closed();
@@ -129,7 +129,7 @@ fn a_subscriber_hears_every_message_once_while_the_primary_changes() {
     for listener in &mut listeners {
         assert_eq!(listener.ask("SUBSCRIBE news"), "[subscribe news 1]");
     }
-    // Members tell each other what is published.
+    // Deliver to both members, as the message bus between them would.
     let publish = |pair: &Pair, text: &str| {
         let message = Message::new(Scope::Ring, b"news", text.as_bytes());
         pair.first.shared.deliver(&message);
@@ -181,7 +181,7 @@ fn caches_of_clients_are_told_wherever_they_are() {
         told = cache.reply();
     }
     assert_eq!(told, "[invalidate [a]]");
-    // Whom it tells has another number there, so the client connects again.
+    // The target of its REDIRECT has a different client ID at the new primary, so this client has to reconnect.
     old.expect_closed();
 }
 
@@ -244,14 +244,14 @@ fn a_changed_password_ends_no_connection_at_a_handover() {
         assert_eq!(client.ask("GET a"), "nil");
     }
     assert!(nobody.ask("GET a").starts_with("-NOAUTH"), "it had logged out");
-    // Whoever is no member speaks for nobody.
+    // A client that is not a member cannot use CLIENT FORWARDED to act as a user.
     let mut stranger = pair.second.connect();
     for words in ["CLIENT FORWARDED", "CLIENT FORWARDED MARKED", "CLIENT FORWARDED MARKED default 127.0.0.1:1 00"] {
         assert!(stranger.ask(words).starts_with("-NOAUTH"), "{words}");
     }
 }
 
-/// A value that no socket takes at once.
+/// A value that is too large for the socket buffers.
 const LARGE_BYTES: usize = 24 << 20;
 
 #[test]
@@ -264,7 +264,7 @@ fn messages_do_not_come_within_a_reply_while_the_primary_changes() {
     pair.hand_over();
     assert_eq!(client.ask("GET small"), "nil");
     client.send("GET large");
-    // The client has a part of the reply, and takes no more.
+    // The client has received part of the reply, and stops reading.
     assert_eq!(client.stream.peek(&mut [0]).unwrap(), 1);
     let deliver = |node: &Node, text: &str| {
         node.shared.deliver(&Message::new(Scope::Ring, b"news", text.as_bytes()));
@@ -293,7 +293,8 @@ fn no_message_comes_after_the_end_of_its_subscription() {
     let deliver = |node: &Node, text: &str| {
         node.shared.deliver(&Message::new(Scope::Ring, b"news", text.as_bytes()));
     };
-    // The client would get it once the former primary is heard no more.
+    // This message is buffered until the member stops relaying the former primary's messages, and would then reach the
+    // client.
     deliver(&pair.second, "early");
     std::thread::sleep(Duration::from_millis(20));
     for client in &mut clients {

@@ -1,5 +1,5 @@
-//! The outside port of a cluster of three shards: to clients without cluster support all members together are one server. Here each member is whole, with its
-//! own copy of the data.
+//! Tests the proxy port of a cluster with three shards, where all members act as one server for clients without cluster
+//! support. These tests run complete members, each with its own copy of the data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use super::forwarding::Pair;
 use super::harness::{Client, ME, Node};
 use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
 
-/// Keys of three shards, in this order.
+/// One key for each of the three shards, in shard order.
 const KEYS: [&str; 3] = ["b", "c", "a"];
 
 pub fn cluster(test: &'static str) -> Cluster {
@@ -48,7 +48,7 @@ fn every_member_serves_the_keys_of_all_shards() {
         assert_eq!(client.ask("LPUSH a x"), "-WRONGTYPE Operation against a key holding the wrong kind of value");
         assert_eq!(client.ask("ECHO x"), "x");
     }
-    // The other port is as ever.
+    // The regular client port is unaffected.
     let mut direct = Client::connect(cluster.primary_of(ShardId(0)).port());
     assert_eq!(direct.ask("GET b"), "6");
     assert!(direct.ask("GET a").starts_with("-MOVED 15495 "));
@@ -168,7 +168,7 @@ fn transactions_are_those_of_one_slot() {
     );
     assert!(exec(&mut client, &["FLUSHALL"]).starts_with("-EXECABORT"));
     assert_eq!(client.ask("MGET a b c"), "[2 2 2]", "nothing of these was executed");
-    // A watched key.
+    // Transactions with a watched key.
     for (change, outcome) in [("GET c", "[3]"), ("INCR c", "nil")] {
         assert_eq!(client.ask("WATCH c"), "OK");
         assert_eq!(client.ask("GET a"), "2", "elsewhere, meanwhile");
@@ -183,7 +183,7 @@ fn transactions_are_those_of_one_slot() {
     assert_eq!(client.ask("UNWATCH"), "OK");
     other.ask("INCR c");
     assert_eq!(exec(&mut client, &["INCR c"]), "[6]", "it is watched no more");
-    // After a handover nobody knows whether a key has changed.
+    // After a handover it is unknown whether a watched key has changed, so EXEC aborts.
     assert_eq!(client.ask("WATCH c"), "OK");
     cluster.hand_over(ShardId(1));
     assert_eq!(exec(&mut client, &["INCR c"]), "nil");
@@ -208,7 +208,8 @@ fn who_waits_or_listens_holds_nobody_up() {
     }
 }
 
-/// A script at the key `b` that does not end, and a key of the same shard that it does not hold up.
+/// Starts an endless script on the key `b`. Returns its client, and a key of the same shard that the script does not
+/// block.
 fn loop_at_b(port: u16) -> (Client, String) {
     let mut looping = Client::connect(port);
     looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
@@ -221,7 +222,7 @@ fn a_long_script_holds_up_nobody_else_and_can_be_killed() {
     let cluster = cluster("looping");
     let port = cluster.members[2].outside_port();
     let (mut looping, other) = loop_at_b(port);
-    // Enough that some share a thread with it.
+    // Use enough connections that some share a thread with the script's client.
     for count in 1..=12 {
         assert_eq!(Client::connect(port).ask(&format!("INCR {other}")), count.to_string());
     }
@@ -255,7 +256,7 @@ fn plain_clients_notice_no_handover() {
                 let (mut client, mut rounds) = (Client::connect(port), 0_u64);
                 while !stop.load(Ordering::Relaxed) {
                     rounds += 1;
-                    // Some send one request at a time, and others many.
+                    // Half of the clients send one request at a time, and the others pipeline.
                     let keys = (0..6).map(|key| format!("{key}-of-{number}"));
                     if number % 2 == 0 {
                         keys.for_each(|key| assert_eq!(client.ask(&format!("INCR {key}")), rounds.to_string()));
@@ -323,7 +324,7 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
         assert_eq!(client.ask("DEL a b c"), denial);
     }
     assert_eq!(client.ask("MGET a b c"), "[2 2 2]");
-    // The other members judge by what they know.
+    // The member that executes a request checks it against its own ACL.
     assert_eq!(Client::connect(cluster.primary_of(ShardId(0)).port()).ask("ACL SETUSER ann -get"), "OK");
     assert_eq!(client.ask("GET b"), "-NOPERM User ann has no permissions to run the 'get' command");
     assert_eq!(client.ask("GET a"), "2");
@@ -346,7 +347,7 @@ fn requests_wait_while_the_ring_names_a_former_process_of_the_primary() {
     name(&mut pair, BootId(7));
     let mut client = Client::connect(pair.second.handle.as_ref().unwrap().outside_port().unwrap());
     assert_eq!(client.ask("AUTH pw"), "OK");
-    // Longer than a member tries where it is refused.
+    // Wait for longer than a member keeps retrying a primary that refuses it.
     assert_eq!(client.send("SET b 1").reply_within(Duration::from_secs(4)), None);
     name(&mut pair, ME.boot);
     assert_eq!(client.reply(), "OK");

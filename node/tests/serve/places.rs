@@ -1,4 +1,4 @@
-//! What clients are told where addresses stay when members change.
+//! Tests what clients see of stable addresses, which stay the same when members are replaced.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use ringmaster_ring::{MemberId, Place, PlaceAddresses, ShardId, Version};
 use super::harness::{Client, Node};
 use crate::support::ports::free_port;
 
-/// Two copies and a free place in the first shard, and one copy and a free place in the second.
+/// A node with stable addresses: the first shard has two copies and the second has one, and each has one unassigned
+/// address.
 pub fn with_places() -> Node {
     with_places_and(|_| {})
 }
@@ -63,20 +64,20 @@ fn a_free_place_is_a_replica_that_has_failed() {
     assert_eq!(client.ask(&format!("CLUSTER REPLICAS {}", id("00000001"))).matches("slave").count(), 2);
 }
 
-/// A node with a port for guests.
+/// A node with a guest port, which is the target of unassigned addresses.
 fn with_guests() -> (Node, u16) {
     let port = free_port();
     let node = with_places_and(|config| config.guest_port = Some(port));
     (node, port)
 }
 
-/// The other member takes over, and has this place.
+/// Hands over to the other member, and assigns it the stable address `index`.
 fn hand_over(node: &mut Node, place: u16) {
     node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(Place(place)));
     node.hand_over();
 }
 
-/// A client that is busy: the end of its request comes later.
+/// Leaves the client in the middle of a request, whose end the test sends later.
 fn begin_request(mut client: Client) -> Client {
     assert_eq!(client.ask("SET b 1"), "OK");
     client.send_bytes(b"*2\r\n$3\r\nGET\r\n");

@@ -1,4 +1,4 @@
-//! At the proxy port, no script silently sees only one shard's part of the data.
+//! Tests that at the proxy port, no script silently sees only one shard's part of the data.
 
 use ringmaster_ring::ShardId;
 
@@ -37,7 +37,7 @@ fn a_script_that_needs_other_shards_is_refused_and_changes_nothing() {
     assert_eq!(client.ask("MGET a b"), "[old old]");
     assert_eq!(eval(&mut client, "return redis.call('INCR', '{a}undeclared')", &["a"]), "1");
 
-    // A cluster client means one shard, also while the former primary forwards its requests.
+    // A cluster client addresses a single shard on purpose, also while the former primary forwards its requests.
     let mut direct = Client::connect(cluster.primary_of(ShardId(0)).port());
     assert_eq!(eval(&mut direct, "return redis.call('KEYS', '*')", &[]), "[b]");
     cluster.hand_over(ShardId(0));

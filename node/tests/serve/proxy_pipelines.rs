@@ -1,4 +1,5 @@
-//! Pipelines at the proxy port behave as they do at one server. The key `b` is in shard 0, and `a` in the last shard.
+//! Tests that pipelines at the proxy port behave as they do at a single server. The key `b` is in shard 0, and `a` is
+//! in the last shard.
 
 use ringmaster_node::peer::Secrets;
 use ringmaster_node::serve::OutsidePort;
@@ -76,10 +77,10 @@ fn a_pipeline_whose_replies_exceed_the_clients_memory_can_be_read_late() {
     let (mut client, page) = (proxy_client(&node), "x".repeat(100_000));
     assert_eq!(node.connect().ask("CONFIG SET maxmemory-clients 64mb"), "OK");
     assert_eq!(client.ask(&format!("SET b {page}")), "OK");
-    // The second round follows short replies, which have opened the window fully.
+    // The second round follows short replies, which have raised the limit on requests in flight to its maximum.
     for _ in 0..2 {
         client.send_bytes("GET b\n".repeat(1_500).as_bytes());
-        // Other clients share the connection to the primary, so their replies arrive behind all that is in flight.
+        // Other clients share the upstream connection, so their replies arrive after those of all requests in flight.
         (0..3).for_each(|_| assert_eq!(proxy_client(&node).ask("EXISTS b"), "1"));
         assert!((0..1_500).all(|_| client.reply() == page));
         assert!((0..100).all(|_| client.ask("EXISTS b") == "1"));

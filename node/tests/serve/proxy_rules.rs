@@ -1,4 +1,4 @@
-//! At the proxy port an answer covers the whole cluster, or the request is refused.
+//! Tests that at the proxy port, a reply covers the whole cluster or the request is refused.
 
 use ringmaster_ring::{Acks, Command, Settings, ShardId};
 
@@ -6,7 +6,7 @@ use super::forwarding::{Pair, until};
 use super::harness::Client;
 use super::outside::{clients, cluster};
 
-/// The reply to EXEC.
+/// Runs `requests` in a transaction, and returns the reply to EXEC.
 fn exec(client: &mut Client, requests: &[&str]) -> String {
     assert_eq!(client.ask("MULTI"), "OK");
     requests.iter().for_each(|request| drop(client.ask(request)));

@@ -1,4 +1,4 @@
-//! Publish and subscribe over sockets.
+//! Tests pub/sub over sockets.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -104,7 +104,7 @@ fn channels_of_a_shard_are_where_their_slot_is() {
     assert!(publisher.ask("SPUBLISH foo x").starts_with("-MOVED 12182 "));
     assert!(publisher.ask("SSUBSCRIBE b c").starts_with("-CROSSSLOT"));
     assert_eq!(subscriber.ask("SUNSUBSCRIBE {b}2"), "[sunsubscribe {b}2 1]");
-    // The slots go to the other shard.
+    // Move all slots to the other shard.
     node.publish_ring(|ring| {
         let mine = std::mem::take(&mut ring.shards.get_mut(&ringmaster_ring::ShardId(0)).unwrap().slots);
         ring.shards.get_mut(&ringmaster_ring::ShardId(1)).unwrap().slots.extend(mine);
@@ -122,7 +122,7 @@ fn subscribers_of_a_retired_member_hear_everything_until_it_ends() {
     node.hand_over_in_ring();
     node.publish(|state| state.phase = Phase::Frozen);
     node.retire_me();
-    // It may be the only member that this client knows.
+    // A new subscription is still accepted, because this may be the only member that the client knows.
     assert_eq!(late.ask("SUBSCRIBE a"), "[subscribe a 1]");
     assert_eq!(node.connect().ask("SSUBSCRIBE b"), "[ssubscribe b 1]");
     assert!(node.connect().ask("SSUBSCRIBE foo").starts_with("-MOVED 12182 "), "of another shard");
@@ -133,7 +133,8 @@ fn subscribers_of_a_retired_member_hear_everything_until_it_ends() {
     assert_eq!((subscriber.reply(), subscriber.reply()), ("[message a x]".into(), "[smessage b x]".into()));
     assert_eq!(late.reply(), "[message a x]");
     node.handle.take().unwrap().shutdown();
-    // Without a word: clients would take `unsubscribe` for their own wish, and subscribe nowhere else.
+    // The member closes without sending `unsubscribe`: clients would treat that as their own request, and would not
+    // resubscribe elsewhere.
     subscriber.expect_end();
     late.expect_end();
 }
@@ -169,7 +170,7 @@ fn a_member_without_subscribers_waits_for_none() {
 
 #[test]
 fn who_works_while_subscribed_is_sent_away_in_a_pause() {
-    // The machine may hold this thread up, and that is a pause.
+    // This is retried, because a busy machine may stall this thread, which counts as a pause.
     let works_without_a_pause = || {
         let mut node = Node::with(|config| config.cluster_mode = false);
         let mut client = node.connect();
@@ -230,7 +231,7 @@ fn who_listens_to_keys_is_sent_away_when_another_member_changes_them() {
     node.hand_over();
     listener.expect_end();
     subscriber.expect_silence();
-    // Who asks a copy means it.
+    // A client that subscribes at a replica is assumed to do so on purpose, and stays connected.
     let mut listener = node.connect();
     listener.ask("PSUBSCRIBE __keyevent@0__:*");
     listener.expect_silence();

@@ -1,4 +1,5 @@
-//! Refill tokens over sockets: waits, transactions, scripts and users, and whole members that change their roles and slots.
+//! Tests refill tokens over sockets: with waits, transactions, scripts and ACL users, and across handovers and slot
+//! migrations.
 
 use ringmaster_ring::{ShardId, Slot, SlotRange};
 
@@ -6,7 +7,7 @@ use super::forwarding::{Pair, until};
 use super::harness::{Client, Node};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 
-/// `b` is a key of the first shard.
+/// Requests a refill token for `b`, a key of the first shard.
 const ASK: &str = "GETEX b FILL 600 WAIT 600";
 const FIRST: ShardId = ShardId(0);
 
@@ -82,7 +83,8 @@ fn with_cluster_mode_off_a_forwarded_wait_goes_on_at_the_next_primary() {
     assert_eq!(holder.reply(), "[row nil]");
 }
 
-/// The key is deleted while another member serves it, which leaves no record for the first one. Both clients come by the same port.
+/// Moves the key to another member and back, and checks that older tokens are refused. The key is deleted while the
+/// other member serves it, which leaves no record for the first member. Both clients connect to `port`.
 fn there_and_back(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn()) {
     let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
     let before = token_in(&holder.ask(ASK));
@@ -103,7 +105,7 @@ fn there_and_back(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn(
 fn a_primary_that_comes_back_accepts_no_old_token() {
     let cluster = Cluster::new("tokens-handover", Shape { shards: 2, members: 2, ..SHAPE });
     let hand_over = || cluster.hand_over(FIRST);
-    // Its clients make a detour.
+    // The former primary forwards the requests of these clients.
     there_and_back(&cluster, cluster.primary_of(FIRST).port(), hand_over, hand_over);
 }
 

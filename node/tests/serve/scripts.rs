@@ -1,4 +1,4 @@
-//! Scripts over sockets: against data, through the gate, and when they do not end.
+//! Tests scripts over sockets: data access, the gate, and scripts that never finish.
 
 use std::time::Instant;
 
@@ -17,7 +17,7 @@ fn eval(client: &mut Client, body: &str, rest: &[&str]) -> String {
     client.send_args(&args).reply()
 }
 
-/// The usual fixed window: count, and begin the window with the first.
+/// The common fixed-window rate limiter: it counts requests, and the first one starts the window.
 const LIMITER: &str = "local n = redis.call('INCR', KEYS[1]) \
                        if n == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end \
                        return {n, redis.call('PTTL', KEYS[1])}";
@@ -96,7 +96,7 @@ fn a_script_may_use_every_key_that_its_member_serves() {
     let node = Node::primary();
     let mut client = node.connect();
     for key in ["b", "c", "2", "x"] {
-        // Those of the other shard are refused.
+        // Ignore the reply: keys of the other shard are refused.
         client.ask(&format!("SET {key} 1"));
     }
     let before: usize = client.ask("DBSIZE").parse().unwrap();
@@ -143,7 +143,7 @@ fn scripts_run_in_transactions_and_publish() {
     subscriber.expect_silence();
 }
 
-/// Locks of Redisson tell those who wait for them in this way.
+/// Redisson's locks notify their waiters in this way.
 #[test]
 fn scripts_publish_to_the_channels_of_their_shard() {
     let node = Node::primary();
@@ -167,7 +167,7 @@ fn scripts_ask_about_the_member() {
     let node = Node::primary();
     let mut client = node.connect();
     client.ask("SET b 1");
-    // Some keep what belongs to one process apart, or refuse to run where keys are evicted.
+    // Some scripts read INFO to keep separate data for each server process, or refuse to run if eviction is enabled.
     let body = "redis.call('SET', KEYS[1], '2') return redis.call('INFO', ARGV[1])";
     for (section, field) in [
         ("server", "run_id:"),
@@ -228,7 +228,7 @@ fn a_reply_that_takes_for_ever_to_write_is_ended_as_its_script_would_be() {
     assert_eq!(other.ask("GET b"), "nil");
 }
 
-/// A node with one serving thread, which everybody shares with the scripts.
+/// A node with one serving thread, which all clients share with the scripts.
 fn one_thread(busy_reply_threshold_ms: u64) -> Node {
     Node::with(|config| {
         config.threads = 1;
@@ -257,7 +257,8 @@ fn a_script_that_does_not_end_stops_only_those_who_need_its_keys_until_it_is_kil
     assert_eq!(waiting.ask("GET b"), "1");
 }
 
-/// Nothing that one thread does may wait for lanes of a script that the same thread has left half-way: nobody would ever go on with it.
+/// A thread must never block on the lanes of a script that it has suspended itself, because no other thread would
+/// resume the script.
 #[test]
 fn no_request_waits_for_a_script_that_its_own_thread_has_left_half_way() {
     for (cluster_mode, keys) in [(true, "1"), (false, "0")] {
@@ -307,7 +308,7 @@ fn no_request_waits_for_a_script_that_its_own_thread_has_left_half_way() {
         queueing.send("EXEC").expect_silence();
         assert_eq!(node.connect().ask("SCRIPT KILL"), "OK");
         assert!(looping.reply().contains("Script killed"));
-        // Whoever waited is served now, in whatever order.
+        // The waiting requests are served now, in any order.
         assert!(queueing.reply().starts_with('['));
         assert!(clients[0].reply_within(PATIENCE).is_some(), "GET b");
     }

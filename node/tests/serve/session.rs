@@ -1,4 +1,4 @@
-//! Commands about the connection and the process.
+//! Tests the commands about the connection and the server, such as AUTH, CLIENT, COMMAND, INFO and WAIT.
 
 use redis::Commands;
 use ringmaster_node::serve::Replication;

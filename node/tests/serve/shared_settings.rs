@@ -1,4 +1,4 @@
-//! What a client sets at one member holds at all of them: the ring keeps it.
+//! Tests that CONFIG SET at one member applies to all members, because the ring stores the settings.
 
 use std::sync::mpsc::{Receiver, channel};
 
@@ -12,7 +12,8 @@ use super::harness::{Client, Node, PATIENCE, SILENCE};
 
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 
-/// One thread of a member puts settings in force, and a client may be served by another.
+/// Repeats `request` until it gets the `expected` reply. One thread of a member applies settings, and the client may be
+/// served by another.
 pub fn until_it_is(client: &mut Client, question: &str, answer: &str) {
     let began = std::time::Instant::now();
     loop {
@@ -24,7 +25,7 @@ pub fn until_it_is(client: &mut Client, question: &str, answer: &str) {
     }
 }
 
-/// Two members, and what they propose to the ring.
+/// Two members, and the commands that they propose to the ring. The test acts as the ring's leader.
 pub struct Cluster {
     pub pair: Pair,
     pub proposals: Receiver<(Command, OnProposed)>,
@@ -46,13 +47,13 @@ impl Cluster {
         &self.pair.first.ring
     }
 
-    /// Commits the next proposal, or refuses it.
+    /// Waits for the next proposal, and commits or rejects it.
     pub fn lead(&mut self) {
         let proposal = self.proposals.recv_timeout(PATIENCE).unwrap();
         self.decide(proposal);
     }
 
-    /// The members hear of the ring after the answer.
+    /// Commits or rejects a proposal. The proposer gets the outcome before the members get the new ring.
     pub fn decide(&mut self, (command, answer): (Command, OnProposed)) {
         match self.ring().apply(&command) {
             Ok(next) => {
@@ -70,7 +71,7 @@ impl Cluster {
         });
     }
 
-    /// Has a client set something, and the ring take it over.
+    /// Sends CONFIG SET, commits the resulting proposal, and returns the reply.
     fn set(&mut self, client: &mut Client, words: &str) -> String {
         client.send(&format!("CONFIG SET {words}"));
         self.lead();
@@ -91,9 +92,9 @@ fn what_is_set_at_one_member_holds_at_all() {
     cluster.pair.hand_over();
     until_it_is(&mut client, EVENTS, "[notify-keyspace-events xE]");
     until_it_is(&mut client, "CONFIG GET slowlog-max-len", "[slowlog-max-len 7]");
-    // Applications set it at each start.
+    // Applications repeat their CONFIG SET at each start, which must not cause a proposal.
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), "OK");
-    // What holds as it is may be set to that, and is no change.
+    // Setting a fixed option to its current value is allowed, and causes no proposal either.
     assert_eq!(client.ask("CONFIG SET appendonly no"), "OK");
     cluster.expect_no_proposal();
 }
@@ -114,7 +115,7 @@ fn two_clients_who_set_something_at_once_both_succeed() {
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     one.send("CONFIG SET notify-keyspace-events Ex");
     other.send("CONFIG SET timeout 100");
-    // Both were decided on the same ring, so that one of them is refused, and proposed again.
+    // Both proposals are based on the same ring, so one of them is rejected and proposed again.
     let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
     both.into_iter().for_each(|proposal| cluster.decide(proposal));
     cluster.lead();
@@ -144,7 +145,7 @@ fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
     }
     assert!(client.ask("EXEC").contains("the CacheCluster sets timeout"));
     assert_eq!(client.ask("CONFIG GET timeout"), "[timeout 77]", "nor for this member alone");
-    // Applications set the same at each start, in their own words.
+    // Applications may set the same values at each start, spelled differently.
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events AKE timeout 77"), "OK");
     cluster.expect_no_proposal();
     configure(&mut cluster, &[("notify-keyspace-events", "KEA")]);
@@ -173,7 +174,7 @@ fn a_transaction_does_not_wait_for_the_ring() {
     assert_eq!(cluster.ring().config.settings["timeout"].value, "9");
 }
 
-/// Has one transaction set each of these.
+/// Runs CONFIG SET for each of `settings` in one transaction.
 fn set_in_transaction(client: &mut Client, settings: &[&str]) -> String {
     assert_eq!(client.ask("MULTI"), "OK");
     settings.iter().for_each(|words| assert_eq!(client.ask(&format!("CONFIG SET {words}")), "QUEUED"));

@@ -1,4 +1,5 @@
-//! Users that are made, changed and deleted at one member are so at all of them: the ring keeps them.
+//! Tests that users who are created, changed or deleted at one member change at all members, because the ring stores
+//! them.
 
 use ringmaster_node::peer::Proposed;
 use ringmaster_node::serve::UserFiles;
@@ -9,14 +10,14 @@ use super::shared_settings::{Cluster, until_it_is};
 
 const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 
-/// Has a client change users, and the ring take it over.
+/// Sends an ACL command, commits the resulting proposal, and returns the reply.
 fn change(cluster: &mut Cluster, client: &mut Client, words: &str) -> String {
     client.send(&format!("ACL {words}"));
     cluster.lead();
     client.reply()
 }
 
-/// What the `CacheCluster` names.
+/// Sets the users that the `CacheCluster` defines.
 fn name_in_resource(cluster: &mut Cluster, users: &[(&str, &str)]) {
     let users = users.iter().map(|(name, rules)| ((*name).to_owned(), UserRules((*rules).to_owned())));
     let (if_version, author) = (cluster.ring().users.version, Author::Resource);
@@ -34,7 +35,7 @@ fn who_is_made_at_one_member_is_let_in_at_all() {
     assert_eq!((there.ask("ACL WHOAMI"), there.ask("SET k v")), ("ann".into(), "OK".into()));
     assert_eq!(here.ask("ACL LIST"), there.ask("ACL LIST"));
     assert_eq!(here.ask("ACL GETUSER ann"), there.ask("ACL GETUSER ann"));
-    // An exchange of passwords, in which both hold for a while.
+    // Rotate the password: both are valid for a while.
     let mut second = cluster.pair.second.connect();
     assert_eq!(change(&mut cluster, &mut second, "SETUSER ann >new"), "OK");
     until_it_is(&mut here, "AUTH ann new", "OK");
@@ -42,7 +43,7 @@ fn who_is_made_at_one_member_is_let_in_at_all() {
     assert_eq!(change(&mut cluster, &mut second, "SETUSER ann <old"), "OK");
     until_it_is(&mut cluster.pair.first.connect(), "AUTH ann old", WRONG);
     assert_eq!(there.ask("GET k"), "v", "a connection outlives its password");
-    // Applications do it at each start.
+    // Applications repeat their ACL SETUSER at each start, which must not cause a proposal.
     assert_eq!(second.ask("ACL SETUSER ann on >new ~k* &* +@all"), "OK");
     cluster.expect_no_proposal();
 }
@@ -143,7 +144,7 @@ fn two_clients_who_change_users_at_once_both_succeed() {
     cluster.lead();
     assert_eq!((one.reply(), other.reply()), ("OK".into(), "OK".into()));
     for password in ["a", "b"] {
-        // Neither was lost.
+        // Neither password was lost.
         until_it_is(&mut other, &format!("AUTH ann {password}"), "OK");
     }
 }
@@ -204,7 +205,8 @@ fn users_of_before_reach_all_members_once_the_ring_has_a_place_for_them() {
         }
     }
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    // Both propose theirs at once. One of them is too late, and proposes whom the ring still lacks.
+    // Both members propose their users at once. One proposal is rejected as stale, and its member then proposes the
+    // users that the ring still lacks.
     let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
     both.into_iter().for_each(|proposal| cluster.decide(proposal));
     cluster.lead();
@@ -214,7 +216,7 @@ fn users_of_before_reach_all_members_once_the_ring_has_a_place_for_them() {
     assert_eq!(one.ask("ACL LIST"), other.ask("ACL LIST"));
     cluster.expect_no_proposal();
     assert_eq!(change(&mut cluster, &mut other, "DELUSER ann"), "1");
-    // Whoever got in as ann before the deletion arrived would lose the connection with it.
+    // Wait for the deletion first: a client that logged in as `ann` before it arrived would be disconnected.
     until_it_is(&mut one, "ACL USERS", "[bob cy default]");
     assert_eq!(one.ask("AUTH ann pw"), WRONG);
     cluster.expect_no_proposal();
@@ -252,7 +254,7 @@ fn a_user_who_gives_up_the_right_to_change_users_is_told_that_it_worked() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     client.send("ACL SETUSER default -@dangerous");
-    // The change is in force before the client hears of its outcome.
+    // Apply the change before the client gets the proposal's outcome.
     let (command, answer) = cluster.proposals.recv_timeout(PATIENCE).unwrap();
     let next = cluster.ring().apply(&command).unwrap();
     cluster.publish(&next);

@@ -1,4 +1,4 @@
-//! What INFO, the metrics and CLIENT report. The expected values are those of Valkey 9.1.
+//! Tests what INFO, the metrics and CLIENT report. The expected values are those of Valkey 9.1.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ fn run(client: &mut Client, requests: &str) {
     requests.split("; ").for_each(|request| drop(client.ask(request)));
 }
 
-/// Checks fields of INFO, without their times.
+/// Checks fields of INFO, ignoring their timings.
 #[track_caller]
 fn expect_info(client: &mut Client, fields: &str) {
     let info = client.ask("INFO all");

@@ -1,4 +1,4 @@
-//! TLS on the clients' port, with a client that looks for the host's name in the certificate.
+//! Tests TLS on the client port, with a client that verifies the host name in the certificate.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -20,14 +20,14 @@ use super::places::with_places;
 
 const HOST: &str = "cache-{member}.members.test";
 
-/// Where a member finds its certificate, for the length of a test.
+/// A member's certificate and key files, which are deleted when the test ends.
 struct Files {
     folder: PathBuf,
     files: CertificateFiles,
 }
 
 impl Files {
-    /// With a certificate for these names.
+    /// Creates a self-signed certificate for `names`.
     fn with(test: &str, names: &[&str]) -> Self {
         let folder = std::env::temp_dir().join(format!("ringmaster-tls-{test}-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
@@ -60,7 +60,7 @@ impl Files {
         tls
     }
 
-    /// A client that trusts the certificate that is in the files now.
+    /// Connects a client that trusts the certificate currently in the files.
     fn connect(&self, port: u16, host: &str) -> TlsClient {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(&self.files.certificate).unwrap()).unwrap();
@@ -125,7 +125,7 @@ fn clients_with_and_without_tls_share_a_port_and_are_told_what_they_can_use() {
     let mut plain = node.connect();
     assert_eq!((over_tls.ask("SET k v"), plain.ask("GET k")), ("OK".into(), "v".into()));
     assert_eq!((node.shared.clients(), node.shared.clients_over_tls()), (2, Some(1)));
-    // Slot 12182 is the other shard's, whose member is 3.
+    // Slot 12182 belongs to the other shard, whose member is 3.
     assert_eq!(over_tls.ask("GET foo"), "-MOVED 12182 cache-3.members.test:7003");
     assert_eq!(plain.ask("GET foo"), "-MOVED 12182 127.0.0.1:7003");
     assert!(over_tls.ask("CLUSTER SLOTS").contains("[cache-3.members.test 7003 "));
@@ -178,7 +178,7 @@ fn long_values_and_pipelines_arrive_whole() {
     }
     assert_eq!(client.ask("QUIT"), "OK");
     let mut rest = Vec::new();
-    // Without the server's farewell this would be an error.
+    // Without the server's `close_notify`, this read would fail.
     assert_eq!(client.stream.read_to_end(&mut rest).unwrap(), 0);
 }
 
@@ -268,7 +268,7 @@ fn a_renewed_certificate_is_for_newcomers_and_a_wrong_one_for_nobody() {
     assert_eq!(tls.read_again(), Ok(false));
 }
 
-/// It restarts while the Secret is wrong: its data and its vote are needed all the same.
+/// A member may restart while its Secret is invalid, and the cluster still needs its data and its vote.
 #[test]
 fn a_member_without_a_usable_certificate_serves_those_who_need_none_and_takes_a_good_one_later() {
     let (node, files) = (Node::primary(), Files::with("mended", &["*.members.test"]));
@@ -377,7 +377,7 @@ fn offer_tls(pair: &mut Pair, files: &Files) {
     });
 }
 
-/// The mode changes in the middle of a pipeline.
+/// Makes TLS required in the middle of a pipeline of INCRs, and checks every reply.
 fn count_while_tls_is_required(pair: &mut Pair, client: &mut Client) {
     let requests = b"INCR b\r\n".repeat(1_000);
     client.send_bytes(&requests);

@@ -1,4 +1,4 @@
-//! Clients that keep what they read, and those that watch what happens to keys.
+//! Tests client-side caching (CLIENT TRACKING) and keyspace notifications.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ fn prefixes_options_and_redirections_are_kept() {
     writer.ask("SET b 3");
     assert_eq!(client.reply(), "[invalidate [b]]");
 
-    // More prefixes come to those that there are.
+    // New prefixes are added to the existing ones.
     client.ask("CLIENT TRACKING OFF");
     assert_eq!(client.ask("CLIENT TRACKING ON BCAST PREFIX {b}u"), "OK");
     assert_eq!(client.ask("CLIENT TRACKING ON BCAST PREFIX {b}o"), "OK");
@@ -71,7 +71,7 @@ fn prefixes_options_and_redirections_are_kept() {
         "-ERR Prefix '{b}' overlaps with an existing prefix '{b}o'. Prefixes for a single client must not overlap."
     );
 
-    // Through another connection, in the old protocol.
+    // With RESP2, invalidations are redirected to another connection.
     let (mut old, mut listener) = (node.connect(), node.connect());
     let id = listener.ask("CLIENT ID");
     listener.ask("SUBSCRIBE __redis__:invalidate");
@@ -151,7 +151,7 @@ fn what_happens_to_keys_can_be_listened_to() {
         ("XDEL {b}x 2-1", &["xdel {b}x"]),
         ("XSETID {b}x 9-9", &["xsetid {b}x"]),
         ("DEL {b}2", &["del {b}2"]),
-        // What takes a key's place is told, and not that the key went.
+        // A command that overwrites a key sends only its own event, and no `del`.
         ("SUNIONSTORE {b}z {b}s", &["sunionstore {b}z"]),
         ("ZUNIONSTORE {b}z 1 {b}s", &["zunionstore {b}z"]),
         ("SORT {b}s ALPHA STORE {b}z", &["sortstore {b}z"]),
@@ -162,7 +162,7 @@ fn what_happens_to_keys_can_be_listened_to() {
         ("SET {b}e 1 PX 1", &["expired {b}e", "set {b}e", "expire {b}e"]),
         ("HSET {b}e f v", &["expired {b}e", "hset {b}e"]),
     ] {
-        // What lives for a millisecond is over by the next line.
+        // Wait, so that a key with a TTL of 1 ms has expired before the next command.
         std::thread::sleep(Duration::from_millis(2));
         client.ask(line);
         let mut heard = Vec::new();

@@ -1,4 +1,4 @@
-//! MULTI, EXEC and WATCH, also while the member's role changes.
+//! Tests MULTI, EXEC and WATCH, also while the member's role changes.
 
 use ringmaster_replica::Phase;
 use ringmaster_ring::Seq;

@@ -1,4 +1,4 @@
-//! Requests and replies on the wire.
+//! Tests the RESP protocol: pipelining, parsing and protocol errors.
 
 use super::harness::Node;
 
@@ -42,7 +42,7 @@ fn a_breach_of_the_protocol_is_answered_after_what_came_before_and_ends_the_conn
 #[test]
 fn a_value_that_is_longer_than_its_length_says_is_not_stored() {
     let node = Node::primary();
-    // Short arguments and long ones have a parser each.
+    // Short and long arguments use different parsers.
     for len in [2, 2_000] {
         let mut client = node.connect();
         client.send_bytes(format!("*3\r\n$3\r\nSET\r\n$1\r\nb\r\n${len}\r\n{}\r\n", "v".repeat(len + 2)).as_bytes());

@@ -1,4 +1,4 @@
-//! Real members with storage, and clients that write down what was acknowledged.
+//! A fixture of real members with storage, and of clients that record which writes were acknowledged.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::nodes::{Node, PATIENCE, folder, formation, spawn, until};
 
-/// How many clients write at a time. Each has a list of its own, and pushes 0, 1, 2, … to it.
+/// The number of concurrent writers. Each pushes 0, 1, 2, … to its own list.
 pub const WRITERS: usize = 4;
 
 pub struct Cluster {
@@ -26,19 +26,20 @@ impl Cluster {
         Self::of_shards(test, 1, more)
     }
 
-    /// With two shards, each has one copy.
+    /// With two shards, each shard has one copy.
     pub fn of_shards(test: &str, shards: u16, more: &[&str]) -> Self {
         let (folder, mut nodes) = (folder(&format!("storage-{test}")), Vec::<Node>::new());
         for (member, shard) in [(1, Some(0)), (2, Some(u32::from(shards) - 1)), (3, None)] {
             let mut arguments = vec!["--outside-port=0".to_owned(), "--storage-lasts=true".to_owned()];
             arguments.push(format!("--storage-dir={}/{member}/shard", folder.display()));
-            // One of them has its log elsewhere.
+            // Member 2 keeps its write log in a separate directory.
             arguments.extend((member == 2).then(|| format!("--storage-log-dir={}/2/shard/log", folder.display())));
             arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
             nodes.push(Node::start_with(&folder, member, shard, "", arguments));
         }
         let seeds: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.ports[1])).collect();
-        // For the processes that follow. Raft would log every message to a voter that is not back yet.
+        // These arguments apply to restarted processes. Raft's logging is off, because it would log every message to a
+        // voter that is still down.
         for node in &mut nodes {
             node.arguments.retain(|argument| !argument.starts_with("--log="));
             node.arguments.extend([format!("--seeds={}", seeds.join(",")), "--log=warn,openraft=off".to_owned()]);
@@ -46,7 +47,7 @@ impl Cluster {
         let cluster = Self { folder, nodes };
         (0..2).for_each(|node| cluster.until_writing(node));
         let slots = SlotRange::split(shards).into_iter().zip(0..).map(|(range, shard)| (ShardId(shard), vec![range]));
-        // A member that a busy machine holds up is to keep its role.
+        // Long timeouts, so that a member that stalls on a busy machine keeps its role.
         let settings = Settings { copies: 2 / shards, copy_lag_ms_max: 20_000, ..Settings::default() };
         let settings = Settings { on_data_loss: OnDataLoss::Wait, lease_ms: 500, failover_after_ms: 2_000, ..settings };
         let formation = Formation { shards: slots.collect(), settings, ..formation(&cluster.nodes) };
@@ -70,7 +71,7 @@ impl Cluster {
         until("the disk is written", || (self.storage(node).state == StorageState::Writing).then_some(()));
     }
 
-    /// Waits until both members are in sync, and one serves. Returns that one.
+    /// Waits until both members are in sync and one serves. Returns the index of the primary.
     pub fn settle(&self) -> usize {
         (0..2).for_each(|node| until("a member in sync", || self.nodes[node].status().in_sync.then_some(())));
         self.primary()
@@ -94,7 +95,7 @@ impl Cluster {
         kill_process(Pid::from_child(&self.nodes[node].process), signal).unwrap();
     }
 
-    /// Kills all of them before any can notice.
+    /// Stops and then kills all members, so that none can notice the failure of another.
     pub fn kill_all(&self) {
         [Signal::STOP, Signal::KILL].into_iter().for_each(|signal| (0..3).for_each(|node| self.signal(node, signal)));
     }
@@ -120,7 +121,7 @@ impl Cluster {
         redis::cmd(words[0]).arg(&words[1..]).query(&mut self.client(node).unwrap()).unwrap()
     }
 
-    /// A field of `INFO persistence`.
+    /// Reads a field of `INFO persistence`.
     pub fn info(&self, node: usize, field: &str) -> String {
         let info: String = self.ask(node, &["INFO", "persistence"]);
         info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap().to_owned()
@@ -139,8 +140,8 @@ impl Cluster {
         assert_eq!(one["digests"], other["digests"]);
     }
 
-    /// Has the writers push to their lists while `meanwhile` runs. Its argument waits until each has had so many more writes acknowledged.
-    /// Returns how long each list is by the acknowledgements.
+    /// Runs the writers while `meanwhile` runs. The callback that `meanwhile` gets waits until each writer has that
+    /// many more acknowledged writes. Returns the acknowledged length of each list.
     pub fn under_writes(&self, meanwhile: impl FnOnce(&dyn Fn(u64))) -> [u64; WRITERS] {
         let (lengths, ends) = (self.lengths().map(AtomicU64::new), AtomicBool::new(false));
         let write = |writer: usize| -> RedisResult<()> {
@@ -166,7 +167,7 @@ impl Cluster {
         now()
     }
 
-    /// How long each list is. Asserts that none has a gap, or an element twice.
+    /// Returns the length of each list. Asserts that no list has a gap or a duplicate.
     pub fn lengths(&self) -> [u64; WRITERS] {
         let primary = self.primary();
         std::array::from_fn(|writer| {
@@ -176,7 +177,7 @@ impl Cluster {
         })
     }
 
-    /// Each list has what was acknowledged, and perhaps the one write that was under way.
+    /// Asserts that each list has all acknowledged writes, and at most the one write that was in flight.
     pub fn assert_has(&self, acknowledged: [u64; WRITERS]) {
         let found = self.lengths();
         let is_kept = found.iter().zip(acknowledged).all(|(found, told)| (told..=told + 1).contains(found));

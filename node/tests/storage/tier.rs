@@ -1,4 +1,4 @@
-//! Members whose data is larger than their memory.
+//! Tests the disk tier, with members whose data is larger than their memory.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -12,7 +12,7 @@ use crate::support::nodes::{PATIENCE, until};
 
 const MEMORY_BYTES: u64 = 4 << 20;
 const SMALL: [&str; 3] = ["--memory-max=4194304", "--storage-tier-size=16777216", "--policy=noeviction"];
-/// Three times the memory.
+/// Enough keys to fill the memory three times.
 const KEYS: usize = 3_000;
 
 fn key(number: usize) -> String {
@@ -54,7 +54,7 @@ fn assert_is_tiered(cluster: &Cluster, node: usize) {
     assert!(cluster.storage(node).tier.unwrap().used_bytes > MEMORY_BYTES);
 }
 
-/// The numbers of keys that are cold at a member.
+/// The numbers of the keys whose values are cold (only on disk) at a member.
 fn cold(cluster: &Cluster, node: usize) -> impl Iterator<Item = usize> {
     let mut client = cluster.client(node).unwrap();
     (0..KEYS).filter(move |number| {
@@ -62,7 +62,7 @@ fn cold(cluster: &Cluster, node: usize) -> impl Iterator<Item = usize> {
     })
 }
 
-/// Sends a request, and nothing more. Returns all that comes back.
+/// Sends a request, half-closes the connection, and returns the whole response.
 fn last_words(port: u16, request: &str) -> String {
     let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -93,7 +93,7 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
         assert_eq!(redis::cmd("APPEND").arg(next().0).arg("!").query::<u64>(&mut client).unwrap(), 4_001);
     }
     assert_eq!(count(&cluster, primary, "tier_held_reads"), 0);
-    // Other file systems may have no such reads.
+    // Other file systems may not support asynchronous reads.
     let is_ext4 = rustix::fs::statfs(cluster.directory(primary)).unwrap().f_type == libc::EXT4_SUPER_MAGIC;
     assert!(count(&cluster, primary, "tier_async_reads") >= 200 || !is_ext4);
     let (key, value) = next();
@@ -129,7 +129,7 @@ fn memcached_and_http_get_cold_values() {
 #[test]
 fn cold_values_are_in_snapshots_and_full_syncs_and_come_back_after_a_power_cut() {
     let mut cluster = Cluster::new("tier-restarts", &[&SMALL[..], &[super::ALWAYS]].concat());
-    // A log of this length is not sent in place of the data.
+    // Make the log so long that the replica gets a full sync instead of the log.
     let megabyte = "v".repeat(1 << 20);
     (0..65).for_each(|_| cluster.ask::<()>(cluster.primary(), &["SET", "overwritten", &megabyte]));
     fill(&cluster, 0..KEYS - 500);
@@ -160,7 +160,8 @@ fn a_damaged_segment_is_told_and_the_next_process_has_its_values_again() {
     fill(&cluster, 0..KEYS);
     let primary = cluster.primary();
     assert_is_tiered(&cluster, primary);
-    // More values may still leave memory, so the key is chosen first, and no file gets shorter.
+    // More values may still be moving to disk, so choose the key first, and overwrite the files without truncating
+    // them.
     let lost = key(cold(&cluster, primary).next().unwrap());
     for (path, bytes) in super::files(&cluster.directory(primary).join("tier")) {
         std::fs::File::options().write(true).open(path).unwrap().write_all(&vec![b'7'; bytes.len()]).unwrap();

@@ -1,10 +1,10 @@
-//! Buckets as the operator would list them.
+//! Test buckets, as the operator would add them to the ring.
 
 use ringmaster_ring::{Bucket, BucketPassword, BucketPlacement};
 
 pub const PASSWORD: &str = "open-sesame";
 
-/// One without limits that matter.
+/// A bucket whose limits are too high to matter.
 pub fn bucket(db: u8) -> Bucket {
     Bucket {
         uid: format!("uid-{db}"),

@@ -1,4 +1,5 @@
-//! Whole members in this process: each with its control plane, its streams and its serving threads, over loopback sockets.
+//! Runs complete members in the test process, each with its control plane, replication streams and serving threads,
+//! over loopback sockets.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,10 +21,10 @@ use tokio::sync::watch;
 
 use super::ports::free_port;
 
-/// Long, because a test machine may do much else.
+/// Generous, because the test machine may be busy.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterUuid = ClusterUuid(9);
-/// The log of a test's shard is short, so that streams that fall behind are found out.
+/// The replication backlog is small, so that tests expose streams that fall behind.
 const LOG_BYTES_MAX: usize = 4 << 20;
 
 pub struct Member {
@@ -31,7 +32,7 @@ pub struct Member {
     pub control: Arc<Control<RealEnv>>,
     pub engine: Arc<Engine>,
     port: u16,
-    /// Where clients come by an address that no member has.
+    /// The port for clients that connect through an unassigned stable address.
     pub guest_port: u16,
     runtime: Handle,
     shared: Arc<Shared>,
@@ -45,22 +46,23 @@ fn directory(test: &str, member: MemberId) -> PathBuf {
     std::env::temp_dir().join(format!("ringmaster-{test}-{}-{member}", std::process::id()))
 }
 
-/// What a test's cluster is made of. Its slots are split evenly over shards that are numbered from 0.
+/// The layout of a test cluster. The slots are split evenly over the shards, which are numbered from 0.
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub shards: u16,
-    /// How many members each shard has, all in sync, and how many the ring wants at least.
+    /// How many members each shard has, all in sync. `copies` is the minimum that the ring requires.
     pub members: u16,
     pub copies: u16,
-    /// 0 for no limit. Slots that move get a part of it.
+    /// The bandwidth limit for full syncs, or 0 for none. Slot migrations get a part of it.
     pub sync_bytes_per_second: u64,
-    /// What all members support.
+    /// The feature level that all members support.
     pub level: FeatureLevel,
-    /// Whether members know the secret by which they execute requests for each other's clients.
+    /// Whether members have the shared secret, which they need to forward client requests to each other.
     pub have_secret: bool,
-    /// Whether a member may stall for as long as a busy machine makes it, without a failover and without leaving the in-sync set.
+    /// Whether to use long timeouts, so that a member that stalls on a busy machine neither causes a failover nor
+    /// leaves the in-sync set.
     pub is_patient: bool,
-    /// Whether servers reach their control planes. Otherwise each has its own users and settings.
+    /// Whether each server is attached to its control plane. If not, each has its own users and settings.
     pub is_attached: bool,
 }
 
@@ -171,7 +173,7 @@ impl Member {
         Self { id, control, engine, port, guest_port, runtime, shared, serving, ends, threads, failure }
     }
 
-    /// Ends it as a killed process ends: nobody hears of it.
+    /// Stops the member as if its process were killed, without notifying the others.
     pub fn kill(&mut self) {
         self.ends.send_replace(true);
         self.threads.drain(..).for_each(|thread| thread.join().unwrap());
@@ -257,7 +259,7 @@ impl Cluster {
         cluster
     }
 
-    /// The newest ring that any living member knows.
+    /// The newest ring that any live member has.
     pub fn ring(&self) -> Arc<Ring> {
         let rings = self.members.iter().filter(|member| !member.is_killed()).filter_map(|m| m.control.view().ring());
         rings.max_by_key(|ring| ring.epoch).unwrap()
@@ -279,7 +281,8 @@ impl Cluster {
         member.runtime.block_on(member.control.propose(command))
     }
 
-    /// Proposes what `command` makes of the newest ring until `holds`: something else may change the ring at the same time, and an answer may be lost.
+    /// Builds `command` from the newest ring and proposes it, until `holds` is true. Retries are needed because the
+    /// ring may change concurrently, and a response may be lost.
     pub fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
         let began = Instant::now();
         while !holds(&self.ring()) {
@@ -289,7 +292,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a member that is to replace another one, and waits until it is in sync.
+    /// Starts a spare for the member `replaced`, and waits until the spare is in sync.
     pub fn start_spare(&mut self, replaced: MemberId) -> MemberId {
         let id = self.ring().next_serial;
         let shard = self.ring().members[&replaced].shard.unwrap();
@@ -316,7 +319,7 @@ impl Cluster {
         assert!(matches!(begun, Proposed::Applied(_)), "{begun:?}");
     }
 
-    /// Has slots move, and waits until the other shard serves them.
+    /// Migrates slots, and waits until the target shard owns them.
     pub fn move_slots(&self, slots: SlotRange, from: ShardId, to: ShardId) {
         self.begin_move(slots, from, to);
         self.until("the slots have moved", |ring| owns(ring, to, slots));
@@ -327,14 +330,14 @@ impl Cluster {
         self.members.iter().find(|member| member.id == id).unwrap()
     }
 
-    /// Has another member in sync become the primary of a shard, and waits until it serves.
+    /// Hands a shard over to an in-sync replica, and waits until the new primary serves.
     pub fn hand_over(&self, shard: ShardId) {
         let before = self.ring().shards[&shard].epoch;
-        // Something else may change the shard at the same time.
+        // Retry, because the shard may change concurrently.
         while self.ring().shards[&shard].epoch == before {
             let ring = self.ring();
             let now = &ring.shards[&shard];
-            // A replica that has stalled on a busy machine is dropped, and comes back.
+            // A replica that stalls on a busy machine is dropped from the in-sync set, and rejoins later.
             let Some(other) = now.in_sync.iter().find(|(member, _)| **member != now.primary.member) else {
                 self.until("a replica is in sync", |ring| ring.shards[&shard].in_sync.len() > 1);
                 continue;

@@ -1,4 +1,4 @@
-//! Real processes of a ring, on loopback and with disks of their own.
+//! Runs members as real processes, on loopback and each with its own data directory.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,14 +13,14 @@ use serde::de::DeserializeOwned;
 
 use super::ports::free_port;
 
-/// Long, because a test machine may do much else.
+/// Generous, because the test machine may be busy.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterUuid = ClusterUuid(0xff);
 pub const TOKEN: &str = "token-of-the-ring";
 
 pub struct Node {
     pub member: MemberId,
-    /// For clients, members and HTTP.
+    /// The client, peer and HTTP ports.
     pub ports: [u16; 3],
     data: PathBuf,
     pub arguments: Vec<String>,
@@ -39,7 +39,7 @@ impl Node {
         seeds: &str,
         more: Vec<String>,
     ) -> Self {
-        // They stay the same when the process is started again.
+        // The ports stay the same when the process restarts.
         let ports = [(); 3].map(|()| free_port());
         let data = folder.join(member.to_string());
         let token = folder.join("token");
@@ -67,7 +67,7 @@ impl Node {
         self.process.wait().unwrap();
     }
 
-    /// Starts it again. All that it logs goes to a file.
+    /// Restarts the process with debug logging to `file`.
     pub fn restart_telling_all(&mut self, file: &std::path::Path) {
         self.kill();
         let arguments = self.arguments.iter().map(|argument| argument.replace("--log=warn", "--log=debug"));
@@ -86,7 +86,7 @@ impl Node {
         self.request_as(TOKEN, method, path, body)
     }
 
-    /// What it answers to somebody who gives this as the ring's secret.
+    /// Sends an HTTP request with `token` as the ring's secret. Returns the status and the body.
     pub fn request_as(&self, token: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[2])).ok()?;
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -115,7 +115,7 @@ impl Node {
         until("a status", || self.get("/v1/status"))
     }
 
-    /// What it answers to one command, without the line's end.
+    /// Sends one command, and returns the reply without the line ending.
     pub fn command(&self, words: &[&str]) -> Option<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[0])).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -127,12 +127,12 @@ impl Node {
         if is_text { lines.next()?.ok() } else { Some(first) }
     }
 
-    /// Its ring, once this holds of it.
+    /// Waits until `holds` is true for this member's ring, and returns the ring.
     pub fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) -> Ring {
         until(what, || self.get("/v1/ring").filter(&holds))
     }
 
-    /// Proposes a command here until its effect shows.
+    /// Proposes a command at this member until `holds` is true for its ring.
     pub fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
         self.until(what, |ring| {
             if !holds(ring) {
@@ -148,7 +148,7 @@ impl Node {
         self.insist("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
     }
 
-    /// Gives a spare that was started the place of the old member, as the operator does.
+    /// Replaces the old member with a running spare, as the operator does: hands over, then retires the old member.
     pub fn swap_in(&self, shard: ShardId, old: MemberId, spare: MemberId) {
         let ring = self.until("the spare to be in sync", |ring| ring.is_offered(spare));
         let to = Holder { member: spare, boot: ring.members[&spare].boot().unwrap() };
@@ -158,7 +158,7 @@ impl Node {
         self.insist("a retirement", |ring| !ring.members[&old].is_active(), retire);
     }
 
-    /// Has it begin anew for a generation that is to be formed, and waits until it has.
+    /// Requests an in-process restart for a generation that has yet to be formed, and waits for the restart.
     pub fn begin_anew(&self, generation: Generation) -> MemberStatus {
         let body = BTreeMap::from([("generation", generation)]);
         assert_eq!(self.post("/v1/recover", &body), (204, String::new()));
@@ -175,7 +175,7 @@ impl Drop for Node {
     }
 }
 
-/// An argument like `RINGMASTER_NAME=value` is set in the environment.
+/// Starts a node. An argument of the form `RINGMASTER_NAME=value` is passed as an environment variable.
 pub fn spawn(arguments: &[String]) -> Child {
     let mut command = process::Command::new(env!("CARGO_BIN_EXE_ringmaster-node"));
     let (arguments, variables): (Vec<_>, Vec<_>) = arguments.iter().partition(|word| !word.starts_with("RINGMASTER_"));
@@ -211,16 +211,16 @@ pub fn formation(nodes: &[Node]) -> Formation {
     }
 }
 
-/// A folder with the ring's secret in it.
+/// Creates a folder for a test, with the ring's token file in it.
 pub fn folder(test: &str) -> PathBuf {
     let folder = std::env::temp_dir().join(format!("ringmaster-recover-{test}-{}", process::id()));
-    // Once, before any process reads it: a file that is written again is empty for a moment.
+    // Write the token once, before any process reads it: rewriting the file would leave it empty for a moment.
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("token"), TOKEN).unwrap();
     folder
 }
 
-/// Two copies of one shard and a witness, with so many acknowledged writes.
+/// Starts two copies of one shard and a witness, and makes `writes` acknowledged writes.
 pub fn cluster(test: &str, writes: usize) -> (PathBuf, Vec<Node>) {
     let folder = folder(test);
     let first = Node::start(&folder, 1, Some(0), "");

@@ -1,4 +1,4 @@
-//! The network between real processes: it passes every byte on, and keeps it.
+//! A TCP relay between real processes, which records every byte that it forwards.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,17 +7,17 @@ use std::thread;
 
 use parking_lot::Mutex;
 
-/// Members announce this address, and listen on 127.0.0.1.
+/// Members advertise this address, and listen on 127.0.0.1.
 pub const HOST: &str = "127.0.0.2";
 
-/// What went in one direction of one connection.
+/// The bytes sent in one direction of one connection.
 type Carried = Arc<Mutex<Vec<u8>>>;
 
 #[derive(Clone, Default)]
 pub struct Relay(Arc<Mutex<Vec<Carried>>>);
 
 impl Relay {
-    /// Leads from a port of [`HOST`] to the same port of 127.0.0.1, until the test's process ends.
+    /// Forwards a port of [`HOST`] to the same port of 127.0.0.1, until the test process exits.
     pub fn lead_to(&self, port: u16) {
         let (relay, listener) = (self.clone(), TcpListener::bind((HOST, port)).unwrap());
         thread::spawn(move || {
@@ -45,7 +45,7 @@ impl Relay {
         });
     }
 
-    /// What it has carried since the last call.
+    /// Returns the bytes that were forwarded since the last call.
     pub fn take(&self) -> String {
         let all: Vec<_> = self.0.lock().iter().map(|carried| std::mem::take(&mut *carried.lock())).collect();
         String::from_utf8_lossy(&all.concat()).into_owned()

@@ -1,7 +1,7 @@
-//! Finds a member's largest slots and keys, with a quarter of one thread's time.
+//! Finds a member's largest slots and keys, using a quarter of one thread's time.
 //!
-//! It searches the largest slots first. A very large key makes its slot one of them, and so is found even if the time
-//! does not suffice for all keys.
+//! The largest slots are searched first. A very large key makes its slot one of the largest, so it is found even if
+//! there is no time to search all keys.
 
 use std::cmp::Reverse;
 use std::thread::sleep;
@@ -14,7 +14,7 @@ use ringmaster_runtime::env::wall_now_ms;
 
 /// How many keys are read each time a lane is locked.
 const KEYS_PER_STEP: usize = 256;
-/// This many keys are searched however slow the machine is.
+/// At least this many keys are searched, however slow the machine is.
 const KEYS_MIN: u64 = 10_000;
 const WORK: Duration = Duration::from_micros(500);
 const PAUSE: Duration = Duration::from_micros(1_500);
@@ -56,7 +56,7 @@ struct Pacer<F> {
 }
 
 impl<F: Fn() -> bool> Pacer<F> {
-    /// Reads one lane. `None` if a script holds it until the time is over.
+    /// Reads one lane. Returns `None` if a script holds the lane until the deadline.
     fn step<T>(&mut self, mut read: impl FnMut() -> Result<T, LaneBusy>) -> Option<T> {
         loop {
             if self.working_since.elapsed() >= WORK {
