@@ -22,7 +22,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 pub(crate) use listener::TlsOrPlain;
 use ringmaster_cluster::peer::{Proposed, Secrets};
-use ringmaster_ring::{Applied, Command, Formation, Generation, Holder, NotApplied, Ring, RingEpoch, Succession};
+use ringmaster_ring::{
+    Command, Formation, Generation, Holder, ProposalFailure, ProposalSuccess, Ring, RingEpoch, Succession,
+};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 
@@ -226,7 +228,7 @@ async fn formed(http: &Http, order: HttpOrder, answer: oneshot::Receiver<Result<
     }
     match answer.await {
         Ok(Ok(proposed)) => proposed_response(&proposed),
-        Ok(Err(why)) => (StatusCode::CONFLICT, Json(NotApplied { rejection: None, message: why })).into_response(),
+        Ok(Err(why)) => (StatusCode::CONFLICT, Json(ProposalFailure { rejection: None, message: why })).into_response(),
         Err(_) => unknown("this member is ending"),
     }
 }
@@ -247,7 +249,7 @@ async fn recover(State(http): State<Http>, headers: HeaderMap, Json(wanted): Jso
     }
     match answer.await {
         Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
-        Ok(Err(why)) => (StatusCode::CONFLICT, Json(NotApplied { rejection: None, message: why })).into_response(),
+        Ok(Err(why)) => (StatusCode::CONFLICT, Json(ProposalFailure { rejection: None, message: why })).into_response(),
         Err(_) => unknown("this member is ending"),
     }
 }
@@ -265,9 +267,9 @@ async fn disband(State(http): State<Http>, headers: HeaderMap) -> Response {
 
 fn proposed_response(proposed: &Proposed) -> Response {
     match proposed {
-        Proposed::Applied(ring_epoch) => Json(Applied { ring_epoch: *ring_epoch }).into_response(),
+        Proposed::Applied(ring_epoch) => Json(ProposalSuccess { ring_epoch: *ring_epoch }).into_response(),
         Proposed::Rejected(rejection) => {
-            let body = NotApplied { message: rejection.to_string(), rejection: Some(rejection.clone()) };
+            let body = ProposalFailure { message: rejection.to_string(), rejection: Some(rejection.clone()) };
             (StatusCode::CONFLICT, Json(body)).into_response()
         }
         Proposed::Unknown => unknown("no leader of the ring answered in time; it may or may not have been applied"),
@@ -275,7 +277,7 @@ fn proposed_response(proposed: &Proposed) -> Response {
 }
 
 fn unknown(message: &str) -> Response {
-    let body = NotApplied { rejection: None, message: message.to_owned() };
+    let body = ProposalFailure { rejection: None, message: message.to_owned() };
     (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
 }
 

@@ -306,7 +306,7 @@ async fn a_full_sync_ends_although_more_is_written_than_its_line_carries() {
     let copy = start("paces", MemberId(10), ShardId(0), vec![("127.0.0.2".into(), port)], "secret").await;
     let written_before = primary.engine.log().end().seq;
     until("the copy is in sync", || {
-        control.view().ring().is_some_and(|ring| ring.shards[&ShardId(0)].holds(copy.control.driver().holder()))
+        control.view().ring().is_some_and(|ring| ring.shards[&ShardId(0)].has_in_sync(copy.control.driver().holder()))
     })
     .await;
     let written = primary.engine.log().end().seq.0 - written_before.0;

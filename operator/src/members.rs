@@ -23,8 +23,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use ringmaster_plan::names::HTTP_PORT;
 use ringmaster_ring::{
-    Applied, BridgeReport, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, NotApplied,
-    Rejection, Ring, RingEpoch, Succession,
+    BridgeReport, Command, Feature, FeatureLevel, Formation, Generation, MemberId, MemberStatus, ProposalFailure,
+    ProposalSuccess, Rejection, Ring, RingEpoch, Succession,
 };
 use ringmaster_tls::TlsFailure;
 use serde::Serialize;
@@ -249,7 +249,7 @@ impl Members {
         endpoint: &Endpoint,
         token: &str,
         command: &Command,
-    ) -> Result<Applied, ProposeError> {
+    ) -> Result<ProposalSuccess, ProposeError> {
         self.ask_for_change(endpoint, "/v1/propose", token, command).await
     }
 
@@ -259,7 +259,7 @@ impl Members {
         endpoint: &Endpoint,
         token: &str,
         formation: &Formation,
-    ) -> Result<Applied, ProposeError> {
+    ) -> Result<ProposalSuccess, ProposeError> {
         self.ask_for_change(endpoint, "/v1/form", token, formation).await
     }
 
@@ -269,7 +269,7 @@ impl Members {
         endpoint: &Endpoint,
         token: &str,
         succession: &Succession,
-    ) -> Result<Applied, ProposeError> {
+    ) -> Result<ProposalSuccess, ProposeError> {
         self.ask_for_change(endpoint, "/v1/succeed", token, succession).await
     }
 
@@ -299,7 +299,7 @@ impl Members {
         path: &str,
         token: &str,
         what: &impl Serialize,
-    ) -> Result<Applied, ProposeError> {
+    ) -> Result<ProposalSuccess, ProposeError> {
         let unknown = |error: &dyn std::fmt::Display| ProposeError::Unknown(error.to_string());
         let body = serde_json::to_vec(what).map_err(|error| unknown(&error))?;
         let answer = self.send(endpoint, Method::POST, path, Some(token), body.into(), PROPOSE_TIMEOUT).await;
@@ -307,9 +307,9 @@ impl Members {
         if status.is_success() {
             return serde_json::from_slice(&body).map_err(|error| unknown(&error));
         }
-        match serde_json::from_slice::<NotApplied>(&body) {
-            Ok(NotApplied { rejection: Some(rejection), .. }) => Err(ProposeError::Rejected(rejection)),
-            Ok(NotApplied { rejection: None, message }) => Err(ProposeError::Unknown(message)),
+        match serde_json::from_slice::<ProposalFailure>(&body) {
+            Ok(ProposalFailure { rejection: Some(rejection), .. }) => Err(ProposeError::Rejected(rejection)),
+            Ok(ProposalFailure { rejection: None, message }) => Err(ProposeError::Unknown(message)),
             Err(_) => Err(unknown(&unexpected(endpoint, status, &body))),
         }
     }

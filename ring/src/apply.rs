@@ -8,8 +8,8 @@ use std::sync::Arc;
 use crate::check::slot_without_one_owner;
 use crate::document::is_superseded;
 use crate::{
-    Command, Config, CountingDisk, Feature, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId,
-    MemberState, Places, Position, Presence, Rejection, Replaces, ReserveMember, Ring, RingEpoch, Rule, Settings,
+    Command, Config, EligibleDisk, Feature, FeatureLevel, Formation, FoundingMember, Holder, Member, MemberId,
+    MemberState, Places, Position, Presence, Rejection, ReplacedMember, ReserveMember, Ring, RingEpoch, Rule, Settings,
     Shard, ShardChange, ShardCondition, ShardEpoch, ShardId, SlotRange, Users, Version, VoterId,
 };
 
@@ -20,7 +20,7 @@ impl Ring {
     /// [`Rejection::BadFormation`] or [`Rejection::BadSettings`] if `formation` is invalid.
     pub fn form(formation: &Formation) -> Result<Self, Rejection> {
         let feature_level = formation.feature_level();
-        let formation = &formation.clone().at(feature_level);
+        let formation = &formation.clone().at_level(feature_level);
         check_settings(&formation.settings)?;
         let bad = |why: &str| Err(Rejection::BadFormation { why: why.to_owned() });
         let ranges: Vec<SlotRange> = formation.shards.values().flatten().copied().collect();
@@ -60,7 +60,7 @@ impl Ring {
             settings: formation.settings.clone(),
             settings_version: Version(1),
             config: Config::default(),
-            users: Arc::new(Users::first(&formation.users)?),
+            users: Arc::new(Users::initial(&formation.users)?),
             buckets: Arc::default(),
             places: Places::default(),
             members,
@@ -70,7 +70,7 @@ impl Ring {
             next_serial: formation.next_serial,
             next_shard: None,
         };
-        ring.give_places();
+        ring.assign_addresses();
         Ok(ring)
     }
 
@@ -86,31 +86,33 @@ impl Ring {
         let mut next = self.clone();
         // Voters of older versions drop unknown fields when they parse a command, so every voter must ignore those
         // fields.
-        match command.clone().at(self.feature_level) {
+        match command.clone().at_level(self.feature_level) {
             Command::Form(_) | Command::Succeed(_) => return Err(Rejection::AlreadyFormed),
-            Command::ReserveMember(wanted) => next.reserve_member(wanted)?,
+            Command::ReserveMember(request) => next.reserve_member(request)?,
             Command::Place { member, placement } => next.active_mut(member)?.placement = placement,
             Command::Announce { member, if_version, presence } => {
-                next.minding_disk(member, |next| next.announce(member, if_version, presence))?;
+                next.with_disk_tracking(member, |next| next.announce(member, if_version, presence))?;
             }
             Command::Leave(holder) => next.set_leaving(holder, true)?,
             Command::Stay(holder) => next.set_leaving(holder, false)?,
-            Command::EndGrants(holder) => next.note_withdrawn(holder),
+            Command::EndGrants(holder) => next.record_withdrawal(holder),
             Command::RecordCheck(result) => next.record_check(result)?,
             Command::Retire { member, if_version } => next.retire(member, if_version)?,
             Command::Forget { member, if_version } => next.forget(member, if_version)?,
-            Command::Gone(holder) => next.minding_disk(holder.member, |next| next.mark_gone(holder))?,
+            Command::Gone(holder) => next.with_disk_tracking(holder.member, |next| next.mark_gone(holder))?,
             Command::Configure { if_version, settings } => next.configure(if_version, settings)?,
             Command::CutOver { if_version, if_epochs, writes } => next.cut_over(if_version, &if_epochs, writes)?,
-            Command::Config(change) => next.config = self.config.after(change)?,
+            Command::Config(change) => next.config = self.config.with_change(change)?,
             Command::Users(change) => {
                 self.buckets.check_users(&change)?;
-                next.users = Arc::new(self.users.after(change)?);
+                next.users = Arc::new(self.users.with_change(change)?);
             }
             Command::Buckets(change) => {
-                next.buckets = Arc::new(self.buckets.after(change, &self.users, self.feature_level)?)
+                next.buckets = Arc::new(self.buckets.with_change(change, &self.users, self.feature_level)?)
             }
-            Command::NamePlaces { if_version, addresses } => next.places = self.places.after(if_version, addresses)?,
+            Command::NamePlaces { if_version, addresses } => {
+                next.places = self.places.with_change(if_version, addresses)?
+            }
             Command::RaiseFeatureLevel { to } => next.raise_feature_level(to)?,
             Command::Shard { shard, if_epoch, if_version, change } => {
                 next.change_shard(shard, if_epoch, if_version, &change)?;
@@ -123,7 +125,7 @@ impl Ring {
                 next.dissolve_shard(ShardCondition { shard, epoch: if_epoch, version: if_version })?;
             }
         }
-        next.give_places();
+        next.assign_addresses();
         next.epoch = next.epoch.next();
         Ok(next)
     }
@@ -148,15 +150,15 @@ impl Ring {
         Ok(member)
     }
 
-    fn reserve_member(&mut self, wanted: ReserveMember) -> Result<(), Rejection> {
+    fn reserve_member(&mut self, request: ReserveMember) -> Result<(), Rejection> {
         let serial = self.next_serial;
-        if wanted.if_next_serial != serial {
-            return Err(Rejection::StaleSerial { named: wanted.if_next_serial, now: serial });
+        if request.if_next_serial != serial {
+            return Err(Rejection::StaleSerial { named: request.if_next_serial, now: serial });
         }
-        if let Some(shard) = wanted.shard {
+        if let Some(shard) = request.shard {
             self.reserve_shard(shard)?;
         }
-        if let Some(member) = wanted.replaces {
+        if let Some(member) = request.replaces {
             let replaced = self.members.get(&member).ok_or(Rejection::UnknownMember { member })?;
             if !replaced.is_active() {
                 return Err(Rejection::Retired { member });
@@ -165,10 +167,10 @@ impl Ring {
                 return Err(Rejection::AlreadyReplaced { member, spare });
             }
         }
-        let replaces = wanted.replaces.zip(wanted.reason).map(|(member, reason)| Replaces { member, reason });
-        let replaced = wanted.replaces.and_then(|member| self.members.get(&member));
+        let replaces = request.replaces.zip(request.reason).map(|(member, reason)| ReplacedMember { member, reason });
+        let replaced = request.replaces.and_then(|member| self.members.get(&member));
         let check = replaced.map(|member| member.check.for_spare()).unwrap_or_default();
-        self.add_member(Member { replaces, check, ..Member::new(wanted.shard, wanted.template) });
+        self.add_member(Member { replaces, check, ..Member::new(request.shard, request.template) });
         Ok(())
     }
 
@@ -189,11 +191,11 @@ impl Ring {
     pub fn would_displace_copy(&self, id: MemberId, presence: &Presence) -> bool {
         let Some(copy) = self.members.get(&id).and_then(|member| member.present.as_ref()) else { return false };
         let holder = Holder { member: id, boot: copy.boot };
-        self.has(Feature::CopiesKeepTheirPlace)
+        self.has(Feature::DisplacementGuard)
             && copy.pod.as_ref().zip(presence.pod.as_ref()).is_some_and(|(one, other)| one != other)
             && copy.voter != presence.voter
             && !self.is_superseded(holder)
-            && self.shard_of_member(id).is_some_and(|(_, shard)| shard.holds(holder))
+            && self.shard_of_member(id).is_some_and(|(_, shard)| shard.has_in_sync(holder))
     }
 
     /// Registers a member's new process. Refuses a process that is below the ring's feature level or was declared gone.
@@ -203,7 +205,7 @@ impl Ring {
         if !member.is_active() {
             return Err(Rejection::Retired { member: id });
         }
-        expect_version(if_version, member.version)?;
+        check_version(if_version, member.version)?;
         if member.gone == Some(presence.boot) {
             return Err(Rejection::StaleBoot { member: id, boot: presence.boot });
         }
@@ -219,7 +221,7 @@ impl Ring {
         }
         if let Some(dead) = member.present.replace(presence.clone()).filter(|earlier| presence.proves_death_of(earlier))
         {
-            self.note_withdrawn(Holder { member: id, boot: dead.boot });
+            self.record_withdrawal(Holder { member: id, boot: dead.boot });
         }
         Ok(())
     }
@@ -235,8 +237,8 @@ impl Ring {
 
     /// How many in-sync copies the shard keeps if `member` is retired. Processes known to be gone do not count.
     #[must_use]
-    pub fn living_without(&self, shard: &Shard, member: MemberId) -> usize {
-        living_without(&self.members, shard, member)
+    pub fn live_copies_without(&self, shard: &Shard, member: MemberId) -> usize {
+        live_copies_without(&self.members, shard, member)
     }
 
     /// Retires a member. In-sync copies are counted at commit time: with `copies: 2`, two must remain without this
@@ -246,7 +248,7 @@ impl Ring {
         if !member.is_active() {
             return Err(Rejection::Retired { member: id });
         }
-        expect_version(if_version, member.version)?;
+        check_version(if_version, member.version)?;
         if member.voter().is_some_and(|voter| self.voters.contains(&voter)) {
             return Err(Rejection::IsVoter { member: id });
         }
@@ -262,7 +264,7 @@ impl Ring {
                 return Err(Rejection::InHandover { member: id });
             }
             if shard.in_sync.remove(&id).is_some() {
-                let left = living_without(&self.members, shard, id);
+                let left = live_copies_without(&self.members, shard, id);
                 if left < usize::from(wanted) && Rule::RetireCounts.holds() {
                     return Err(Rejection::TooFewCopies { shard: shard_id, left, wanted });
                 }
@@ -279,7 +281,7 @@ impl Ring {
         if member.is_active() {
             return Err(Rejection::NotRetired { member: id });
         }
-        expect_version(if_version, member.version)?;
+        check_version(if_version, member.version)?;
         self.members.remove(&id);
         for spare in self.members.values_mut().filter(|m| m.replaces.as_ref().is_some_and(|r| r.member == id)) {
             spare.replaces = None;
@@ -300,7 +302,7 @@ impl Ring {
     /// Replaces the settings. The lease length cannot change, because a new leader might wait for a shorter lease than
     /// its predecessor granted.
     fn configure(&mut self, if_version: Version, settings: Settings) -> Result<(), Rejection> {
-        expect_version(if_version, self.settings_version)?;
+        check_version(if_version, self.settings_version)?;
         check_settings(&settings)?;
         if settings.lease_ms != self.settings.lease_ms {
             return Err(Rejection::BadSettings { why: "leaseMs is fixed when the ring is formed".to_owned() });
@@ -334,16 +336,16 @@ impl Ring {
         if_version: Version,
         change: &ShardChange,
     ) -> Result<(), Rejection> {
-        let disks: Vec<CountingDisk> = self.counting_disks(id).collect();
+        let disks: Vec<EligibleDisk> = self.eligible_disks(id).collect();
         let members = &self.members;
         let shard = self.shards.get_mut(&id).ok_or(Rejection::UnknownShard { shard: id })?;
         if Rule::ChangesAreConditional.holds() {
-            shard.expect(if_epoch, if_version)?;
+            shard.check_condition(if_epoch, if_version)?;
         }
         match change {
             ShardChange::Add(copy) => {
-                let copy = &named_or_present(members, *copy);
-                announced_of_shard(members, *copy, id)?;
+                let copy = &holder_to_add(members, *copy);
+                check_announced(members, *copy, id)?;
                 if shard.primary.member == copy.member && shard.primary.boot != copy.boot {
                     return Err(Rejection::IsPrimary { member: copy.member });
                 }
@@ -356,7 +358,7 @@ impl Ring {
                 match shard.in_sync.get(&copy.member) {
                     // A primary can keep running briefly after a newer process of its member was announced, and lose
                     // contact with healthy replicas. It must not become the only holder of committed writes.
-                    Some(boot) if *boot == copy.boot && living_without(members, shard, copy.member) == 0 => {
+                    Some(boot) if *boot == copy.boot && live_copies_without(members, shard, copy.member) == 0 => {
                         return Err(Rejection::LastLiving { member: copy.member });
                     }
                     Some(boot) if *boot == copy.boot => drop(shard.in_sync.remove(&copy.member)),
@@ -371,7 +373,7 @@ impl Ring {
                 if shard.primary.member == to.member {
                     return Err(Rejection::IsPrimary { member: to.member });
                 }
-                announced_of_shard(members, *to, id)?;
+                check_announced(members, *to, id)?;
                 if members.get(&to.member).is_some_and(|member| member.check.differs) {
                     return Err(Rejection::CopyDiffers { member: to.member });
                 }
@@ -417,7 +419,7 @@ impl Ring {
 }
 
 /// The members of the in-sync set whose processes are not known to be gone.
-pub(crate) fn living<'a>(
+pub(crate) fn live_members<'a>(
     members: &'a BTreeMap<MemberId, Member>,
     shard: &'a Shard,
 ) -> impl Iterator<Item = MemberId> + 'a {
@@ -425,22 +427,22 @@ pub(crate) fn living<'a>(
     holders.filter(|holder| !is_superseded(members, *holder)).map(|holder| holder.member)
 }
 
-fn living_without(members: &BTreeMap<MemberId, Member>, shard: &Shard, without: MemberId) -> usize {
-    living(members, shard).filter(|member| *member != without).count()
+fn live_copies_without(members: &BTreeMap<MemberId, Member>, shard: &Shard, without: MemberId) -> usize {
+    live_members(members, shard).filter(|member| *member != without).count()
 }
 
 impl Shard {
     /// Refuses a command that is conditional on another epoch or version (rule 4).
-    pub(crate) fn expect(&self, epoch: ShardEpoch, version: Version) -> Result<(), Rejection> {
+    pub(crate) fn check_condition(&self, epoch: ShardEpoch, version: Version) -> Result<(), Rejection> {
         if self.epoch != epoch {
             return Err(Rejection::StaleEpoch { named: epoch, now: self.epoch });
         }
-        expect_version(version, self.version)
+        check_version(version, self.version)
     }
 
     /// Makes an in-sync copy the primary of the next epoch. The in-sync set is unchanged.
     fn begin_epoch(&mut self, primary: Holder) -> Result<(), Rejection> {
-        if !self.holds(primary) {
+        if !self.has_in_sync(primary) {
             return Err(Rejection::NotInSync { member: primary.member });
         }
         self.epoch = self.epoch.next();
@@ -458,8 +460,8 @@ impl Shard {
         id: ShardId,
         on: Holder,
     ) -> Result<(), Rejection> {
-        announced_of_shard(members, on, id)?;
-        self.expect_none_living(members, id)?;
+        check_announced(members, on, id)?;
+        self.check_all_gone(members, id)?;
         self.in_sync = BTreeMap::from([(on.member, on.boot)]);
         // Only shards with slots count losses. Below the feature level of slot migration, every shard has slots.
         if !self.slots.is_empty() {
@@ -474,26 +476,29 @@ impl Shard {
         &mut self,
         members: &BTreeMap<MemberId, Member>,
         id: ShardId,
-        disk: CountingDisk,
+        disk: EligibleDisk,
     ) -> Result<(), Rejection> {
         if !disk.is_complete && Rule::RecoveryWaitsForAll.holds() {
-            self.expect_none_living(members, id)?;
+            self.check_all_gone(members, id)?;
         }
         self.in_sync = BTreeMap::from([(disk.holder.member, disk.holder.boot)]);
         self.begin_epoch(disk.holder)?;
         // A shard without slots has nothing to lose.
-        self.disks.note(self.epoch, CountingDisk { is_complete: disk.is_complete || self.slots.is_empty(), ..disk });
+        self.disks.record_recovery(
+            self.epoch,
+            EligibleDisk { is_complete: disk.is_complete || self.slots.is_empty(), ..disk },
+        );
         Ok(())
     }
 
-    fn expect_none_living(&self, members: &BTreeMap<MemberId, Member>, id: ShardId) -> Result<(), Rejection> {
+    fn check_all_gone(&self, members: &BTreeMap<MemberId, Member>, id: ShardId) -> Result<(), Rejection> {
         // A member that was deleted from the ring had been retired, so it is in no in-sync set.
-        living(members, self).next().map_or(Ok(()), |member| Err(Rejection::CopyMayExist { shard: id, member }))
+        live_members(members, self).next().map_or(Ok(()), |member| Err(Rejection::CopyMayExist { shard: id, member }))
     }
 }
 
 /// The process to add to the in-sync set: `copy`, or the member's newest process if a test disabled that rule.
-fn named_or_present(members: &BTreeMap<MemberId, Member>, copy: Holder) -> Holder {
+fn holder_to_add(members: &BTreeMap<MemberId, Member>, copy: Holder) -> Holder {
     if Rule::AdditionNamesBoot.holds() {
         return copy;
     }
@@ -502,7 +507,7 @@ fn named_or_present(members: &BTreeMap<MemberId, Member>, copy: Holder) -> Holde
 }
 
 /// Checks that `holder` is the newest process of an active member of `shard`.
-pub(crate) fn announced_of_shard(
+pub(crate) fn check_announced(
     members: &BTreeMap<MemberId, Member>,
     holder: Holder,
     shard: ShardId,
@@ -521,7 +526,7 @@ pub(crate) fn announced_of_shard(
     Ok(())
 }
 
-fn expect_version(named: Version, now: Version) -> Result<(), Rejection> {
+fn check_version(named: Version, now: Version) -> Result<(), Rejection> {
     if named == now { Ok(()) } else { Err(Rejection::StaleVersion { named, now }) }
 }
 

@@ -153,12 +153,17 @@ impl Buckets {
     }
 
     /// Validates `change`, and returns the resulting list.
-    pub(crate) fn after(&self, change: BucketsChange, users: &Users, level: FeatureLevel) -> Result<Self, Rejection> {
+    pub(crate) fn with_change(
+        &self,
+        change: BucketsChange,
+        users: &Users,
+        level: FeatureLevel,
+    ) -> Result<Self, Rejection> {
         let BucketsChange { if_version, buckets } = change;
         if if_version != self.version {
             return Err(Rejection::StaleVersion { named: if_version, now: self.version });
         }
-        let mut taken = BTreeSet::new();
+        let mut used = BTreeSet::new();
         for (name, bucket) in &buckets {
             let bad = |why: &str| Err(Rejection::BadSettings { why: format!("the bucket {name:.64} {why}") });
             let texts = [name, &bucket.uid].into_iter().chain(bucket.passwords().map(|password| &password.0));
@@ -168,22 +173,22 @@ impl Buckets {
             if name == "default" || users.users.contains_key(name) {
                 return bad("has the name of a user");
             }
-            if !BUCKET_DATABASES.contains(&bucket.db) || !taken.insert(bucket.db) {
+            if !BUCKET_DATABASES.contains(&bucket.db) || !used.insert(bucket.db) {
                 return bad("needs a database of its own, from 16 to 215");
             }
             // Members must see a number unused before another bucket gets it, because only then do they delete the old
             // keys.
             let is_adopted = |former: &Bucket| level.has(Feature::AdoptedBuckets) && former.db == bucket.db;
-            let kept = self.buckets.get(name).filter(|former| former.uid == bucket.uid || is_adopted(former));
-            if kept.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {
+            let existing = self.buckets.get(name).filter(|former| former.uid == bucket.uid || is_adopted(former));
+            if existing.map_or(self.has_database(bucket.db), |former| former.db != bucket.db) {
                 return bad("cannot change its database, nor take that of another one");
             }
-            if kept.is_some_and(|former| former.placement != bucket.placement) {
+            if existing.is_some_and(|former| former.placement != bucket.placement) {
                 return bad("cannot change its placement");
             }
         }
         let former = self.released.iter().copied().chain(self.buckets.values().map(|bucket| bucket.db));
-        let released = former.filter(|db| !taken.contains(db)).collect();
+        let released = former.filter(|db| !used.contains(db)).collect();
         Ok(Self { version: self.version.next(), buckets, released })
     }
 
@@ -208,8 +213,8 @@ impl Ring {
     #[must_use]
     pub fn share_of(&self, shard: ShardId, whole: u64) -> u64 {
         let own = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.slots);
-        let coming = self.moves.iter().filter(|moved| moved.to == shard).map(|moved| &moved.slots);
-        let slots: usize = own.chain(coming).map(SlotRange::count).sum();
+        let incoming = self.moves.iter().filter(|moved| moved.to == shard).map(|moved| &moved.slots);
+        let slots: usize = own.chain(incoming).map(SlotRange::count).sum();
         let share = u128::from(whole).saturating_mul(slots as u128).div_ceil(SLOT_COUNT.into());
         u64::try_from(share).unwrap_or(u64::MAX)
     }

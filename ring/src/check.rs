@@ -1,11 +1,11 @@
 //! The invariants of every ring that [`Ring::apply`] produces. Only tests and simulations check them; production relies
 //! on `apply`.
 
-use crate::{Feature, Holder, MemberId, Place, Ring, Shard, ShardId, Slot, SlotMove, SlotRange};
+use crate::{Feature, Holder, MemberId, Ring, Shard, ShardId, Slot, SlotMove, SlotRange, StableAddress};
 
 /// An invariant that a ring violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum BrokenInvariant {
     #[error("slot {slot} has {owners} owners")]
     SlotOwners { slot: Slot, owners: usize },
     #[error("the primary of shard {shard} is not in the in-sync set under its boot")]
@@ -29,7 +29,7 @@ pub enum Broken {
     #[error("some of the slots {slots} are in two moves")]
     SlotsMoveTwice { slots: SlotRange },
     #[error("two active members have place {place} of shard {shard}")]
-    PlaceShared { shard: ShardId, place: Place },
+    AddressShared { shard: ShardId, place: StableAddress },
 }
 
 impl Ring {
@@ -37,47 +37,47 @@ impl Ring {
     ///
     /// # Errors
     /// The first violated invariant.
-    pub fn check(&self) -> Result<(), Broken> {
+    pub fn check(&self) -> Result<(), BrokenInvariant> {
         let ranges: Vec<SlotRange> = self.shards.values().flat_map(|shard| shard.slots.iter().copied()).collect();
         if let Some((slot, owners)) = slot_without_one_owner(&ranges) {
-            return Err(Broken::SlotOwners { slot, owners });
+            return Err(BrokenInvariant::SlotOwners { slot, owners });
         }
         for (id, member) in &self.members {
             if *id >= self.next_serial {
-                return Err(Broken::UnknownSerial { member: *id });
+                return Err(BrokenInvariant::UnknownSerial { member: *id });
             }
             let present = member.present.as_ref().filter(|_| member.is_active());
             if present.is_some_and(|present| present.feature_level < self.feature_level) {
-                return Err(Broken::FeatureUnsupported { member: *id });
+                return Err(BrokenInvariant::FeatureUnsupported { member: *id });
             }
         }
         let of_members = self.members.values().filter_map(|member| member.shard);
         if let Some(shard) = self.shards.keys().copied().chain(of_members).find(|shard| *shard >= self.next_shard()) {
-            return Err(Broken::UnknownNumber { shard });
+            return Err(BrokenInvariant::UnknownNumber { shard });
         }
         self.check_moves()?;
-        if let Some((shard, place)) = self.shared_place() {
-            return Err(Broken::PlaceShared { shard, place });
+        if let Some((shard, place)) = self.shared_address() {
+            return Err(BrokenInvariant::AddressShared { shard, place });
         }
         self.shards.iter().try_for_each(|(id, shard)| self.check_shard(*id, shard))
     }
 
-    fn check_moves(&self) -> Result<(), Broken> {
+    fn check_moves(&self) -> Result<(), BrokenInvariant> {
         for (index, SlotMove { slots, from, to, begun }) in self.moves.iter().enumerate() {
             let slots = *slots;
             let owned = self.shards.get(from).map(|source| SlotRange::difference(&[slots], &source.slots).is_empty());
             let is_known = self.has(Feature::SlotMoves) && *begun <= self.epoch && self.shards.contains_key(to);
             if owned != Some(true) || !is_known || slots.is_empty() || from == to {
-                return Err(Broken::BadMove { slots });
+                return Err(BrokenInvariant::BadMove { slots });
             }
             if self.moves.iter().skip(index + 1).any(|other| other.slots.overlaps(&slots)) {
-                return Err(Broken::SlotsMoveTwice { slots });
+                return Err(BrokenInvariant::SlotsMoveTwice { slots });
             }
         }
         Ok(())
     }
 
-    fn check_shard(&self, id: ShardId, shard: &Shard) -> Result<(), Broken> {
+    fn check_shard(&self, id: ShardId, shard: &Shard) -> Result<(), BrokenInvariant> {
         let Shard {
             slots: _,
             epoch,
@@ -91,24 +91,24 @@ impl Ring {
             disks: _,
             leases: _,
         } = shard;
-        if !shard.holds(*primary) {
-            return Err(Broken::PrimaryNotInSync { shard: id });
+        if !shard.has_in_sync(*primary) {
+            return Err(BrokenInvariant::PrimaryNotInSync { shard: id });
         }
         let former = pending_from.map(|Holder { member, boot: _ }| member);
         if former == Some(primary.member) {
-            return Err(Broken::HandoverToSelf { shard: id });
+            return Err(BrokenInvariant::HandoverToSelf { shard: id });
         }
         if former.is_some() && kept_through.is_some() {
-            return Err(Broken::KeptBeforeDone { shard: id });
+            return Err(BrokenInvariant::KeptBeforeDone { shard: id });
         }
         if version.0 < epoch.0 {
-            return Err(Broken::VersionBelowEpoch { shard: id });
+            return Err(BrokenInvariant::VersionBelowEpoch { shard: id });
         }
         let of_shard = |member: &MemberId| {
             self.members.get(member).is_some_and(|member| member.is_active() && member.shard == Some(id))
         };
         match in_sync.keys().copied().chain(former).find(|member| !of_shard(member)) {
-            Some(member) => Err(Broken::RoleWithoutMember { shard: id, member }),
+            Some(member) => Err(BrokenInvariant::RoleWithoutMember { shard: id, member }),
             None => Ok(()),
         }
     }

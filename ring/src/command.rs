@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Acks, Author, CheckResult, ClusterUuid, ConfigChange, Feature, FeatureLevel, Generation, Holder, MemberId,
-    OnDataLoss, PlaceAddresses, Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange,
-    Succession, TlsUse, UserRules, UsersChange, Version,
+    OnDataLoss, Placement, Position, Presence, ReplaceReason, Settings, ShardEpoch, ShardId, SlotRange,
+    StableAddressTable, Succession, TlsUse, UserRules, UsersChange, Version,
 };
 
 /// A change of the ring. See the matching arm of `apply` for each command's preconditions and effects.
@@ -48,7 +48,7 @@ pub enum Command {
     /// Replaces the list of buckets.
     Buckets(crate::BucketsChange),
     /// Sets the hosts, port and DNS names of each shard's stable addresses.
-    NamePlaces { if_version: Version, addresses: PlaceAddresses },
+    NamePlaces { if_version: Version, addresses: StableAddressTable },
     /// Raises the feature level, which lets members use newer messages.
     RaiseFeatureLevel { to: FeatureLevel },
     /// A change of one shard.
@@ -201,7 +201,7 @@ impl Command {
             }
             Self::CutOver { .. } => Feature::Following.level(),
             Self::Buckets(_) => Feature::Buckets.level(),
-            Self::NamePlaces { .. } => Feature::Places.level(),
+            Self::NamePlaces { .. } => Feature::StableAddresses.level(),
             Self::FoundShard { .. }
             | Self::MoveSlots { .. }
             | Self::AbortMove { .. }
@@ -214,16 +214,18 @@ impl Command {
     /// Resets the fields of levels above `level` to their defaults. The match lists every field of every command, so a
     /// new field does not compile until it is gated here.
     #[must_use]
-    pub fn at(self, level: FeatureLevel) -> Self {
+    pub fn at_level(self, level: FeatureLevel) -> Self {
         match self {
-            Self::Form(formation) => Self::Form(Box::new(formation.at(level))),
-            Self::Succeed(succession) => Self::Succeed(Box::new(succession.at(level))),
+            Self::Form(formation) => Self::Form(Box::new(formation.at_level(level))),
+            Self::Succeed(succession) => Self::Succeed(Box::new(succession.at_level(level))),
             Self::Announce { member, if_version, presence } => {
-                Self::Announce { member, if_version, presence: presence.at(level) }
+                Self::Announce { member, if_version, presence: presence.at_level(level) }
             }
-            Self::Configure { if_version, settings } => Self::Configure { if_version, settings: settings.at(level) },
+            Self::Configure { if_version, settings } => {
+                Self::Configure { if_version, settings: settings.at_level(level) }
+            }
             Self::Shard { shard, if_epoch, if_version, change } => {
-                Self::Shard { shard, if_epoch, if_version, change: change.at(level) }
+                Self::Shard { shard, if_epoch, if_version, change: change.at_level(level) }
             }
             // All fields of these commands are as old as the command itself.
             Self::ReserveMember(ReserveMember { if_next_serial: _, shard: _, template: _, replaces: _, reason: _ })
@@ -250,7 +252,7 @@ impl Command {
                 to: ShardCondition { shard: _, epoch: _, version: _ },
             }
             | Self::DissolveShard { shard: _, if_epoch: _, if_version: _ }
-            | Self::NamePlaces { if_version: _, addresses: PlaceAddresses { port: _, hosts: _, names: _ } } => self,
+            | Self::NamePlaces { if_version: _, addresses: StableAddressTable { port: _, hosts: _, names: _ } } => self,
         }
     }
 }
@@ -269,7 +271,7 @@ impl ShardChange {
     }
 
     /// Like [`Command::at_level`]. So far, every field belongs to level 1.
-    const fn at(self, _level: FeatureLevel) -> Self {
+    const fn at_level(self, _level: FeatureLevel) -> Self {
         match self {
             Self::Add(Holder { member: _, boot: _ })
             | Self::Remove(Holder { member: _, boot: _ })
@@ -291,18 +293,18 @@ impl Formation {
 
     /// Resets the fields of levels above `level` to their defaults.
     #[must_use]
-    pub fn at(self, level: FeatureLevel) -> Self {
+    pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self { cluster, generation, settings, members, shards, next_serial, users } = self;
         let users = if level.has(Feature::FirstUsers) { users } else { BTreeMap::new() };
-        let members = members.into_iter().map(|(id, founder)| (id, founder.at(level))).collect();
-        Self { cluster, generation, settings: settings.at(level), members, shards, next_serial, users }
+        let members = members.into_iter().map(|(id, founder)| (id, founder.at_level(level))).collect();
+        Self { cluster, generation, settings: settings.at_level(level), members, shards, next_serial, users }
     }
 }
 
 impl FoundingMember {
-    fn at(self, level: FeatureLevel) -> Self {
+    fn at_level(self, level: FeatureLevel) -> Self {
         let Self { shard, template, placement, presence } = self;
         let Placement { zone: _, node: _ } = &placement;
-        Self { shard, template, placement, presence: presence.at(level) }
+        Self { shard, template, placement, presence: presence.at_level(level) }
     }
 }

@@ -65,7 +65,7 @@ impl Config {
     /// Whether these settings are already in effect for `author`. Applications often set the same values at every
     /// start.
     #[must_use]
-    pub fn holds(&self, author: Author, settings: &BTreeMap<String, String>) -> bool {
+    pub fn is_unchanged_by(&self, author: Author, settings: &BTreeMap<String, String>) -> bool {
         let has = |(name, value): (&String, &String)| {
             self.settings
                 .get(name)
@@ -76,8 +76,8 @@ impl Config {
     }
 
     /// Validates `change`, and returns the resulting config.
-    pub(crate) fn after(&self, change: ConfigChange) -> Result<Self, Rejection> {
-        let ConfigChange { if_version, author, settings: wanted } = change;
+    pub(crate) fn with_change(&self, change: ConfigChange) -> Result<Self, Rejection> {
+        let ConfigChange { if_version, author, settings: requested } = change;
         if if_version != self.version {
             return Err(Rejection::StaleVersion { named: if_version, now: self.version });
         }
@@ -85,12 +85,12 @@ impl Config {
         match author {
             Author::Resource => settings.retain(|_, set| set.author == Author::Client),
             Author::Client => {
-                if let Some(name) = wanted.keys().find(|name| self.is_of_resource(name)) {
+                if let Some(name) = requested.keys().find(|name| self.is_of_resource(name)) {
                     return Err(Rejection::SetByResource { name: name.clone() });
                 }
             }
         }
-        settings.extend(wanted.into_iter().map(|(name, value)| (name, ConfigSetting { value, author })));
+        settings.extend(requested.into_iter().map(|(name, value)| (name, ConfigSetting { value, author })));
         let is_too_long =
             |(name, set): (&String, &ConfigSetting)| name.len() > NAME_BYTES_MAX || set.value.len() > VALUE_BYTES_MAX;
         if settings.len() > SETTINGS_MAX || settings.iter().any(is_too_long) {

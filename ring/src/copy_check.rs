@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::apply::announced_of_shard;
+use crate::apply::check_announced;
 use crate::{Holder, MemberId, Rejection, Ring, ShardEpoch, ShardId};
 
 /// A difference that survives this many replacements in a row comes from a bug, so another replacement would not fix
@@ -81,8 +81,8 @@ impl Ring {
     /// The primary with which the replica was compared. Fails if either has lost its role since.
     fn compared_primary(&self, result: CheckResult) -> Result<MemberId, Rejection> {
         let shard = self.shards.get(&result.shard).ok_or(Rejection::UnknownShard { shard: result.shard })?;
-        shard.expect(result.epoch, shard.version)?;
-        announced_of_shard(&self.members, result.replica, result.shard)?;
+        shard.check_condition(result.epoch, shard.version)?;
+        check_announced(&self.members, result.replica, result.shard)?;
         let member = shard.primary.member;
         if member == result.replica.member { Err(Rejection::IsPrimary { member }) } else { Ok(member) }
     }

@@ -92,7 +92,7 @@ pub struct DiskRecovery {
 
 /// A disk from which its shard may recover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CountingDisk {
+pub struct EligibleDisk {
     /// The process that loaded the disk.
     pub holder: Holder,
     pub position: Position,
@@ -105,15 +105,15 @@ pub struct CountingDisk {
 
 /// Whether and how a shard can recover, judging only by the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Prospect {
+pub enum RecoveryOutlook {
     /// At least one in-sync process is not proven gone.
     MayLive,
     /// The processes of these in-sync members are gone, but their disks may return or are being loaded. If none is
     /// ready within [`Settings::disk_wait`], the shard recovers from `best`. Without a `best`,
     /// [`Settings::on_data_loss`] applies. The timer does not run [while a disk is loading](Ring::is_loading_disk).
-    AwaitsDisks { members: Vec<MemberId>, best: Option<CountingDisk> },
+    AwaitsDisks { members: Vec<MemberId>, best: Option<EligibleDisk> },
     /// The leader recovers the shard from this disk.
-    Recovers(CountingDisk),
+    Recovers(EligibleDisk),
     /// No copy is left, in memory or on a disk: [`Settings::on_data_loss`] decides.
     Lost,
 }
@@ -124,15 +124,15 @@ impl ShardDisks {
     }
 
     /// Records that `epoch` starts with the data of `disk`.
-    pub(crate) fn note(&mut self, epoch: ShardEpoch, disk: CountingDisk) {
-        let CountingDisk { holder, position, written_ms, is_complete, differs: _ } = disk;
+    pub(crate) fn record_recovery(&mut self, epoch: ShardEpoch, disk: EligibleDisk) {
+        let EligibleDisk { holder, position, written_ms, is_complete, differs: _ } = disk;
         let Holder { member, boot } = holder;
         self.recovery = Some(DiskRecovery { epoch, member, boot, position, written_ms, is_complete });
         self.tails_lost = self.tails_lost.saturating_add(u32::from(!is_complete));
     }
 }
 
-impl CountingDisk {
+impl EligibleDisk {
     /// A sort key; greater is better. A complete disk ranks first, because a disk with a higher position can only add
     /// writes that were never acknowledged.
     #[must_use]
@@ -151,7 +151,7 @@ impl Settings {
 }
 
 impl Member {
-    fn loads_disk(&self) -> bool {
+    fn is_loading_disk(&self) -> bool {
         let present = self.present.as_ref().filter(|present| self.gone != Some(present.boot));
         present.and_then(|present| present.disk.as_ref()).is_some_and(|claim| claim.is_loading)
     }
@@ -161,30 +161,30 @@ impl Shard {
     /// Returns the disk of `holder` if it is eligible: the in-sync set names one of its boots (rule D1), and no empty
     /// start has invalidated its data (rule D6).
     #[must_use]
-    pub fn counts(&self, holder: Holder, claim: &DiskClaim, acks: Acks) -> Option<CountingDisk> {
+    pub fn eligible_disk(&self, holder: Holder, claim: &DiskClaim, acks: Acks) -> Option<EligibleDisk> {
         let DiskClaim { lasts: _, is_loading: _, boots, position, written_ms } = claim;
-        let is_named = |of: &&DiskBoot| self.holds(Holder { member: holder.member, boot: of.boot });
+        let is_named = |of: &&DiskBoot| self.has_in_sync(Holder { member: holder.member, boot: of.boot });
         let is_complete = match boots.iter().find(|of| is_named(of) || !Rule::DiskNamesBoot.holds()) {
             Some(named) => named.is_complete,
-            None if !boots.is_empty() && self.went_on_from(holder.member, *position) => false,
+            None if !boots.is_empty() && self.has_recovered_from(holder.member, *position) => false,
             None => return None,
         };
         let is_older = *position != Position::default() && position.epoch < self.disks.empty_since;
-        if self.holds(holder) || (is_older && Rule::EmptyVoidsDisks.holds()) {
+        if self.has_in_sync(holder) || (is_older && Rule::EmptyVoidsDisks.holds()) {
             return None;
         }
         // With `acks: primary`, replicas may lack acknowledged writes. So may a handover's successor before the
         // release.
         let had_all = acks == Acks::InSync || (self.primary.member == holder.member && self.pending_from.is_none());
         let is_complete = is_complete && had_all;
-        Some(CountingDisk { holder, position: *position, written_ms: *written_ms, is_complete, differs: false })
+        Some(EligibleDisk { holder, position: *position, written_ms: *written_ms, is_complete, differs: false })
     }
 
     /// Whether the in-sync process of `member` recovered the shard from its disk at `position`. A full or read-only
     /// disk cannot record that process's boot.
-    fn went_on_from(&self, member: MemberId, position: Position) -> bool {
+    fn has_recovered_from(&self, member: MemberId, position: Position) -> bool {
         self.disks.recovery.is_some_and(|from| {
-            (from.member, from.position) == (member, position) && self.holds(Holder { member, boot: from.boot })
+            (from.member, from.position) == (member, position) && self.has_in_sync(Holder { member, boot: from.boot })
         })
     }
 }
@@ -192,32 +192,35 @@ impl Shard {
 impl Ring {
     /// Returns the member's disk if it is eligible, and the process that loaded it is not known to be gone.
     #[must_use]
-    pub fn counting_disk(&self, id: MemberId) -> Option<CountingDisk> {
+    pub fn eligible_disk(&self, id: MemberId) -> Option<EligibleDisk> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
         let present = member.present.as_ref().filter(|present| member.gone != Some(present.boot))?;
         let (_, shard) = self.shard_of_member(id)?;
-        let disk =
-            shard.counts(Holder { member: id, boot: present.boot }, present.disk.as_ref()?, self.settings.acks)?;
-        Some(CountingDisk { differs: member.check.differs, ..disk })
+        let disk = shard.eligible_disk(
+            Holder { member: id, boot: present.boot },
+            present.disk.as_ref()?,
+            self.settings.acks,
+        )?;
+        Some(EligibleDisk { differs: member.check.differs, ..disk })
     }
 
     /// The disks from which a shard may recover.
-    pub fn counting_disks(&self, shard: ShardId) -> impl Iterator<Item = CountingDisk> {
-        self.members_of(shard).filter_map(|(member, _)| self.counting_disk(member))
+    pub fn eligible_disks(&self, shard: ShardId) -> impl Iterator<Item = EligibleDisk> {
+        self.members_of(shard).filter_map(|(member, _)| self.eligible_disk(member))
     }
 
     /// Whether and how a shard can recover. `None` if there is no such shard.
     #[must_use]
-    pub fn prospect(&self, id: ShardId) -> Option<Prospect> {
+    pub fn recovery_outlook(&self, id: ShardId) -> Option<RecoveryOutlook> {
         let shard = self.shards.get(&id)?;
-        if crate::apply::living(&self.members, shard).next().is_some() {
-            return Some(Prospect::MayLive);
+        if crate::apply::live_members(&self.members, shard).next().is_some() {
+            return Some(RecoveryOutlook::MayLive);
         }
         let members: Vec<MemberId> = shard.in_sync.keys().copied().filter(|id| self.awaits_disk(*id, shard)).collect();
-        Some(match self.counting_disks(id).max_by_key(CountingDisk::rank) {
-            Some(best) if best.is_complete || members.is_empty() => Prospect::Recovers(best),
-            None if members.is_empty() => Prospect::Lost,
-            best => Prospect::AwaitsDisks { members, best },
+        Some(match self.eligible_disks(id).max_by_key(EligibleDisk::rank) {
+            Some(best) if best.is_complete || members.is_empty() => RecoveryOutlook::Recovers(best),
+            None if members.is_empty() => RecoveryOutlook::Lost,
+            best => RecoveryOutlook::AwaitsDisks { members, best },
         })
     }
 
@@ -231,34 +234,35 @@ impl Ring {
 
     /// Whether an in-sync member of the shard has a process that is loading its disk and is not known to be gone.
     #[must_use]
-    pub fn loads_disk(&self, shard: &Shard) -> bool {
-        shard.in_sync.keys().filter_map(|id| self.members.get(id)).any(Member::loads_disk)
+    pub fn is_loading_disk(&self, shard: &Shard) -> bool {
+        shard.in_sync.keys().filter_map(|id| self.members.get(id)).any(Member::is_loading_disk)
     }
 
     /// Whether the member's newest process is loading its disk, or is gone and has left a disk that may be eligible.
     fn awaits_disk(&self, id: MemberId, shard: &Shard) -> bool {
         let Some(member) = self.members.get(&id) else { return false };
-        if member.loads_disk() {
+        if member.is_loading_disk() {
             return true;
         }
         let Some(present) = member.present.as_ref().filter(|present| member.gone == Some(present.boot)) else {
             return false;
         };
         let holder = Holder { member: id, boot: present.boot };
-        let would_count = |claim| shard.holds(holder) || shard.counts(holder, claim, self.settings.acks).is_some();
-        present.disk.as_ref().is_some_and(|claim| claim.lasts && (claim.is_loading || would_count(claim)))
+        let would_be_eligible =
+            |claim| shard.has_in_sync(holder) || shard.eligible_disk(holder, claim, self.settings.acks).is_some();
+        present.disk.as_ref().is_some_and(|claim| claim.lasts && (claim.is_loading || would_be_eligible(claim)))
     }
 
     /// Applies `change` to a member. If that changes whether its disk is eligible or loading, the shard's version is
     /// raised, so that earlier proposals are refused (rule D5).
-    pub(crate) fn minding_disk(
+    pub(crate) fn with_disk_tracking(
         &mut self,
         member: MemberId,
         change: impl FnOnce(&mut Self) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
         let disk = |ring: &Self| {
             let is_in_sync = ring.shard_of_member(member).is_some_and(|(_, shard)| shard.in_sync.contains_key(&member));
-            (ring.counting_disk(member), is_in_sync && ring.members.get(&member).is_some_and(Member::loads_disk))
+            (ring.eligible_disk(member), is_in_sync && ring.members.get(&member).is_some_and(Member::is_loading_disk))
         };
         let before = disk(self);
         change(self)?;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, ClusterUuid, Config, CopyCheck, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Place, Places,
-    Position, RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, Users, Version, VoterId,
+    BootId, ClusterUuid, Config, CopyCheck, DiskClaim, Feature, FeatureLevel, Generation, MemberId, Places, Position,
+    RingEpoch, ShardDisks, ShardEpoch, ShardId, ShardLeases, Slot, SlotRange, StableAddress, Users, Version, VoterId,
 };
 
 /// The cluster's topology: which member serves which slots. Only [`Ring::apply`] changes it, by returning a new value.
@@ -87,7 +87,7 @@ pub struct Settings {
     /// The source that the cluster follows. Following can start only when the ring is formed. Requires
     /// [`Feature::Following`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub following: Option<Box<crate::Following>>,
+    pub following: Option<Box<crate::FollowSettings>>,
     /// A retired member may exit before `linger_s` has passed, once no client needs it. Requires
     /// [`Feature::QuickLinger`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -127,7 +127,7 @@ const QUICK_IDLE_S: u32 = 3;
 impl Settings {
     /// Resets the fields of levels above `level` to their defaults.
     #[must_use]
-    pub fn at(self, level: FeatureLevel) -> Self {
+    pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self {
             copies: _,
             min_in_sync: _,
@@ -217,12 +217,12 @@ pub struct Member {
     /// The member's stable address within its shard, or its last one if it is retired. `None` below the level of
     /// [`Feature::StableAddresses`], for a witness, and while no address is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<Place>,
+    pub place: Option<StableAddress>,
     pub placement: Placement,
     /// The hash of the spec from which the member was created.
     pub template: String,
     /// The member that this one was created to replace, and why.
-    pub replaces: Option<Replaces>,
+    pub replaces: Option<ReplacedMember>,
     /// The announcement of the member's newest process.
     pub present: Option<Presence>,
     /// The member's process was asked to exit, and waits for its replacement.
@@ -253,7 +253,7 @@ pub struct Placement {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Replaces {
+pub struct ReplacedMember {
     pub member: MemberId,
     pub reason: ReplaceReason,
 }
@@ -303,7 +303,7 @@ pub struct Presence {
 impl Presence {
     /// Resets the fields of levels above `level` to their defaults.
     #[must_use]
-    pub fn at(self, level: FeatureLevel) -> Self {
+    pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self { boot, voter, address, feature_level, pod, disk } = self;
         let Address { host: _, client_port: _, peer_port: _, http_port: _ } = &address;
         let pod = pod.filter(|_| level.has(Feature::PodOfProcess));
@@ -405,7 +405,7 @@ impl Ring {
         match member.shard {
             _ if !member.is_active() => false,
             None => member.boot() == Some(holder.boot),
-            Some(shard) => self.shards.get(&shard).is_some_and(|s| s.holds(holder)),
+            Some(shard) => self.shards.get(&shard).is_some_and(|s| s.has_in_sync(holder)),
         }
     }
 
@@ -510,7 +510,7 @@ impl Shard {
 
     /// Whether this process is in the in-sync set.
     #[must_use]
-    pub fn holds(&self, holder: Holder) -> bool {
+    pub fn has_in_sync(&self, holder: Holder) -> bool {
         self.in_sync.get(&holder.member) == Some(&holder.boot)
     }
 }

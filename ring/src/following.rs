@@ -23,7 +23,7 @@ pub const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Following {
+pub struct FollowSettings {
     /// A [`SourceUrl`](crate::SourceUrl), which never contains a password.
     pub url: String,
     pub stage: FollowStage,
@@ -70,8 +70,8 @@ impl FollowRequests {
     /// Whether the user has accepted `loss`: the name of a kind of loss, or the ID of a source that may erase the
     /// cluster's copy.
     #[must_use]
-    pub fn accepts(&self, what: &str) -> bool {
-        self.words.split(' ').any(|word| word == what)
+    pub fn accepts(&self, loss: &str) -> bool {
+        self.words.split(' ').any(|word| word == loss)
     }
 
     #[must_use]
@@ -103,7 +103,7 @@ impl Settings {
     /// The same settings at another stage.
     #[must_use]
     pub fn with_stage(&self, stage: FollowStage) -> Self {
-        let following = self.following.clone().map(|following| Box::new(Following { stage, ..*following }));
+        let following = self.following.clone().map(|following| Box::new(FollowSettings { stage, ..*following }));
         Self { following, ..self.clone() }
     }
 

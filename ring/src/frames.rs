@@ -5,7 +5,7 @@
 
 /// The parser's state, between two replies or inside one.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct ReplyFramer {
     /// How many values of the current reply are still to come. 0 between replies.
     missing: u64,
     /// How many bytes of the current string are still to come, including its CRLF.
@@ -14,7 +14,7 @@ pub struct Frames {
 
 /// Bytes that belong to one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct ReplyChunk {
     pub len: usize,
     /// The reply starts with this chunk, which then contains at least one whole line.
     pub begins: bool,
@@ -24,21 +24,21 @@ pub struct Piece {
 /// The bytes are not a RESP reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a member sent what is no reply")]
-pub struct NoReply;
+pub struct InvalidReply;
 
-impl Frames {
+impl ReplyFramer {
     /// Whether a reply has begun and not ended.
-    pub fn is_amid_reply(&self) -> bool {
+    pub fn is_inside_reply(&self) -> bool {
         self.missing > 0
     }
 
     /// Whether the next bytes belong to a bulk string.
-    pub fn is_amid_text(&self) -> bool {
+    pub fn is_inside_string(&self) -> bool {
         self.string_bytes > 0
     }
 
     /// How many bytes of the current string are still to come.
-    pub fn text_bytes_due(&self) -> usize {
+    pub fn string_bytes_left(&self) -> usize {
         usize::try_from(self.string_bytes).unwrap_or(usize::MAX)
     }
 
@@ -46,9 +46,9 @@ impl Frames {
     ///
     /// # Errors
     /// The bytes are not RESP.
-    pub fn next(&mut self, bytes: &[u8]) -> Result<Option<Piece>, NoReply> {
+    pub fn next(&mut self, bytes: &[u8]) -> Result<Option<ReplyChunk>, InvalidReply> {
         if self.string_bytes > 0 {
-            let len = self.text_bytes_due().min(bytes.len());
+            let len = self.string_bytes_left().min(bytes.len());
             if len == 0 {
                 return Ok(None);
             }
@@ -56,10 +56,10 @@ impl Frames {
             if self.string_bytes == 0 {
                 self.missing = self.missing.saturating_sub(1);
             }
-            return Ok(Some(Piece { len, begins: false, ends: self.missing == 0 }));
+            return Ok(Some(ReplyChunk { len, begins: false, ends: self.missing == 0 }));
         }
         let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
-        let Some((kind, line)) = bytes.get(..end).and_then(<[u8]>::split_first) else { return Err(NoReply) };
+        let Some((kind, line)) = bytes.get(..end).and_then(<[u8]>::split_first) else { return Err(InvalidReply) };
         let begins = self.missing == 0;
         let others = if begins { 0 } else { self.missing.saturating_sub(1) };
         let parts = |each: u64| Ok(others.saturating_add(length(line)?.unwrap_or(0).saturating_mul(each)));
@@ -76,16 +76,18 @@ impl Frames {
             // An attribute is followed by the value that it describes.
             b'|' => parts(2)?.saturating_add(1),
             b'+' | b'-' | b':' | b',' | b'#' | b'(' | b'_' => others,
-            _ => return Err(NoReply),
+            _ => return Err(InvalidReply),
         };
-        Ok(Some(Piece { len: end.saturating_add(1), begins, ends: self.missing == 0 }))
+        Ok(Some(ReplyChunk { len: end.saturating_add(1), begins, ends: self.missing == 0 }))
     }
 }
 
 /// Parses the length in a header line. `None` for a null.
-fn length(line: &[u8]) -> Result<Option<u64>, NoReply> {
-    let number =
-        line.strip_suffix(b"\r").and_then(|digits| str::from_utf8(digits).ok()?.parse::<i64>().ok()).ok_or(NoReply)?;
+fn length(line: &[u8]) -> Result<Option<u64>, InvalidReply> {
+    let number = line
+        .strip_suffix(b"\r")
+        .and_then(|digits| str::from_utf8(digits).ok()?.parse::<i64>().ok())
+        .ok_or(InvalidReply)?;
     Ok(u64::try_from(number).ok())
 }
 
@@ -95,7 +97,7 @@ mod tests {
 
     /// Splits `wire` into replies, feeding the parser at most `cut` new bytes at a time.
     fn replies(wire: &[u8], cut: usize) -> Vec<Vec<u8>> {
-        let (mut frames, mut all, mut at, mut seen) = (Frames::default(), Vec::new(), 0, 0);
+        let (mut frames, mut all, mut at, mut seen) = (ReplyFramer::default(), Vec::new(), 0, 0);
         while seen < wire.len() {
             seen = (seen + cut).min(wire.len());
             while let Some(piece) = frames.next(&wire[at..seen]).unwrap() {
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_told_apart_however_they_are_cut() {
+    fn replies_are_separated_however_the_input_is_split() {
         let all: [&[u8]; 14] = [
             b"+OK\r\n",
             b"-ERR no\r\n",
@@ -136,9 +138,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_refused() {
+    fn invalid_resp_is_refused() {
         for wire in [&b"hello\r\n"[..], b"$x\r\n", b"\n", b"*1\n"] {
-            assert_eq!(Frames::default().next(wire), Err(NoReply));
+            assert_eq!(ReplyFramer::default().next(wire), Err(InvalidReply));
         }
     }
 }

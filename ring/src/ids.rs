@@ -55,7 +55,7 @@ number! {
 number! {
     /// The index of one of a shard's stable addresses, from 0. The address outlives the members that it routes to.
     /// Serialized fields call it a `place`.
-    Place(u16)
+    StableAddress(u16)
 }
 number! {
     /// Counts the changes of one shard's primary. Positions, leases and replication streams carry it.
@@ -289,15 +289,15 @@ static CRC16_TABLES: [[u16; 256]; 8] = {
         tables[0][index] = crc;
         index += 1;
     }
-    let mut behind = 1;
-    while behind < 8 {
+    let mut distance = 1;
+    while distance < 8 {
         index = 0;
         while index < 256 {
-            let before = tables[behind - 1][index];
-            tables[behind][index] = (before << 8) ^ tables[0][(before >> 8) as usize];
+            let before = tables[distance - 1][index];
+            tables[distance][index] = (before << 8) ^ tables[0][(before >> 8) as usize];
             index += 1;
         }
-        behind += 1;
+        distance += 1;
     }
     tables
 };
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_any_length_are_summed_as_bit_by_bit() {
+    fn crc_matches_the_bitwise_algorithm_for_any_length() {
         let bitwise = |bytes: &[u8]| {
             bytes.iter().fold(0u16, |crc, byte| {
                 let begun = crc ^ u16::from(*byte) << 8;

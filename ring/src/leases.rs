@@ -35,7 +35,7 @@ impl Shard {
     /// L10).
     #[must_use]
     pub fn withdrawn_copy(&self) -> Option<Holder> {
-        self.leases.withdrawn.iter().copied().find(|holder| self.holds(*holder))
+        self.leases.withdrawn.iter().copied().find(|holder| self.has_in_sync(*holder))
     }
 }
 
@@ -43,8 +43,8 @@ impl Presence {
     /// Whether the existence of this process proves that `earlier` is dead. Sharing a volume is no proof, because a
     /// volume can be detached from a node that keeps running.
     pub(crate) fn proves_death_of(&self, earlier: &Self) -> bool {
-        let has_its_place = self.pod.is_some() || self.voter == earlier.voter || self.address == earlier.address;
-        self.boot != earlier.boot && self.pod == earlier.pod && has_its_place
+        let is_same_location = self.pod.is_some() || self.voter == earlier.voter || self.address == earlier.address;
+        self.boot != earlier.boot && self.pod == earlier.pod && is_same_location
     }
 }
 
@@ -62,7 +62,7 @@ impl Ring {
             && shard.in_sync.len() > 1
             && shard.pending_from.is_none()
             && shard.withdrawn_copy().is_none()
-            && crate::apply::living(&self.members, shard).count() == shard.in_sync.len()
+            && crate::apply::live_members(&self.members, shard).count() == shard.in_sync.len()
     }
 
     /// Whether any leader may have granted a long lease on the shard.
@@ -72,7 +72,7 @@ impl Ring {
     }
 
     /// Records that a process has withdrawn from grants, if it is in sync.
-    pub(crate) fn note_withdrawn(&mut self, holder: Holder) {
+    pub(crate) fn record_withdrawal(&mut self, holder: Holder) {
         let id = self.members.get(&holder.member).and_then(|member| member.shard);
         if let Some(shard) = id.filter(|_| self.has(Feature::ReplicaLeases)).and_then(|id| self.shards.get_mut(&id)) {
             shard.leases.withdrawn.insert(holder);

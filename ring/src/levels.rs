@@ -66,14 +66,14 @@ pub enum Feature {
     /// TLS.
     MemberTls,
     /// A member can forward its clients' requests to another member even with cluster mode on: `CLIENT FORWARDED`.
-    Detours,
+    HandoverForwarding,
     /// All members have the same users: [`Command::Users`](crate::Command::Users).
     SharedUsers,
     /// A ring can be formed with users: the field [`Formation::users`](crate::Formation::users).
     FirstUsers,
     /// Members advertise stable addresses to clients: the field [`Member::place`](crate::Member::place), and
     /// [`Command::NamePlaces`](crate::Command::NamePlaces).
-    Places,
+    StableAddresses,
     /// Members persist data, and a shard can recover from their disks: the fields
     /// [`Presence::disk`](crate::Presence::disk) and [`Settings::disk_wait_s`](crate::Settings::disk_wait_s), the rules
     /// that use them, and the stream frames about disks.
@@ -90,7 +90,7 @@ pub enum Feature {
     /// [`Settings::restoring`](crate::Settings::restoring).
     Backups,
     /// The ring refuses a process that would displace an in-sync copy in another pod: [`Ring::would_displace_copy`].
-    CopiesKeepTheirPlace,
+    DisplacementGuard,
     /// In a cluster with a password, `/v1/digests` gives keyed digests to callers without the ring's token.
     KeyedDigests,
     /// A replica reports to its primary when its container is short of memory: a new stream frame.
@@ -133,14 +133,14 @@ impl Feature {
             Self::Tls => FeatureLevel(5),
             Self::Storage => FeatureLevel(8),
             Self::MemberTls => FeatureLevel(7),
-            Self::Detours => FeatureLevel(6),
+            Self::HandoverForwarding => FeatureLevel(6),
             Self::SharedUsers => FeatureLevel(6),
             Self::FirstUsers => FeatureLevel(7),
-            Self::Places => FeatureLevel(6),
+            Self::StableAddresses => FeatureLevel(6),
             Self::Extensions | Self::Buckets => FeatureLevel(8),
             Self::OtherProtocols => FeatureLevel(8),
             Self::Backups => FeatureLevel(9),
-            Self::CopiesKeepTheirPlace | Self::KeyedDigests | Self::MemoryPressure => FeatureLevel(10),
+            Self::DisplacementGuard | Self::KeyedDigests | Self::MemoryPressure => FeatureLevel(10),
             Self::OneServer => FeatureLevel(11),
             Self::Following => FeatureLevel(12),
             Self::ReplicaLeases | Self::LargeRings | Self::ClientCertificates | Self::QuickLinger => FeatureLevel(13),
@@ -165,7 +165,7 @@ impl FeatureLevel {
 /// The ring's feature level is higher than this version supports, so the process cannot safely continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the ring is at feature level {ring}, and this version supports {supported} at most: run a later version")]
-pub struct TooNew {
+pub struct RingTooNew {
     pub ring: FeatureLevel,
     pub supported: FeatureLevel,
 }
@@ -175,9 +175,9 @@ impl Ring {
     ///
     /// # Errors
     /// The ring's level is higher.
-    pub fn check_supported(&self, supported: FeatureLevel) -> Result<(), TooNew> {
+    pub fn check_supported(&self, supported: FeatureLevel) -> Result<(), RingTooNew> {
         let ring = self.feature_level;
-        if ring > supported { Err(TooNew { ring, supported }) } else { Ok(()) }
+        if ring > supported { Err(RingTooNew { ring, supported }) } else { Ok(()) }
     }
 
     /// Whether the ring's level includes `feature`, which implies that every member supports it.

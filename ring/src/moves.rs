@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::apply::{announced_of_shard, living};
+use crate::apply::{check_announced, live_members};
 use crate::{Feature, Holder, MemberState, Rejection, Ring, Rule, Shard, ShardCondition, ShardId, SlotMove, SlotRange};
 
 impl Ring {
@@ -25,12 +25,12 @@ impl Ring {
 
     /// Whether the shard has `copies` in-sync copies that are not known to be gone. Otherwise it cannot take slots.
     #[must_use]
-    pub fn has_its_copies(&self, shard: ShardId) -> bool {
-        self.living_copies(shard) >= usize::from(self.settings.copies)
+    pub fn has_enough_copies(&self, shard: ShardId) -> bool {
+        self.live_copies(shard) >= usize::from(self.settings.copies)
     }
 
-    fn living_copies(&self, shard: ShardId) -> usize {
-        self.shards.get(&shard).map_or(0, |shard| living(&self.members, shard).count())
+    fn live_copies(&self, shard: ShardId) -> usize {
+        self.shards.get(&shard).map_or(0, |shard| live_members(&self.members, shard).count())
     }
 
     /// Checks that a member may be reserved for `shard`. The shard must exist, be the next one (whose number this
@@ -53,7 +53,7 @@ impl Ring {
         if self.shards.contains_key(&shard) {
             return Err(Rejection::ShardExists { shard });
         }
-        announced_of_shard(&self.members, on, shard)?;
+        check_announced(&self.members, on, shard)?;
         if self.is_superseded(on) {
             return Err(Rejection::StaleBoot { member: on.member, boot: on.boot });
         }
@@ -82,7 +82,8 @@ impl Ring {
     }
 
     pub(crate) fn abort_move(&mut self, slots: SlotRange) -> Result<(), Rejection> {
-        let SlotMove { from, to, .. } = self.end_move(|ends| ends.slots == slots).ok_or(Rejection::NoMove { slots })?;
+        let SlotMove { from, to, .. } =
+            self.end_move(|migration| migration.slots == slots).ok_or(Rejection::NoMove { slots })?;
         self.raise_versions(from, to, Rule::MovesRaiseVersions.holds())
     }
 
@@ -97,13 +98,14 @@ impl Ring {
         for (named, rule) in [(from, Rule::TakeNamesSource), (to, Rule::TakeNamesTarget)] {
             let shard = self.shards.get(&named.shard).ok_or(Rejection::UnknownShard { shard: named.shard })?;
             if rule.holds() {
-                shard.expect(named.epoch, named.version)?;
+                shard.check_condition(named.epoch, named.version)?;
             }
         }
-        let is_meant = |ends: &SlotMove| (ends.slots, ends.from, ends.to) == (slots, from.shard, to.shard);
-        self.end_move(is_meant).ok_or(Rejection::NoMove { slots })?;
-        if !self.has_its_copies(to.shard) {
-            let (left, wanted) = (self.living_copies(to.shard), self.settings.copies);
+        let is_match =
+            |migration: &SlotMove| (migration.slots, migration.from, migration.to) == (slots, from.shard, to.shard);
+        self.end_move(is_match).ok_or(Rejection::NoMove { slots })?;
+        if !self.has_enough_copies(to.shard) {
+            let (left, wanted) = (self.live_copies(to.shard), self.settings.copies);
             return Err(Rejection::TooFewCopies { shard: to.shard, left, wanted });
         }
         for (id, shard) in &mut self.shards {
@@ -118,10 +120,10 @@ impl Ring {
 
     /// Removes a shard without slots, and retires its members. Refused while one of them is a voter, since its vote
     /// would be lost.
-    pub(crate) fn dissolve_shard(&mut self, ends: ShardCondition) -> Result<(), Rejection> {
-        let id = ends.shard;
+    pub(crate) fn dissolve_shard(&mut self, condition: ShardCondition) -> Result<(), Rejection> {
+        let id = condition.shard;
         let shard = self.shards.get(&id).ok_or(Rejection::UnknownShard { shard: id })?;
-        shard.expect(ends.epoch, ends.version)?;
+        shard.check_condition(condition.epoch, condition.version)?;
         if !shard.slots.is_empty() || self.moves.iter().any(|other| other.from == id || other.to == id) {
             return Err(Rejection::ShardInUse { shard: id });
         }
@@ -138,8 +140,8 @@ impl Ring {
         Ok(())
     }
 
-    fn end_move(&mut self, ends: impl Fn(&SlotMove) -> bool) -> Option<SlotMove> {
-        let index = self.moves.iter().position(ends)?;
+    fn end_move(&mut self, is_match: impl Fn(&SlotMove) -> bool) -> Option<SlotMove> {
+        let index = self.moves.iter().position(is_match)?;
         Some(self.moves.remove(index))
     }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Feature, Holder, Member, MemberId, Place, Rejection, Ring, ShardId, Version};
+use crate::{Feature, Holder, Member, MemberId, Rejection, Ring, ShardId, StableAddress, Version};
 
 /// The stable addresses of all shards. Empty if clients are given the members' own addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,13 +17,13 @@ use crate::{Feature, Holder, Member, MemberId, Place, Rejection, Ring, ShardId, 
 pub struct Places {
     /// Raised by every change.
     pub version: Version,
-    pub addresses: PlaceAddresses,
+    pub addresses: StableAddressTable,
 }
 
 /// The port, IP addresses and DNS names of all stable addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct PlaceAddresses {
+pub struct StableAddressTable {
     pub port: u16,
     /// Each shard's IP addresses, indexed by [`StableAddress`].
     pub hosts: BTreeMap<ShardId, Vec<String>>,
@@ -33,16 +33,16 @@ pub struct PlaceAddresses {
 
 /// The member that a stable address routes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Behind {
+pub struct AddressTarget {
     pub member: MemberId,
     /// No member that clients may use has this address, so it routes to the primary.
-    pub stands_in: bool,
+    pub is_fallback: bool,
 }
 
 /// Stands for the number of a shard in [`StableAddressTable::names`].
-pub const ANY_SHARD: &str = "{shard}";
+pub const SHARD_PLACEHOLDER: &str = "{shard}";
 /// Stands for the index of a stable address in [`StableAddressTable::names`].
-pub const ANY_PLACE: &str = "{place}";
+pub const ADDRESS_PLACEHOLDER: &str = "{place}";
 
 impl Places {
     /// Whether stable addresses were never configured.
@@ -52,7 +52,7 @@ impl Places {
     }
 
     /// Replaces the addresses, if `if_version` is current.
-    pub(crate) fn after(&self, if_version: Version, addresses: PlaceAddresses) -> Result<Self, Rejection> {
+    pub(crate) fn with_change(&self, if_version: Version, addresses: StableAddressTable) -> Result<Self, Rejection> {
         match if_version == self.version {
             true => Ok(Self { version: self.version.next(), addresses }),
             false => Err(Rejection::StaleVersion { named: if_version, now: self.version }),
@@ -67,8 +67,11 @@ impl Places {
 
     /// The DNS name under which TLS clients reach a stable address.
     #[must_use]
-    pub fn name(&self, shard: ShardId, place: Place) -> String {
-        self.addresses.names.replace(ANY_SHARD, &shard.to_string()).replace(ANY_PLACE, &place.to_string())
+    pub fn name(&self, shard: ShardId, place: StableAddress) -> String {
+        self.addresses
+            .names
+            .replace(SHARD_PLACEHOLDER, &shard.to_string())
+            .replace(ADDRESS_PLACEHOLDER, &place.to_string())
     }
 }
 
@@ -80,16 +83,19 @@ impl Ring {
     /// A free address may still route to the retired member that last had it, which would redirect clients to itself.
     /// So a running primary is not assigned one. Its clients keep using the address that they know, and it also serves
     /// clients that arrive at an unassigned address.
-    pub(crate) fn give_places(&mut self) {
-        if !self.has(Feature::Places) {
+    pub(crate) fn assign_addresses(&mut self) {
+        if !self.has(Feature::StableAddresses) {
             return;
         }
-        let lacks = |member: &Member| member.is_active() && member.place.is_none();
-        let without = self.members.iter().filter(|(id, member)| lacks(member) && !self.keeps_own_address(**id, member));
-        let without: Vec<(MemberId, ShardId)> = without.filter_map(|(id, member)| Some((*id, member.shard?))).collect();
-        for (id, shard) in without {
-            let taken: BTreeSet<Place> = self.members_of(shard).filter_map(|(_, member)| member.place).collect();
-            let free = (0..=self.settings.copies).map(Place).find(|place| !taken.contains(place));
+        let lacks_address = |member: &Member| member.is_active() && member.place.is_none();
+        let unassigned =
+            self.members.iter().filter(|(id, member)| lacks_address(member) && !self.keeps_own_address(**id, member));
+        let unassigned: Vec<(MemberId, ShardId)> =
+            unassigned.filter_map(|(id, member)| Some((*id, member.shard?))).collect();
+        for (id, shard) in unassigned {
+            let taken: BTreeSet<StableAddress> =
+                self.members_of(shard).filter_map(|(_, member)| member.place).collect();
+            let free = (0..=self.settings.copies).map(StableAddress).find(|place| !taken.contains(place));
             if let Some(member) = self.members.get_mut(&id) {
                 member.place = free;
             }
@@ -104,7 +110,7 @@ impl Ring {
 
     /// Whether clients may use a member: it is its shard's primary, or its current process is in sync.
     #[must_use]
-    pub fn is_offered(&self, id: MemberId) -> bool {
+    pub fn is_advertised(&self, id: MemberId) -> bool {
         let Some(member) = self.members.get(&id).filter(|member| member.is_active()) else { return false };
         let is_primary = self.shard_of_member(id).is_some_and(|(_, shard)| shard.primary.member == id);
         is_primary || member.boot().is_some_and(|boot| self.is_ready(Holder { member: id, boot }))
@@ -113,17 +119,17 @@ impl Ring {
     /// The member that a stable address must route to: the advertised member with that address, or else the primary.
     /// `None` if the shard does not exist yet, or no longer exists.
     #[must_use]
-    pub fn behind(&self, shard: ShardId, place: Place) -> Option<Behind> {
+    pub fn address_target(&self, shard: ShardId, place: StableAddress) -> Option<AddressTarget> {
         let primary = self.shards.get(&shard)?.primary.member;
-        let mut there = self.members_of(shard).filter(|(_, member)| member.place == Some(place)).map(|(id, _)| id);
-        let there = there.find(|id| self.is_offered(*id));
-        Some(Behind { member: there.unwrap_or(primary), stands_in: there.is_none() })
+        let mut owner = self.members_of(shard).filter(|(_, member)| member.place == Some(place)).map(|(id, _)| id);
+        let owner = owner.find(|id| self.is_advertised(*id));
+        Some(AddressTarget { member: owner.unwrap_or(primary), is_fallback: owner.is_none() })
     }
 
     /// The shard, index and IP address of a member's stable address. `None` if it has no such address, or the address
     /// has no IP.
     #[must_use]
-    pub fn reached_at(&self, id: MemberId) -> Option<(ShardId, Place, &str)> {
+    pub fn stable_address_of(&self, id: MemberId) -> Option<(ShardId, StableAddress, &str)> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
         let (shard, place) = (member.shard?, member.place?);
         let host = self.places.of_shard(shard).get(usize::from(place.0))?;
@@ -131,7 +137,7 @@ impl Ring {
     }
 
     /// Finds a stable address that is assigned to two active members of one shard.
-    pub(crate) fn shared_place(&self) -> Option<(ShardId, Place)> {
+    pub(crate) fn shared_address(&self) -> Option<(ShardId, StableAddress)> {
         let mut taken = BTreeSet::new();
         let active = self.members.values().filter(|member| member.is_active());
         active.filter_map(|member| Some((member.shard?, member.place?))).find(|place| !taken.insert(*place))

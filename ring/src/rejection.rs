@@ -133,7 +133,7 @@ impl Rejection {
             | Self::SlotsMove { .. }
             | Self::NoMove { .. } => Feature::SlotMoves.level(),
             Self::CopyDiffers { .. } => Feature::CopyChecks.level(),
-            Self::CopyInOtherPod { .. } => Feature::CopiesKeepTheirPlace.level(),
+            Self::CopyInOtherPod { .. } => Feature::DisplacementGuard.level(),
         }
     }
 }
@@ -211,17 +211,17 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for AnyVariant<V> {
             map.next_value::<IgnoredAny>()?;
             return self.newer(&name);
         }
-        self.visitor.visit_enum(MapAccessDeserializer::new(Named { name: Some(name), map }))
+        self.visitor.visit_enum(MapAccessDeserializer::new(PeekedMap { name: Some(name), map }))
     }
 }
 
 /// A map whose first key was read already.
-struct Named<M> {
+struct PeekedMap<M> {
     name: Option<String>,
     map: M,
 }
 
-impl<'de, M: MapAccess<'de>> MapAccess<'de> for Named<M> {
+impl<'de, M: MapAccess<'de>> MapAccess<'de> for PeekedMap<M> {
     type Error = M::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, M::Error> {

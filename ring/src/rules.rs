@@ -280,7 +280,7 @@ impl Mutations {
     /// Calls `run` with these rules disabled. This affects only the current thread, and only during the call.
     pub fn during<T>(self, run: impl FnOnce() -> T) -> T {
         #[cfg(feature = "mutations")]
-        let _restored = dropped::Restored(dropped::DROPPED.replace(self.dropped));
+        let _restored = dropped::RestoreGuard(dropped::DROPPED.replace(self.dropped));
         run()
     }
 }
@@ -295,9 +295,9 @@ mod dropped {
     }
 
     /// Restores the previous set of disabled rules, even if the test panics.
-    pub(super) struct Restored(pub(super) u64);
+    pub(super) struct RestoreGuard(pub(super) u64);
 
-    impl Drop for Restored {
+    impl Drop for RestoreGuard {
         fn drop(&mut self) {
             DROPPED.set(self.0);
         }
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_is_dropped_on_one_thread_and_for_a_while() {
+    fn a_rule_is_disabled_only_on_one_thread_and_temporarily() {
         let rule = Rule::LeaseAtFlush;
         let dropped = Mutations::only(rule).during(|| {
             let elsewhere = std::thread::scope(|scope| scope.spawn(|| rule.holds()).join());

@@ -64,8 +64,8 @@ impl SlotRange {
 
     /// The slots of either set.
     #[must_use]
-    pub fn union(these: &[Self], those: &[Self]) -> Vec<Self> {
-        let mut ranges: Vec<Self> = these.iter().chain(those).copied().filter(|range| !range.is_empty()).collect();
+    pub fn union(set: &[Self], other: &[Self]) -> Vec<Self> {
+        let mut ranges: Vec<Self> = set.iter().chain(other).copied().filter(|range| !range.is_empty()).collect();
         ranges.sort_unstable();
         let mut joined: Vec<Self> = Vec::new();
         for range in ranges {
@@ -81,20 +81,20 @@ impl SlotRange {
 
     /// The slots of the first set that are not in the second.
     #[must_use]
-    pub fn difference(these: &[Self], taken: &[Self]) -> Vec<Self> {
-        let mut left = Self::union(these, &[]);
-        for taken in taken.iter().filter(|range| !range.is_empty()) {
-            left = left.into_iter().flat_map(|range| range.without(*taken)).collect();
+    pub fn difference(set: &[Self], removed: &[Self]) -> Vec<Self> {
+        let mut left = Self::union(set, &[]);
+        for removed in removed.iter().filter(|range| !range.is_empty()) {
+            left = left.into_iter().flat_map(|range| range.without(*removed)).collect();
         }
         left
     }
 
     /// The parts of this range before and after `removed`.
-    fn without(self, taken: Self) -> impl Iterator<Item = Self> {
+    fn without(self, removed: Self) -> impl Iterator<Item = Self> {
         let (first, last) = (self.first.number(), self.last.number());
-        let before = taken.first.number().checked_sub(1).and_then(|end| Self::new(first, last.min(end)));
-        let behind = Self::new(first.max(taken.last.number() + 1), last);
-        before.into_iter().chain(behind)
+        let before = removed.first.number().checked_sub(1).and_then(|end| Self::new(first, last.min(end)));
+        let after = Self::new(first.max(removed.last.number() + 1), last);
+        before.into_iter().chain(after)
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_from_a_set_and_given_back_leaves_it_as_it_was() {
+    fn removing_slots_and_adding_them_back_restores_the_set() {
         let all = ranges(&[(0, 9), (20, 16_383)]);
         for (taken, left) in [
             ((0, 9), vec![(20, 16_383)]),

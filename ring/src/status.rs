@@ -164,7 +164,7 @@ pub struct ReplicaStatus {
 /// The response to an accepted proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Applied {
+pub struct ProposalSuccess {
     pub ring_epoch: RingEpoch,
 }
 
@@ -172,7 +172,7 @@ pub struct Applied {
 /// time, and the proposal may or may not have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", from = "Refusal")]
-pub struct NotApplied {
+pub struct ProposalFailure {
     pub rejection: Option<Rejection>,
     pub message: String,
 }
@@ -185,7 +185,7 @@ struct Refusal {
     message: String,
 }
 
-impl From<Refusal> for NotApplied {
+impl From<Refusal> for ProposalFailure {
     /// For a rejection that this version does not know, uses the message, which is more informative than the
     /// rejection's name.
     fn from(Refusal { rejection, message }: Refusal) -> Self {

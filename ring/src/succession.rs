@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BootId, CountingDisk, Feature, FeatureLevel, Generation, Holder, LONG_LEASE, Member, MemberId, Position, Presence,
+    BootId, EligibleDisk, Feature, FeatureLevel, Generation, Holder, LONG_LEASE, Member, MemberId, Position, Presence,
     Rejection, Ring, RingEpoch, Shard, ShardEpoch, ShardId, ShardLeases, Version,
 };
 
@@ -47,24 +47,24 @@ pub struct Survivor {
 
 /// The best data that survives of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Remnant {
+pub enum SurvivingData {
     /// Copies that were in sync, and so hold every acknowledged write that the survivors can know of.
     InSync {
         most_advanced: MemberId,
         copies: BTreeSet<MemberId>,
     },
     /// The best disk whose process was in sync and is now gone. A survivor has loaded it.
-    Disk(CountingDisk),
+    Disk(EligibleDisk),
     /// The most advanced of the copies that were not in sync: acknowledged writes may be missing.
     Stale(MemberId),
     Nothing,
 }
 
 /// How many epochs each shard skips, because the lost members may have started epochs that no survivor saw.
-const EPOCHS_UNHEARD_OF: u64 = 1_000;
+const SKIPPED_SHARD_EPOCHS: u64 = 1_000;
 /// How many ring epochs the new generation skips, to pass any commits that no survivor saw. Records carry their
 /// writer's ring epoch, and a replica with an older ring does not answer reads of their slots.
-const RING_EPOCHS_UNHEARD_OF: u64 = 1_000_000;
+const SKIPPED_RING_EPOCHS: u64 = 1_000_000;
 /// A placeholder boot for a lost copy. No real process has it.
 const NO_BOOT: BootId = BootId(0);
 
@@ -72,16 +72,16 @@ impl Succession {
     /// Resets the fields of levels above `level` to their defaults. The former ring already has no fields above its own
     /// level.
     #[must_use]
-    pub fn at(self, level: FeatureLevel) -> Self {
+    pub fn at_level(self, level: FeatureLevel) -> Self {
         let Self { generation, former, is_former_outdated, survivors, takes_stale, template, next_serial } = self;
-        let survivors = survivors.into_iter().map(|(id, survivor)| (id, survivor.at(level))).collect();
+        let survivors = survivors.into_iter().map(|(id, survivor)| (id, survivor.at_level(level))).collect();
         Self { generation, former, is_former_outdated, survivors, takes_stale, template, next_serial }
     }
 
     /// The best surviving data of a shard of the former ring, whether or not it may be used.
     #[must_use]
-    pub fn remnant(&self, id: ShardId) -> Remnant {
-        let Some(shard) = self.former.shards.get(&id) else { return Remnant::Nothing };
+    pub fn surviving_data(&self, id: ShardId) -> SurvivingData {
+        let Some(shard) = self.former.shards.get(&id) else { return SurvivingData::Nothing };
         let of_shard = || {
             let members = self.former.members_of(id);
             members.filter_map(|(member, _)| Some((member, self.survivors.get(&member)?)))
@@ -93,26 +93,29 @@ impl Succession {
             (survivor.position, shard.primary.member == *member, is_equal, std::cmp::Reverse(*member))
         };
         let was_in_sync = |(member, survivor): &(MemberId, &Survivor)| {
-            !self.is_former_outdated && shard.holds(Holder { member: *member, boot: survivor.former_boot })
+            !self.is_former_outdated && shard.has_in_sync(Holder { member: *member, boot: survivor.former_boot })
         };
         if let Some((most_advanced, _)) = of_shard().filter(was_in_sync).max_by_key(rank) {
             let copies = of_shard().filter(was_in_sync).map(|(member, _)| member).collect();
-            return Remnant::InSync { most_advanced, copies };
+            return SurvivingData::InSync { most_advanced, copies };
         }
-        let counts = |(member, survivor): (MemberId, &Survivor)| {
+        let eligible_disk = |(member, survivor): (MemberId, &Survivor)| {
             let claim = survivor.presence.disk.as_ref().filter(|claim| claim.position == survivor.position)?;
-            let disk =
-                shard.counts(Holder { member, boot: survivor.presence.boot }, claim, self.former.settings.acks)?;
-            Some(CountingDisk { differs: self.former.differs(member), ..disk })
+            let disk = shard.eligible_disk(
+                Holder { member, boot: survivor.presence.boot },
+                claim,
+                self.former.settings.acks,
+            )?;
+            Some(EligibleDisk { differs: self.former.differs(member), ..disk })
         };
-        let disks = of_shard().filter(|_| !self.is_former_outdated).filter_map(counts);
-        if let Some(disk) = disks.max_by_key(CountingDisk::rank) {
-            return Remnant::Disk(disk);
+        let disks = of_shard().filter(|_| !self.is_former_outdated).filter_map(eligible_disk);
+        if let Some(disk) = disks.max_by_key(EligibleDisk::rank) {
+            return SurvivingData::Disk(disk);
         }
         let has_data = |(_, survivor): &(MemberId, &Survivor)| survivor.position > Position::default();
         match of_shard().filter(has_data).max_by_key(rank) {
-            Some((member, _)) => Remnant::Stale(member),
-            None => Remnant::Nothing,
+            Some((member, _)) => SurvivingData::Stale(member),
+            None => SurvivingData::Nothing,
         }
     }
 
@@ -121,10 +124,10 @@ impl Succession {
     /// does the waiting.
     #[must_use]
     pub fn lease_wait(&self) -> Duration {
-        let resumes = |id| match self.remnant(id) {
-            Remnant::InSync { .. } | Remnant::Disk(_) => true,
-            Remnant::Stale(_) => self.takes_stale,
-            Remnant::Nothing => false,
+        let resumes = |id| match self.surviving_data(id) {
+            SurvivingData::InSync { .. } | SurvivingData::Disk(_) => true,
+            SurvivingData::Stale(_) => self.takes_stale,
+            SurvivingData::Nothing => false,
         };
         // An importing shard may have taken slots in a commit that no survivor saw.
         let imports = |id| self.former.moves.iter().any(|slots| slots.to == id);
@@ -199,15 +202,15 @@ impl Succession {
             .iter()
             .filter(|(member, _)| self.former.members.get(member).is_some_and(|member| member.shard == Some(id)));
         let newest = held.map(|(_, survivor)| survivor.position.epoch).fold(former.epoch, ShardEpoch::max);
-        ShardEpoch(newest.0.saturating_add(EPOCHS_UNHEARD_OF))
+        ShardEpoch(newest.0.saturating_add(SKIPPED_SHARD_EPOCHS))
     }
 }
 
 impl Survivor {
-    fn at(self, level: FeatureLevel) -> Self {
+    fn at_level(self, level: FeatureLevel) -> Self {
         let Self { former_boot, presence, position } = self;
         let Position { epoch: _, seq: _ } = position;
-        Self { former_boot, presence: presence.at(level), position }
+        Self { former_boot, presence: presence.at_level(level), position }
     }
 }
 
@@ -225,7 +228,7 @@ impl Ring {
         let Some(level) = succession.survivors.values().map(|survivor| survivor.presence.feature_level).min() else {
             return bad("nobody survived");
         };
-        let succession = &succession.clone().at(level);
+        let succession = &succession.clone().at_level(level);
         let Succession { generation, former, is_former_outdated: _, survivors, takes_stale, template, next_serial } =
             succession;
         if *generation <= former.generation {
@@ -236,7 +239,7 @@ impl Ring {
             return Err(Rejection::FeatureUnsupported { level: needed });
         }
         // Below this level, records carry no ring epoch, and older members continue with the very next epoch.
-        let skipped = if level.has(Feature::SlotMoves) { RING_EPOCHS_UNHEARD_OF } else { 0 };
+        let skipped = if level.has(Feature::SlotMoves) { SKIPPED_RING_EPOCHS } else { 0 };
         let mut next = Self {
             cluster: former.cluster,
             generation: *generation,
@@ -265,20 +268,20 @@ impl Ring {
             };
             let epoch = succession.epoch_after(*id, shard);
             let mut disks = shard.disks;
-            let (primary, in_sync, losses) = match succession.remnant(*id) {
-                Remnant::Disk(disk) => {
-                    disks.note(epoch, disk);
+            let (primary, in_sync, losses) = match succession.surviving_data(*id) {
+                SurvivingData::Disk(disk) => {
+                    disks.record_recovery(epoch, disk);
                     (Some(disk.holder), Vec::new(), shard.losses)
                 }
-                Remnant::InSync { most_advanced, copies } => {
+                SurvivingData::InSync { most_advanced, copies } => {
                     (holder(&most_advanced), copies.iter().filter_map(holder).collect(), shard.losses)
                 }
-                Remnant::Stale(member) if *takes_stale => {
+                SurvivingData::Stale(member) if *takes_stale => {
                     // The stale copy's data may predate an empty start, but is valid from now on.
                     (disks.recovery, disks.empty_since) = (None, ShardEpoch(0));
                     (holder(&member), holder(&member).into_iter().collect(), shard.losses.saturating_add(1))
                 }
-                Remnant::Stale(_) | Remnant::Nothing => (None, Vec::new(), shard.losses),
+                SurvivingData::Stale(_) | SurvivingData::Nothing => (None, Vec::new(), shard.losses),
             };
             let primary = primary.unwrap_or_else(|| next.reserve_for_lost(*id, template));
             let in_sync = in_sync.into_iter().chain([primary]).map(|copy| (copy.member, copy.boot)).collect();
@@ -292,7 +295,7 @@ impl Ring {
                 Shard { epoch, version, losses, disks, leases, ..Shard::new(shard.slots.clone(), primary, in_sync) };
             next.shards.insert(*id, shard);
         }
-        next.give_places();
+        next.assign_addresses();
         Ok(next)
     }
 

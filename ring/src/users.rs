@@ -69,13 +69,13 @@ pub struct UsersChange {
 
 impl Users {
     /// The initial users of a ring, from those that the `CacheCluster` defines.
-    pub(crate) fn first(users: &BTreeMap<String, UserRules>) -> Result<Self, Rejection> {
+    pub(crate) fn initial(users: &BTreeMap<String, UserRules>) -> Result<Self, Rejection> {
         let none = Self::default();
         if users.is_empty() {
             return Ok(none);
         }
         let (if_version, author) = (none.version, Author::Resource);
-        none.after(UsersChange { if_version, author, users: users.clone(), deleted: BTreeSet::new() })
+        none.with_change(UsersChange { if_version, author, users: users.clone(), deleted: BTreeSet::new() })
     }
 
     pub(crate) fn is_untouched(&self) -> bool {
@@ -90,7 +90,7 @@ impl Users {
 
     /// Whether `change` would have no effect. Applications often set the same users at every start.
     #[must_use]
-    pub fn holds(&self, change: &UsersChange) -> bool {
+    pub fn is_unchanged_by(&self, change: &UsersChange) -> bool {
         let UsersChange { if_version: _, author, users, deleted } = change;
         let has = |(name, rules): (&String, &UserRules)| {
             let user = self.users.get(name);
@@ -105,8 +105,8 @@ impl Users {
     }
 
     /// Validates `change`, and returns the resulting users.
-    pub(crate) fn after(&self, change: UsersChange) -> Result<Self, Rejection> {
-        let UsersChange { if_version, author, users: wanted, deleted } = change;
+    pub(crate) fn with_change(&self, change: UsersChange) -> Result<Self, Rejection> {
+        let UsersChange { if_version, author, users: requested, deleted } = change;
         if if_version != self.version {
             return Err(Rejection::StaleVersion { named: if_version, now: self.version });
         }
@@ -114,13 +114,13 @@ impl Users {
         match author {
             Author::Resource => users.retain(|_, user| user.author == Author::Client),
             Author::Client => {
-                if let Some(name) = wanted.keys().chain(&deleted).find(|name| self.is_of_resource(name)) {
+                if let Some(name) = requested.keys().chain(&deleted).find(|name| self.is_of_resource(name)) {
                     return Err(Rejection::SetByResource { name: format!("the user {name}") });
                 }
                 users.retain(|name, _| !deleted.contains(name));
             }
         }
-        users.extend(wanted.into_iter().map(|(name, rules)| (name, RingUser { rules, author })));
+        users.extend(requested.into_iter().map(|(name, rules)| (name, RingUser { rules, author })));
         check_size(&users, author)?;
         Ok(Self { version: self.version.next(), users })
     }
@@ -130,7 +130,7 @@ impl Users {
 fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), Rejection> {
     let (mut count, mut bytes) = (0_usize, 0_usize);
     for (name, RingUser { rules, .. }) in users.iter().filter(|(_, user)| user.author == author) {
-        let (of_name, of_rules) = (written_bytes(name), written_bytes(&rules.0));
+        let (of_name, of_rules) = (json_bytes(name), json_bytes(&rules.0));
         if of_name > NAME_BYTES_MAX || of_rules > RULES_BYTES_MAX {
             let (start, of_rules_max): (String, _) = (name.chars().take(64).collect(), RULES_BYTES_MAX >> 10);
             let why = format!(
@@ -148,7 +148,7 @@ fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), 
 }
 
 /// The length of `text` in JSON, which is how the operator reads the ring. A control character takes six bytes there.
-fn written_bytes(text: &str) -> usize {
+fn json_bytes(text: &str) -> usize {
     let escaped = text.bytes().filter(|byte| byte.is_ascii_control() || matches!(byte, b'"' | b'\\')).count();
     text.len().saturating_add(escaped.saturating_mul(5))
 }

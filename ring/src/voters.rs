@@ -39,7 +39,7 @@ pub fn next_vote_move(ring: &Ring, leader: VoterId, is_alive: impl Fn(VoterId) -
     let comes_back = |voter: &VoterId| ring.member_of_voter(*voter).is_some_and(|(_, member)| member.is_active());
     let lost = silent.iter().filter(|voter| !wanted.contains(voter)).min_by_key(|voter| (comes_back(voter), **voter));
     let is_majority_alive = (ring.voters.len() - silent.len()) * 2 > ring.voters.len();
-    let has_to_go = |voter: &&VoterId| {
+    let must_leave = |voter: &&VoterId| {
         ring.member_of_voter(**voter)
             .is_some_and(|(id, member)| member.leaving || !member.is_active() || ring.spare_of(id).is_some())
     };
@@ -50,7 +50,7 @@ pub fn next_vote_move(ring: &Ring, leader: VoterId, is_alive: impl Fn(VoterId) -
         // back.
         (Some(lost), None) => Some(VoteMove::Take { from: *lost }),
         (None, Some(to)) if !silent.is_empty() && is_majority_alive => {
-            unwanted.iter().find(has_to_go).map(|from| VoteMove::Give { to, from: Some(*from) })
+            unwanted.iter().find(must_leave).map(|from| VoteMove::Give { to, from: Some(*from) })
         }
         (None, _) if !silent.is_empty() => None,
         (None, Some(to)) => {

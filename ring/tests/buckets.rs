@@ -58,7 +58,7 @@ fn an_adopted_bucket_gets_another_uid_and_keeps_its_database() {
 }
 
 #[test]
-fn a_name_is_that_of_a_bucket_or_of_a_user() {
+fn a_bucket_and_a_user_cannot_share_a_name() {
     let ring = with_user(&with(&ring(), &[("shop", "1", 16)]).unwrap(), "ann").unwrap();
     assert_eq!(
         with_user(&ring, "shop").unwrap_err().to_string(),
@@ -68,7 +68,7 @@ fn a_name_is_that_of_a_bucket_or_of_a_user() {
 }
 
 #[test]
-fn a_change_needs_the_level_and_the_version_that_it_was_decided_on() {
+fn a_change_needs_the_feature_level_and_the_current_version() {
     let (ring, stale) = (ring(), change(&ring(), &[]));
     let old = Ring { feature_level: FeatureLevel(7), ..ring.clone() };
     assert!(matches!(old.apply(&stale), Err(Rejection::FeatureUnsupported { .. })));
@@ -76,7 +76,7 @@ fn a_change_needs_the_level_and_the_version_that_it_was_decided_on() {
 }
 
 #[test]
-fn neither_logs_nor_the_ring_for_everybody_tell_a_digest() {
+fn neither_logs_nor_the_public_ring_reveal_a_digest() {
     let ring = with(&ring(), &[("shop", "1", 16)]).unwrap();
     assert!(serde_json::to_string(&ring).unwrap().contains("d7ecdf25") && !format!("{ring:?}").contains("d7ecdf25"));
     assert!(!serde_json::to_string(&ring.without_users()).unwrap().contains("shop"));

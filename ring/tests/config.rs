@@ -21,7 +21,7 @@ fn values(ring: &Ring) -> Vec<(&str, &str, Author)> {
 }
 
 #[test]
-fn what_a_client_sets_is_added_to_what_others_have_set() {
+fn client_settings_are_merged_into_existing_ones() {
     let ring = set(&ring(3), Author::Client, &[(EVENTS, "Ex"), ("timeout", "0")]).unwrap();
     let next = set(&ring, Author::Client, &[(EVENTS, "KEA")]).unwrap();
     assert_eq!(values(&next), [(EVENTS, "KEA", Author::Client), ("timeout", "0", Author::Client)]);
@@ -34,7 +34,7 @@ fn what_a_client_sets_is_added_to_what_others_have_set() {
 }
 
 #[test]
-fn clients_cannot_change_what_the_resource_names() {
+fn clients_cannot_change_settings_of_the_resource() {
     let ring = set(&ring(3), Author::Client, &[(EVENTS, "Ex"), ("timeout", "5")]).unwrap();
     let ring = set(&ring, Author::Resource, &[(EVENTS, "KEA"), ("slowlog-max-len", "7")]).unwrap();
     let refused = Rejection::SetByResource { name: EVENTS.into() };
@@ -46,7 +46,7 @@ fn clients_cannot_change_what_the_resource_names() {
 }
 
 #[test]
-fn who_would_set_what_is_set_knows_it() {
+fn a_change_without_effect_is_detected() {
     let ring = set(&ring(3), Author::Client, &[(EVENTS, "Ex"), ("timeout", "5")]).unwrap();
     let ring = set(&ring, Author::Resource, &[(EVENTS, "Ex")]).unwrap();
     for (author, pairs, holds) in [
@@ -58,7 +58,7 @@ fn who_would_set_what_is_set_knows_it() {
         (Author::Resource, &[], false),
         (Author::Resource, &[(EVENTS, "Ex"), ("timeout", "5")], false),
     ] {
-        assert_eq!(ring.config.holds(author, &settings(pairs)), holds, "{author:?} {pairs:?}");
+        assert_eq!(ring.config.is_unchanged_by(author, &settings(pairs)), holds, "{author:?} {pairs:?}");
     }
 }
 
@@ -84,7 +84,7 @@ fn the_ring_stays_small() {
 }
 
 #[test]
-fn the_next_generation_keeps_them() {
+fn the_next_generation_keeps_the_settings() {
     let former = set(&ring(3), Author::Client, &[(EVENTS, "Ex")]).unwrap();
     assert_eq!(successor(&former).config, former.config);
 }

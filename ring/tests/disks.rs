@@ -61,19 +61,19 @@ fn recover(ring: &Ring, member: u32, position: Position) -> Result<Ring, Rejecti
 }
 
 #[test]
-fn a_disk_that_is_not_complete_is_taken_only_once_every_process_is_gone_and_the_ring_says_so() {
+fn recovery_from_an_incomplete_disk_waits_until_every_process_is_gone_and_is_recorded() {
     let one = restarted(&ring(), 2, claim(2, at(1, 9), false));
-    assert_eq!(one.prospect(SHARD), Some(Prospect::MayLive));
+    assert_eq!(one.recovery_outlook(SHARD), Some(RecoveryOutlook::MayLive));
     assert_eq!(recover(&one, 2, at(1, 9)), Err(Rejection::CopyMayExist { shard: SHARD, member: MemberId(1) }));
     let gone = one.apply(&Command::Gone(process(1, 1))).unwrap();
-    let best = gone.counting_disk(MemberId(2));
-    assert_eq!(gone.prospect(SHARD), Some(Prospect::AwaitsDisks { members: vec![MemberId(1)], best }));
+    let best = gone.eligible_disk(MemberId(2));
+    assert_eq!(gone.recovery_outlook(SHARD), Some(RecoveryOutlook::AwaitsDisks { members: vec![MemberId(1)], best }));
     let both = restarted(&gone, 1, claim(1, at(1, 7), false));
-    assert_eq!(both.prospect(SHARD), best.map(Prospect::Recovers));
+    assert_eq!(both.recovery_outlook(SHARD), best.map(RecoveryOutlook::Recovers));
     let after = recover(&both, 2, at(1, 9)).unwrap();
     let shard = &after.shards[&SHARD];
     assert_eq!((after.check(), shard.losses, shard.primary), (Ok(()), 0, process(2, 2)));
-    let told = serde_json::json!({
+    let expected = serde_json::json!({
         "recovery": {
             "epoch": 2, "member": 2, "boot": "00000000000000ca", "position": {"epoch": 1, "seq": 9},
             "writtenMs": 1_800_000_000_000_u64, "isComplete": false,
@@ -81,8 +81,8 @@ fn a_disk_that_is_not_complete_is_taken_only_once_every_process_is_gone_and_the_
         "tailsLost": 1,
         "emptySince": 0,
     });
-    assert_eq!(serde_json::to_value(shard.disks).unwrap(), told);
-    assert_eq!(after.counting_disks(SHARD).count(), 0);
+    assert_eq!(serde_json::to_value(shard.disks).unwrap(), expected);
+    assert_eq!(after.eligible_disks(SHARD).count(), 0);
 }
 
 #[test]
@@ -90,22 +90,22 @@ fn with_acks_at_the_primary_no_disk_of_a_replica_is_complete() {
     let settings = Settings { acks: Acks::Primary, ..Settings::default() };
     let ring = Ring::form(&formation(Feature::Storage.level(), settings)).unwrap();
     let ring = restarted(&restarted(&ring, 1, claim(1, at(1, 9), true)), 2, claim(2, at(1, 9), true));
-    let complete: Vec<bool> = ring.counting_disks(SHARD).map(|disk| disk.is_complete).collect();
+    let complete: Vec<bool> = ring.eligible_disks(SHARD).map(|disk| disk.is_complete).collect();
     assert_eq!(complete, [true, false]);
 }
 
 #[test]
-fn nobody_waits_for_a_disk_that_ends_with_its_pod_or_has_come_back_empty() {
+fn a_shard_does_not_wait_for_an_ephemeral_or_empty_disk() {
     let mut formation = formation(Feature::Storage.level(), Settings::default());
     formation.members.get_mut(&MemberId(1)).unwrap().presence.disk = Some(DiskClaim::default());
     let ring = Ring::form(&formation).unwrap().apply(&Command::Gone(process(1, 1))).unwrap();
     let ring = restarted(&ring, 2, DiskClaim { lasts: true, ..DiskClaim::default() });
-    assert_eq!(ring.prospect(SHARD), Some(Prospect::Lost));
-    assert_eq!(ring.apply(&Command::Gone(process(2, 2))).unwrap().prospect(SHARD), Some(Prospect::Lost));
+    assert_eq!(ring.recovery_outlook(SHARD), Some(RecoveryOutlook::Lost));
+    assert_eq!(ring.apply(&Command::Gone(process(2, 2))).unwrap().recovery_outlook(SHARD), Some(RecoveryOutlook::Lost));
 }
 
 #[test]
-fn below_its_level_the_ring_knows_of_no_disk() {
+fn the_ring_ignores_disks_below_their_feature_level() {
     let settings = Settings { disk_wait_s: Some(5), ..Settings::default() };
     let ring = Ring::form(&formation(FeatureLevel(7), settings)).unwrap();
     let after = restarted(&ring, 2, claim(2, at(1, 9), true));
@@ -142,12 +142,12 @@ fn the_next_generation_takes_a_disk_that_was_in_sync_and_no_other() {
 
     let removed = ring().apply(&Command::on_shard(&ring(), SHARD, ShardChange::Remove(process(2, 1))).unwrap());
     for stale in [succession(removed.unwrap(), false), succession(ring(), true)] {
-        assert_eq!(stale.remnant(SHARD), Remnant::Stale(MemberId(2)));
+        assert_eq!(stale.surviving_data(SHARD), SurvivingData::Stale(MemberId(2)));
     }
 }
 
 #[test]
-fn a_cause_that_only_a_later_version_knows_is_read_as_an_error_of_the_disk() {
+fn an_unknown_storage_cause_is_parsed_as_an_io_error() {
     let status = serde_json::json!({"state": "Stopped", "problem": {"cause": "Molten", "message": "m"}});
     let status: StorageStatus = serde_json::from_value(status).unwrap();
     assert_eq!(status.problem.map(|problem| problem.cause), Some(StorageCause::IoError));

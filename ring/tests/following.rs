@@ -6,7 +6,7 @@ fn at(stage: FollowStage) -> Ring {
     let mut ring = crate::common::ring(12);
     ring.settings.restoring = Some(1);
     ring.settings.following =
-        Some(Box::new(Following { url: "redis://old".into(), stage, wanted: FollowRequests::default() }));
+        Some(Box::new(FollowSettings { url: "redis://old".into(), stage, wanted: FollowRequests::default() }));
     ring
 }
 
@@ -19,7 +19,7 @@ fn configure(ring: &Ring, settings: Settings) -> Result<Ring, Rejection> {
 }
 
 #[test]
-fn a_cut_over_needs_the_hold_and_the_epochs_that_it_was_decided_in() {
+fn a_cut_over_needs_the_hold_and_unchanged_epochs() {
     let holding = at(FollowStage::Holding);
     let forwarding = configure(&holding, holding.settings.with_stage(FollowStage::Forwarding)).unwrap();
     assert!(matches!(forwarding.apply(&cut_over(&forwarding)), Err(Rejection::BadSettings { .. })));

@@ -136,7 +136,7 @@ fn commands() -> Vec<Command> {
 }
 
 /// Asserts that the golden file parses to `sample`.
-fn is_read<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, sample: &T) {
+fn assert_parses_to<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, sample: &T) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         std::fs::write(&path, serde_json::to_string_pretty(sample).unwrap() + "\n").unwrap();
@@ -150,21 +150,21 @@ fn is_read<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, samp
 
 #[test]
 fn the_ring_of_a_member_of_0_1_is_read() {
-    is_read("ring-0.1.json", &ring());
+    assert_parses_to("ring-0.1.json", &ring());
 }
 
 #[test]
 fn the_status_of_a_member_of_0_1_is_read() {
-    is_read("status-0.1.json", &status());
+    assert_parses_to("status-0.1.json", &status());
 }
 
 #[test]
 fn the_commands_of_an_operator_of_0_1_are_read() {
-    is_read("commands-0.1.json", &commands());
+    assert_parses_to("commands-0.1.json", &commands());
 }
 
 #[test]
-fn what_0_1_answers_to_a_refused_command_is_read() {
+fn a_rejection_from_0_1_is_read() {
     let refusal = ring().apply(&Command::ReserveMember(reservation())).unwrap_err();
-    is_read("refusal-0.1.json", &NotApplied { message: "why".into(), rejection: Some(refusal) });
+    assert_parses_to("refusal-0.1.json", &ProposalFailure { message: "why".into(), rejection: Some(refusal) });
 }

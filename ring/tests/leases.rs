@@ -102,7 +102,7 @@ fn a_withdrawal_counts_while_that_process_is_in_sync() {
 }
 
 #[test]
-fn nobody_withdraws_on_behalf_of_a_process() {
+fn only_the_process_itself_can_withdraw() {
     let other_boot = Command::EndGrants(Holder { boot: BootId(2), ..first(1) });
     for command in [Command::Leave(first(1)), Command::Gone(first(1)), other_boot, Command::EndGrants(first(7))] {
         assert_eq!(ring(2).apply(&command).unwrap().shards[&SHARD].leases, ShardLeases::default(), "{command:?}");
@@ -135,7 +135,7 @@ fn long_leases_are_remembered_after_a_reduction_to_one_copy() {
 }
 
 #[test]
-fn a_new_generation_outwaits_the_long_lease_if_two_processes_of_a_resuming_shard_may_run() {
+fn a_new_generation_waits_out_the_long_lease_if_two_processes_of_a_resuming_shard_may_run() {
     let moving = Command::MoveSlots { slots: SlotRange::split(4)[0], from: SHARD, to: OTHER };
     for (why, former, survivors, wait) in [
         ("one of two survives", ring(2), &[(1, 1, "old")][..], ONE_LEASE),

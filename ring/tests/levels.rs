@@ -45,7 +45,7 @@ fn pod(ring: &Ring, member: u32) -> Option<&str> {
 }
 
 #[test]
-fn a_voter_that_dropped_an_unknown_field_makes_the_same_ring() {
+fn a_voter_that_dropped_an_unknown_field_computes_the_same_ring() {
     let formation = formation([1, 2]);
     let dropped = |mut presence: Presence| {
         presence.pod = None;
@@ -90,7 +90,7 @@ fn a_later_setting_has_its_default_until_every_member_supports_it() {
 }
 
 #[test]
-fn a_ring_is_formed_with_users_only_if_every_founder_knows_of_that() {
+fn a_ring_is_formed_with_users_only_if_every_founder_supports_them() {
     let formed = |levels| {
         let users = [("default".to_owned(), UserRules("off".to_owned()))].into();
         Ring::form(&Formation { users, ..formation(levels) }).unwrap()
@@ -103,16 +103,16 @@ fn a_ring_is_formed_with_users_only_if_every_founder_knows_of_that() {
 fn a_rejection_of_a_later_version_is_a_rejection_and_keeps_its_message() {
     for rejection in [json!({"slotMoves": {"slot": 7}}), json!("busyWithSlots")] {
         let answer = json!({"rejection": rejection, "message": "slot 7 moves: wait until it has"});
-        let read: NotApplied = serde_json::from_value(answer).unwrap();
+        let read: ProposalFailure = serde_json::from_value(answer).unwrap();
         assert_eq!(read.rejection, Some(Rejection::Newer { why: "slot 7 moves: wait until it has".into() }));
     }
     let known = Rejection::StaleBoot { member: MemberId(1), boot: BootId(u64::MAX) };
     let answer = json!({"rejection": known, "message": known.to_string()});
-    assert_eq!(serde_json::from_value::<NotApplied>(answer).unwrap().rejection, Some(known));
+    assert_eq!(serde_json::from_value::<ProposalFailure>(answer).unwrap().rejection, Some(known));
 }
 
 #[test]
-fn a_process_of_another_pod_displaces_no_in_sync_copy_until_that_is_gone() {
+fn a_process_in_another_pod_cannot_displace_a_live_in_sync_copy() {
     let level = FeatureLevel::SUPPORTED.0;
     let ring = Ring::form(&formation([level; 2])).unwrap();
     let late = Presence { pod: Some("deleted".into()), voter: VoterId(9), ..presence(1, 2, level) };

@@ -165,7 +165,7 @@ fn only_a_whole_move_can_be_aborted_or_taken() {
 }
 
 #[test]
-fn a_shard_begins_empty_on_one_member_and_ends_when_it_owns_nothing() {
+fn a_shard_is_founded_empty_on_one_member_and_dissolved_when_it_owns_nothing() {
     let (reserved, on) = with_spare_for_third(&ring());
     let founded = after(&reserved, &[Command::FoundShard { shard: THIRD, on }]);
     let third = &founded.shards[&THIRD];
@@ -195,7 +195,7 @@ fn a_shard_begins_empty_on_one_member_and_ends_when_it_owns_nothing() {
 }
 
 #[test]
-fn members_are_made_for_the_next_shard_alone_and_can_be_retired_before_it_begins() {
+fn members_are_reserved_only_for_the_next_shard_and_can_be_retired_before_it_is_founded() {
     let unknown = |shard| Err(Rejection::UnknownShard { shard });
     let before = ring();
     assert_eq!(before.apply(&reserve(&before, ShardId(3))), unknown(ShardId(3)));
@@ -225,7 +225,7 @@ fn a_shard_without_slots_has_none_to_lose() {
 }
 
 #[test]
-fn a_shard_without_slots_gets_no_votes_and_so_can_end() {
+fn a_shard_without_slots_gets_no_votes_and_so_can_be_dissolved() {
     let (mut ring, on) = with_spare_for_third(&two_shards(2, LEVEL));
     ring = after(&ring, &[Command::FoundShard { shard: THIRD, on }]);
     let all = ring.members.values().filter_map(Member::voter).collect();
@@ -243,7 +243,7 @@ fn a_shard_without_slots_gets_no_votes_and_so_can_end() {
 
 /// Going from three voters to one passes through two, where losing either voter would lose the quorum.
 #[test]
-fn a_shard_that_ends_keeps_a_vote_until_others_are_enough() {
+fn an_empty_shard_keeps_a_vote_until_there_are_enough_other_members() {
     let mut ring = two_shards(2, LEVEL);
     for (id, shard) in &mut ring.shards {
         shard.slots = if *id == FIRST { vec![SlotRange::ALL] } else { Vec::new() };
@@ -254,7 +254,7 @@ fn a_shard_that_ends_keeps_a_vote_until_others_are_enough() {
 }
 
 #[test]
-fn below_their_level_no_slots_move_and_no_shard_begins() {
+fn migrations_and_new_shards_need_their_feature_level() {
     let older = FeatureLevel(LEVEL.0 - 1);
     let ring = two_shards(1, older);
     let refused = Err(Rejection::FeatureUnsupported { level: LEVEL });
@@ -375,7 +375,7 @@ fn check_step(before: &Ring, command: &Command, now: &Ring) {
 }
 
 #[test]
-fn no_sequence_of_moves_births_and_ends_breaks_the_ring() {
+fn no_sequence_of_migrations_and_shard_changes_breaks_the_ring() {
     let mut taken = BTreeMap::<String, u32>::new();
     for seed in 0..120 {
         let mut rng = Rng(seed);

@@ -52,7 +52,7 @@ fn change(ring: &Ring, change: ShardChange) -> Ring {
 }
 
 /// Creates a spare for `member`, and adds it to the in-sync set.
-fn bring(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
+fn add_spare(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
     let (ring, spare) = reserve(ring, Some(member));
     let presence = presence(spare, 6);
     let holder = Holder { member: spare, boot: presence.boot };
@@ -73,61 +73,64 @@ fn retire(ring: &Ring, member: MemberId) -> Ring {
 
 /// Replaces `member` with a spare, and retires it.
 fn replace(ring: &Ring, member: MemberId) -> (Ring, MemberId) {
-    let (mut ring, spare) = bring(ring, member);
+    let (mut ring, spare) = add_spare(ring, member);
     if ring.is_primary(member) {
         ring = hand_over(&ring, spare);
     }
     (retire(&ring, member), spare)
 }
 
-fn place(ring: &Ring, member: u32) -> Option<u16> {
+fn address_index(ring: &Ring, member: u32) -> Option<u16> {
     ring.members[&MemberId(member)].place.map(|place| place.0)
 }
 
-fn name(ring: &Ring) -> Ring {
+fn with_hosts(ring: &Ring) -> Ring {
     let hosts = BTreeMap::from([(SHARD, ["a", "b", "c"].map(str::to_owned).to_vec())]);
-    let addresses = PlaceAddresses { port: 6379, hosts, names: "{shard}-{place}.test".to_owned() };
+    let addresses = StableAddressTable { port: 6379, hosts, names: "{shard}-{place}.test".to_owned() };
     apply(ring, Command::NamePlaces { if_version: ring.places.version, addresses })
 }
 
 #[test]
-fn a_shard_has_a_place_for_each_copy_and_a_spare_however_many_members_it_had() {
+fn a_shard_needs_one_address_per_copy_and_one_for_a_spare_after_any_number_of_replacements() {
     let mut ring = ring(6);
     let mut members = [MemberId(1), MemberId(2)];
     for round in 0..40 {
         let slot = &mut members[(round / 3) % 2];
         (ring, *slot) = replace(&ring, *slot);
         let active = || ring.members_of(SHARD).map(|(_, member)| member.place.unwrap());
-        let taken: BTreeSet<Place> = active().collect();
+        let taken: BTreeSet<StableAddress> = active().collect();
         assert_eq!(taken.len(), active().count(), "two members have one place");
         assert!(taken.iter().all(|place| place.0 <= 2), "{taken:?}");
     }
 }
 
 #[test]
-fn a_retired_member_knows_the_place_that_it_gave_away() {
+fn a_retired_member_remembers_its_last_address() {
     let (ring, spare) = replace(&ring(6), MemberId(1));
-    assert_eq!((place(&ring, 1), place(&ring, 2), place(&ring, spare.0)), (Some(0), Some(1), Some(2)));
+    assert_eq!(
+        (address_index(&ring, 1), address_index(&ring, 2), address_index(&ring, spare.0)),
+        (Some(0), Some(1), Some(2))
+    );
     let (ring, next) = replace(&ring, MemberId(2));
-    assert_eq!((place(&ring, 1), place(&ring, next.0)), (Some(0), Some(0)));
+    assert_eq!((address_index(&ring, 1), address_index(&ring, next.0)), (Some(0), Some(0)));
 }
 
 #[test]
-fn one_spare_more_waits_for_a_place_until_one_is_free() {
+fn a_second_spare_waits_for_a_free_address() {
     let (ring, _) = reserve(&ring(6), Some(MemberId(1)));
     let (ring, second) = reserve(&ring, Some(MemberId(2)));
-    assert_eq!(place(&ring, second.0), None);
+    assert_eq!(address_index(&ring, second.0), None);
     let spare = ring.spare_of(MemberId(1)).unwrap().0;
     let ring = apply(&ring, Command::Retire { member: spare, if_version: ring.members[&spare].version });
-    assert_eq!(place(&ring, second.0), Some(2));
+    assert_eq!(address_index(&ring, second.0), Some(2));
 }
 
 #[test]
-fn members_get_their_places_when_the_last_old_one_has_gone() {
+fn members_get_addresses_once_the_feature_level_is_raised() {
     let old = ring(5);
-    assert_eq!((place(&old, 1), place(&old, 2)), (None, None));
+    assert_eq!((address_index(&old, 1), address_index(&old, 2)), (None, None));
     let needed = FeatureLevel(6);
-    let named = Command::NamePlaces { if_version: Version(0), addresses: PlaceAddresses::default() };
+    let named = Command::NamePlaces { if_version: Version(0), addresses: StableAddressTable::default() };
     assert_eq!(old.apply(&named), Err(Rejection::FeatureUnsupported { level: needed }));
     let text = serde_json::to_string(&old).unwrap();
     let is_named = ["\"place\":", "\"places\":"].iter().any(|name| text.contains(name));
@@ -138,59 +141,62 @@ fn members_get_their_places_when_the_last_old_one_has_gone() {
     };
     let ring = announce(&announce(&old, MemberId(1)), MemberId(2));
     let ring = apply(&ring, Command::RaiseFeatureLevel { to: needed });
-    assert_eq!((place(&ring, 1), place(&ring, 2)), (Some(0), Some(1)));
+    assert_eq!((address_index(&ring, 1), address_index(&ring, 2)), (Some(0), Some(1)));
 }
 
 #[test]
-fn clients_reach_a_member_at_its_place_once_that_has_an_address() {
+fn clients_reach_a_member_at_its_stable_address_once_it_has_an_ip() {
     let ring = ring(6);
-    assert_eq!(ring.reached_at(MemberId(2)), None);
-    let named = name(&ring);
-    assert_eq!(named.reached_at(MemberId(2)), Some((SHARD, Place(1), "b")));
-    assert_eq!(named.places.name(SHARD, Place(1)), "0-1.test");
-    let again = Command::NamePlaces { if_version: Version(0), addresses: PlaceAddresses::default() };
+    assert_eq!(ring.stable_address_of(MemberId(2)), None);
+    let named = with_hosts(&ring);
+    assert_eq!(named.stable_address_of(MemberId(2)), Some((SHARD, StableAddress(1), "b")));
+    assert_eq!(named.places.name(SHARD, StableAddress(1)), "0-1.test");
+    let again = Command::NamePlaces { if_version: Version(0), addresses: StableAddressTable::default() };
     assert_eq!(named.apply(&again), Err(Rejection::StaleVersion { named: Version(0), now: Version(1) }));
     let (ring, spare) = replace(&named, MemberId(2));
-    assert_eq!((ring.reached_at(MemberId(2)), ring.reached_at(spare).unwrap().2), (None, "c"));
+    assert_eq!((ring.stable_address_of(MemberId(2)), ring.stable_address_of(spare).unwrap().2), (None, "c"));
 }
 
 #[test]
-fn an_address_leads_to_the_primary_while_no_member_there_may_be_used() {
-    let ring = name(&ring(6));
-    let there = |member| Behind { member: MemberId(member), stands_in: false };
-    let primary = |member| Behind { member: MemberId(member), stands_in: true };
-    let behind = |ring: &Ring| [0, 1, 2].map(|place| ring.behind(SHARD, Place(place)).unwrap());
-    assert_eq!(behind(&ring), [there(1), there(2), primary(1)]);
+fn an_address_routes_to_the_primary_while_it_has_no_usable_member() {
+    let ring = with_hosts(&ring(6));
+    let owner = |member| AddressTarget { member: MemberId(member), is_fallback: false };
+    let primary = |member| AddressTarget { member: MemberId(member), is_fallback: true };
+    let targets = |ring: &Ring| [0, 1, 2].map(|place| ring.address_target(SHARD, StableAddress(place)).unwrap());
+    assert_eq!(targets(&ring), [owner(1), owner(2), primary(1)]);
     let (reserved, _) = reserve(&ring, Some(MemberId(1)));
-    assert_eq!(behind(&reserved), [there(1), there(2), primary(1)], "the spare has no data yet");
+    assert_eq!(targets(&reserved), [owner(1), owner(2), primary(1)], "the spare has no data yet");
     let (ring, _) = replace(&ring, MemberId(1));
-    assert_eq!(behind(&ring), [primary(3), there(2), there(3)]);
+    assert_eq!(targets(&ring), [primary(3), owner(2), owner(3)]);
     let copy = Holder { member: MemberId(2), boot: BootId(2) };
     let ring = apply(&ring, Command::on_shard(&ring, SHARD, ShardChange::Remove(copy)).unwrap());
-    assert_eq!(behind(&ring), [primary(3), primary(3), there(3)], "it is out of sync");
+    assert_eq!(targets(&ring), [primary(3), primary(3), owner(3)], "it is out of sync");
 }
 
 /// A retired member's address keeps routing to that member until the operator's next reconcile.
 #[test]
-fn a_primary_without_a_place_is_not_given_that_of_a_retired_member() {
+fn a_primary_is_not_assigned_the_address_of_a_retired_member() {
     let (primary, replica) = (MemberId(1), MemberId(2));
     let both_replaced = |ring: &Ring| {
-        let (ring, other) = bring(ring, replica);
-        let (ring, successor) = bring(&ring, primary);
-        assert_eq!((place(&ring, other.0), place(&ring, successor.0)), (Some(2), None));
+        let (ring, other) = add_spare(ring, replica);
+        let (ring, successor) = add_spare(&ring, primary);
+        assert_eq!((address_index(&ring, other.0), address_index(&ring, successor.0)), (Some(2), None));
         (retire(&hand_over(&ring, successor), replica), other, successor)
     };
     let (ring_of_pods, _, successor) = both_replaced(&ring(6));
-    assert_eq!(place(&ring_of_pods, successor.0), Some(1), "clients are told of no place");
+    assert_eq!(address_index(&ring_of_pods, successor.0), Some(1), "clients are told of no place");
 
-    let (ring, other, successor) = both_replaced(&name(&ring(6)));
+    let (ring, other, successor) = both_replaced(&with_hosts(&ring(6)));
     let ring = retire(&ring, primary);
-    assert_eq!((place(&ring, successor.0), ring.reached_at(successor)), (None, None));
+    assert_eq!((address_index(&ring, successor.0), ring.stable_address_of(successor)), (None, None));
     for free in [0, 1] {
-        assert_eq!(ring.behind(SHARD, Place(free)), Some(Behind { member: successor, stands_in: true }));
+        assert_eq!(
+            ring.address_target(SHARD, StableAddress(free)),
+            Some(AddressTarget { member: successor, is_fallback: true })
+        );
     }
     let ring = hand_over(&ring, other);
-    assert_eq!(place(&ring, successor.0), Some(0), "it is primary no more");
+    assert_eq!(address_index(&ring, successor.0), Some(0), "it is primary no more");
 }
 
 /// SplitMix64.
@@ -240,30 +246,31 @@ fn random_command(rng: &mut Rng, ring: &Ring) -> Option<Command> {
 }
 
 #[test]
-fn whatever_happens_nobody_shares_a_place_or_moves_to_another() {
+fn members_never_share_or_change_a_stable_address() {
     let (mut taken, mut waited, mut primaries_waited) = (0, 0, 0);
     for seed in 0..500 {
         let has_addresses = seed % 4 > 0;
-        let (mut rng, mut ring) = (Rng(seed), if has_addresses { name(&ring(6)) } else { ring(6) });
+        let (mut rng, mut ring) = (Rng(seed), if has_addresses { with_hosts(&ring(6)) } else { ring(6) });
         for _ in 0..200 {
             let Some(Ok(next)) = random_command(&mut rng, &ring).map(|command| ring.apply(&command)) else { continue };
             next.check().unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
             for (id, then) in ring.members.iter().filter(|(_, then)| then.place.is_some()) {
                 assert_eq!(next.members[id].place, then.place, "seed {seed}: member {id} moved");
             }
-            let places: BTreeSet<Place> = next.members_of(SHARD).filter_map(|(_, member)| member.place).collect();
-            let has_free = (0..=next.settings.copies).any(|place| !places.contains(&Place(place)));
+            let places: BTreeSet<StableAddress> =
+                next.members_of(SHARD).filter_map(|(_, member)| member.place).collect();
+            let has_free = (0..=next.settings.copies).any(|place| !places.contains(&StableAddress(place)));
             let primary = next.shards[&SHARD].primary.member;
             let waiting = || next.members_of(SHARD).filter(|(_, member)| member.place.is_none());
             let (waits, primary_waits) = (waiting().count(), waiting().any(|(id, _)| id == primary));
             let may_wait = usize::from(primary_waits && has_addresses);
             assert!(waits == may_wait || !has_free, "seed {seed}: a member waits although a place is free");
-            let address = |ring: &Ring| ring.reached_at(primary).map(|(_, place, _)| place);
+            let address = |ring: &Ring| ring.stable_address_of(primary).map(|(_, place, _)| place);
             assert_eq!(address(&next), address(&ring), "seed {seed}: clients are sent elsewhere for primary {primary}");
             primaries_waited += usize::from(primary_waits && has_free);
             for place in 0..3 {
-                let behind = next.behind(SHARD, Place(place)).unwrap();
-                assert!(next.is_offered(behind.member), "seed {seed}: place {place} leads to {behind:?}");
+                let target = next.address_target(SHARD, StableAddress(place)).unwrap();
+                assert!(next.is_advertised(target.member), "seed {seed}: place {place} leads to {target:?}");
             }
             (taken, waited) = (taken + places.len(), waited + waits);
             ring = next;

@@ -74,27 +74,27 @@ fn version(rng: &mut Rng, now: Version) -> Version {
 }
 
 fn command(rng: &mut Rng, ring: &Ring) -> Command {
-    let who = holder(rng, ring);
-    let member_version = ring.members.get(&who.member).map_or(Version(1), |m| m.version);
+    let process = holder(rng, ring);
+    let member_version = ring.members.get(&process.member).map_or(Version(1), |m| m.version);
     let if_version = version(rng, member_version);
     match rng.below(20) {
         0 | 1 => Command::ReserveMember(ReserveMember {
             if_next_serial: if rng.once_in(9) { MemberId(0) } else { ring.next_serial },
             shard: (!rng.once_in(9)).then(|| ShardId(rng.below(3) as u16)),
             template: String::new(),
-            replaces: rng.once_in(2).then_some(who.member),
+            replaces: rng.once_in(2).then_some(process.member),
             reason: Some(ReplaceReason::NodeCordoned),
         }),
         2..=4 => {
             let level = 1 + rng.below(3) as u32;
-            let presence = presence(u64::from(who.member.0), 1 + rng.below(9), level);
-            Command::Announce { member: who.member, if_version, presence }
+            let presence = presence(u64::from(process.member.0), 1 + rng.below(9), level);
+            Command::Announce { member: process.member, if_version, presence }
         }
-        5 => Command::Leave(who),
-        6 => Command::Stay(who),
-        7 | 8 => Command::Retire { member: who.member, if_version },
-        9 => Command::Forget { member: who.member, if_version },
-        10 => Command::Gone(who),
+        5 => Command::Leave(process),
+        6 => Command::Stay(process),
+        7 | 8 => Command::Retire { member: process.member, if_version },
+        9 => Command::Forget { member: process.member, if_version },
+        10 => Command::Gone(process),
         11 => {
             let lease_ms = ring.settings.lease_ms - rng.below(2) as u32;
             let settings = Settings { copies: rng.below(4) as u16, lease_ms, ..ring.settings.clone() };
@@ -105,13 +105,13 @@ fn command(rng: &mut Rng, ring: &Ring) -> Command {
             let shard = ShardId(rng.below(3) as u16);
             let now = ring.shards.get(&shard);
             let change = match rng.below(8) {
-                0..=2 => ShardChange::Add(who),
-                3 => ShardChange::Remove(who),
-                4 => ShardChange::Handover { to: who },
+                0..=2 => ShardChange::Add(process),
+                3 => ShardChange::Remove(process),
+                4 => ShardChange::Handover { to: process },
                 5 => ShardChange::HandoverDone { start: Position::default() },
-                6 => ShardChange::Failover { to: who, drop_former: rng.once_in(2) },
-                _ if rng.once_in(2) => ShardChange::StartEmpty { on: who },
-                _ => ShardChange::Recover { on: who, position: Position { epoch: ShardEpoch(1), seq: Seq(5) } },
+                6 => ShardChange::Failover { to: process, drop_former: rng.once_in(2) },
+                _ if rng.once_in(2) => ShardChange::StartEmpty { on: process },
+                _ => ShardChange::Recover { on: process, position: Position { epoch: ShardEpoch(1), seq: Seq(5) } },
             };
             let if_version = version(rng, now.map_or(Version(1), |shard| shard.version));
             let if_epoch = now.map_or(ShardEpoch(1), |shard| shard.epoch);
@@ -288,7 +288,7 @@ fn a_lost_spare_keeps_no_vote_although_the_member_that_it_was_to_replace_is_lost
 }
 
 #[test]
-fn a_spare_that_is_asked_to_end_gets_the_vote_only_if_it_serves_already() {
+fn a_terminating_spare_gets_the_vote_only_if_it_serves_already() {
     let (ring, spare) = with_spare();
     let (voter, replaced) = (voter_of(&ring, spare.member), voter_of(&ring, MemberId(1)));
     let leaving = ring.apply(&Command::Leave(spare)).unwrap();
@@ -313,7 +313,7 @@ fn the_only_vote_stays_with_the_only_data() {
 }
 
 #[test]
-fn a_process_that_cannot_read_what_the_others_send_is_not_let_in() {
+fn a_process_below_the_feature_level_is_refused() {
     let mut ring = form(1, 2);
     for member in 0..2 {
         let if_version = ring.members[&MemberId(member)].version;
@@ -379,7 +379,7 @@ fn settle_votes(mut ring: Ring, is_alive: impl Fn(VoterId) -> bool) -> Ring {
 }
 
 #[test]
-fn of_several_votes_that_have_to_go_the_leaders_goes_last() {
+fn the_leaders_vote_is_removed_last() {
     let settled = with_settled_voters(4, 2);
     let leader = *settled.voters.first().unwrap();
     let leaving: Vec<MemberId> =
@@ -412,7 +412,7 @@ fn two_voters_that_lose_their_disks_at_once_get_their_votes_back() {
 }
 
 #[test]
-fn a_lost_vote_goes_first_although_its_voter_was_heard_a_moment_ago() {
+fn a_lost_vote_is_removed_first_although_its_voter_still_counts_as_alive() {
     let settled = with_settled_voters(3, 1);
     for lost in settled.voters.iter().copied() {
         let mut ring = lose_disk(&settled, lost);

@@ -119,8 +119,8 @@ fn number(rng: &mut Rng, now: &Value) -> u64 {
 }
 
 fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
-    let who = holder(rng, ring);
-    let id = who["member"].as_u64().unwrap();
+    let process = holder(rng, ring);
+    let id = process["member"].as_u64().unwrap();
     let member = &ring["members"][id.to_string()];
     let if_version = number(rng, &member["version"]);
     match rng.below(24) {
@@ -137,11 +137,11 @@ fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
             let presence = presence(rng, id, boot, supported);
             json!({"announce": {"member": id, "ifVersion": if_version, "presence": presence}})
         }
-        7 => json!({"leave": who}),
-        8 => json!({"stay": who}),
+        7 => json!({"leave": process}),
+        8 => json!({"stay": process}),
         9 | 10 => json!({"retire": {"member": id, "ifVersion": if_version}}),
         11 => json!({"forget": {"member": id, "ifVersion": if_version}}),
-        12 => json!({"gone": who}),
+        12 => json!({"gone": process}),
         13 => {
             let settings = settings(rng, ring["settings"]["leaseMs"].as_u64().unwrap());
             json!({"configure": {"ifVersion": number(rng, &ring["settingsVersion"]), "settings": settings}})
@@ -153,15 +153,15 @@ fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
             let shard = member["shard"].as_u64().filter(|_| !rng.once_in(9)).unwrap_or_else(|| rng.below(3));
             let now = &ring["shards"][shard.to_string()];
             let change = match rng.below(10) {
-                0..=2 => json!({"add": who}),
-                3 => json!({"remove": who}),
-                4 | 5 => json!({"handover": {"to": who}}),
+                0..=2 => json!({"add": process}),
+                3 => json!({"remove": process}),
+                4 | 5 => json!({"handover": {"to": process}}),
                 6 => {
                     json!({"handoverDone": {"start": {"epoch": now["epoch"].as_u64().unwrap_or(1), "seq": rng.below(9)}}})
                 }
-                7 => json!({"failover": {"to": who, "dropFormer": rng.once_in(2)}}),
-                8 => json!({"startEmpty": {"on": who}}),
-                _ => json!({"recover": {"on": who, "position": {"epoch": 1, "seq": rng.below(9)}}}),
+                7 => json!({"failover": {"to": process, "dropFormer": rng.once_in(2)}}),
+                8 => json!({"startEmpty": {"on": process}}),
+                _ => json!({"recover": {"on": process, "position": {"epoch": 1, "seq": rng.below(9)}}}),
             };
             let (if_epoch, if_version) = (number(rng, &now["epoch"]), number(rng, &now["version"]));
             json!({"shard": {"shard": shard, "ifEpoch": if_epoch, "ifVersion": if_version, "change": change}})
@@ -242,7 +242,7 @@ fn name(variant: &Value) -> String {
 }
 
 #[test]
-fn at_a_released_level_a_command_leads_where_it_led_in_that_release() {
+fn at_a_released_level_commands_have_the_same_results_as_in_that_release() {
     for level in RELEASED {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/level-{level}.txt"));
         if std::env::var_os("WRITE_GOLDEN").is_some() {

@@ -71,7 +71,7 @@ fn holder(member: u32) -> Holder {
 }
 
 #[test]
-fn each_shard_goes_on_with_its_copies_in_sync_and_the_most_advanced_serves() {
+fn each_shard_continues_with_its_in_sync_copies_and_the_most_advanced_serves() {
     let former = change(&former(), SECOND, ShardChange::Remove(Holder { member: MemberId(5), boot: BootId(5) }));
     let succession =
         succession(former.clone(), &[(2, 2, at(1, 7)), (3, 3, at(1, 9)), (4, 4, at(1, 5)), (5, 5, at(1, 6))]);
@@ -122,10 +122,10 @@ fn an_epoch_is_above_any_that_a_survivor_has_seen() {
 }
 
 #[test]
-fn a_copy_that_was_not_in_sync_begins_a_shard_only_where_that_was_asked_for_and_counts_as_a_loss() {
+fn an_out_of_sync_copy_is_used_only_on_request_and_counts_as_a_loss() {
     // Members 4 and 6 have restarted since the former ring recorded their boots.
     let mut succession = succession(former(), &[(1, 1, at(1, 9)), (4, 77, at(1, 3)), (6, 78, at(1, 4))]);
-    assert_eq!(succession.remnant(SECOND), Remnant::Stale(MemberId(6)));
+    assert_eq!(succession.surviving_data(SECOND), SurvivingData::Stale(MemberId(6)));
     let without = Ring::succeed(&succession).unwrap();
     assert!(without.is_superseded(without.shards[&SECOND].primary), "it is lost");
     succession.takes_stale = true;
@@ -140,7 +140,7 @@ fn a_copy_that_was_not_in_sync_begins_a_shard_only_where_that_was_asked_for_and_
 fn no_copy_counts_as_in_sync_if_the_lost_members_knew_a_newer_ring() {
     let mut succession = succession(former(), &[(1, 1, at(1, 9)), (2, 2, at(1, 8)), (4, 4, at(1, 3))]);
     succession.is_former_outdated = true;
-    assert_eq!(succession.remnant(FIRST), Remnant::Stale(MemberId(1)));
+    assert_eq!(succession.surviving_data(FIRST), SurvivingData::Stale(MemberId(1)));
     succession.takes_stale = true;
     let ring = Ring::succeed(&succession).unwrap();
     let shard = &ring.shards[&FIRST];
@@ -149,9 +149,9 @@ fn no_copy_counts_as_in_sync_if_the_lost_members_knew_a_newer_ring() {
 }
 
 #[test]
-fn a_shard_of_which_nothing_is_left_starts_empty_on_a_member_that_has_yet_to_be_made() {
+fn a_shard_without_surviving_data_starts_empty_on_a_new_member() {
     let succession = succession(former(), &[(1, 1, at(1, 9)), (5, 50, Position::default())]);
-    assert_eq!(succession.remnant(SECOND), Remnant::Nothing);
+    assert_eq!(succession.surviving_data(SECOND), SurvivingData::Nothing);
     let ring = Ring::succeed(&succession).unwrap();
     assert_eq!(ring.check(), Ok(()));
     let lost = ring.shards[&SECOND].primary;
@@ -166,7 +166,7 @@ fn a_shard_of_which_nothing_is_left_starts_empty_on_a_member_that_has_yet_to_be_
 }
 
 #[test]
-fn nobody_succeeds_without_survivors_of_the_ring_or_in_a_generation_that_was() {
+fn a_succession_needs_known_survivors_and_a_later_generation() {
     let refused = |succession: &Succession| matches!(Ring::succeed(succession), Err(Rejection::BadFormation { .. }));
     let good = succession(former(), &[(1, 1, at(1, 9))]);
     assert!(!refused(&good));

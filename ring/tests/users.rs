@@ -40,7 +40,7 @@ fn clients_add_change_and_delete_users() {
 }
 
 #[test]
-fn clients_cannot_change_users_that_the_resource_names() {
+fn clients_cannot_change_users_of_the_resource() {
     let ring = set(&ring(6), Author::Client, &[("ann", ALL), ("shop", ALL)]).unwrap();
     let ring = set(&ring, Author::Resource, &[("shop", SHOP), ("job", SHOP)]).unwrap();
     assert_eq!(names(&ring), [("ann", Author::Client), ("job", Author::Resource), ("shop", Author::Resource)]);
@@ -53,7 +53,7 @@ fn clients_cannot_change_users_that_the_resource_names() {
 }
 
 #[test]
-fn who_would_change_nothing_knows_it() {
+fn a_change_without_effect_is_detected() {
     let ring = set(&ring(6), Author::Client, &[("ann", ALL)]).unwrap();
     let ring = set(&ring, Author::Resource, &[("shop", SHOP)]).unwrap();
     for (author, users, deleted, holds) in [
@@ -67,7 +67,7 @@ fn who_would_change_nothing_knows_it() {
         (Author::Resource, &[], &[], false),
     ] {
         let change = change(&ring, author, users, deleted);
-        assert_eq!(ring.users.holds(&change), holds, "{change:?}");
+        assert_eq!(ring.users.is_unchanged_by(&change), holds, "{change:?}");
     }
 }
 
@@ -130,11 +130,12 @@ fn no_client_ever_changes_a_user_of_the_resource() {
         let named =
             ["ann", "bob", "default", "shop"].map(|name| (name, ["off", ALL, SHOP][below(3) as usize], below(3)));
         let users: Vec<_> =
-            named.iter().filter(|(.., what)| *what == 0).map(|(name, rules, _)| (*name, *rules)).collect();
-        let deleted = named.iter().filter(|(.., what)| author == Author::Client && *what == 1).map(|(name, ..)| *name);
+            named.iter().filter(|(.., action)| *action == 0).map(|(name, rules, _)| (*name, *rules)).collect();
+        let deleted =
+            named.iter().filter(|(.., action)| author == Author::Client && *action == 1).map(|(name, ..)| *name);
         let mut change = change(&ring, author, &users, &deleted.collect::<Vec<_>>());
         change.if_version.0 -= u64::from(change.if_version.0 > 0 && below(9) == 0);
-        let holds = ring.users.holds(&change);
+        let holds = ring.users.is_unchanged_by(&change);
         let of_resource = |ring: &Ring| {
             let users = ring.users.users.clone().into_iter();
             users.filter(|(_, user)| user.author == Author::Resource).collect::<Vec<_>>()
@@ -142,7 +143,7 @@ fn no_client_ever_changes_a_user_of_the_resource() {
         match ring.apply(&Command::Users(change.clone())) {
             Ok(next) => {
                 taken += 1;
-                assert!(next.users.holds(&change) && next.users.version > ring.users.version, "{change:?}");
+                assert!(next.users.is_unchanged_by(&change) && next.users.version > ring.users.version, "{change:?}");
                 assert!(!holds || next.users.users == ring.users.users, "nothing was to change by {change:?}");
                 match author {
                     Author::Client => assert_eq!(of_resource(&next), of_resource(&ring), "{change:?}"),
@@ -158,7 +159,7 @@ fn no_client_ever_changes_a_user_of_the_resource() {
 }
 
 #[test]
-fn the_next_generation_keeps_them() {
+fn the_next_generation_keeps_the_users() {
     let former = set(&ring(6), Author::Client, &[("ann", ALL)]).unwrap();
     assert_eq!(successor(&former).users, former.users);
 }

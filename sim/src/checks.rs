@@ -192,8 +192,8 @@ impl Checks {
         self.spares.extend(ring.members.iter().filter(|(_, member)| member.replaces.is_some()).map(|(id, _)| *id));
         let level = ring.feature_level;
         let mut present = ring.members.values().filter_map(|member| member.present.as_ref());
-        let holds_later_fields = ring.settings != ring.settings.clone().at(level)
-            || present.any(|present| *present != present.clone().at(level));
+        let holds_later_fields = ring.settings != ring.settings.clone().at_level(level)
+            || present.any(|present| *present != present.clone().at_level(level));
         if holds_later_fields {
             let what = format!("ring {} holds what its level {level} does not know", ring.epoch);
             self.report(Promise::OneRing, what);
@@ -260,7 +260,7 @@ impl Checks {
             }
             // A shard without slots may restart empty without a declared loss. The writes that it acknowledged now
             // belong to other shards.
-            if has_failed_over && shard.slots.is_empty() && !former.holds(shard.primary) {
+            if has_failed_over && shard.slots.is_empty() && !former.has_in_sync(shard.primary) {
                 ledger.slots_lost(*id, &[]);
                 ledger.log_lost(*id, former.epoch);
             }

@@ -14,7 +14,7 @@ use x509_cert::der::{Decode, Encode};
 use crate::{UserField, pem};
 
 /// In a mounted Secret, each file is a symlink into this directory, which Kubernetes swaps atomically.
-const NEWEST: &str = "..data";
+const DATA_DIR: &str = "..data";
 /// How many attempts are made to read the files, since a Secret update can remove them during a read.
 const READS_MAX: usize = 3;
 const SUPPORTED_KEYS: &str =
@@ -90,7 +90,7 @@ impl Certificate {
     }
 
     /// Whether the certificate's DNS names match `host`. A wildcard matches only the first label.
-    pub fn names(&self, host: &str) -> bool {
+    pub fn matches_host(&self, host: &str) -> bool {
         let rest = host.split_once('.').map(|(_, rest)| rest);
         self.hosts.iter().any(|named| match named.strip_prefix("*.") {
             Some(named) => rest.is_some_and(|rest| rest.eq_ignore_ascii_case(named)),
@@ -102,15 +102,17 @@ impl Certificate {
     #[must_use]
     pub fn problem(&self, name: &str, now_s: u64) -> Option<CertificateProblem> {
         if now_s > self.not_after_s {
-            return Some(CertificateProblem::Expired { ago: span(now_s.saturating_sub(self.not_after_s)) });
+            return Some(CertificateProblem::Expired { ago: format_duration(now_s.saturating_sub(self.not_after_s)) });
         }
         if now_s < self.not_before_s {
-            return Some(CertificateProblem::NotYetValid { from: span(self.not_before_s.saturating_sub(now_s)) });
+            return Some(CertificateProblem::NotYetValid {
+                from: format_duration(self.not_before_s.saturating_sub(now_s)),
+            });
         }
         let parsed = self.key.cert.first().and_then(|own| ParsedCertificate::try_from(own).ok());
         let names_it = parsed
             .zip(ServerName::try_from(name).ok())
-            .map_or_else(|| self.names(name), |(own, name)| verify_server_name(&own, &name).is_ok());
+            .map_or_else(|| self.matches_host(name), |(own, name)| verify_server_name(&own, &name).is_ok());
         let named = if self.hosts.is_empty() { NO_HOSTS.to_owned() } else { self.hosts.join(", ") };
         (!names_it).then(|| CertificateProblem::LacksName { name: name.to_owned(), named })
     }
@@ -122,7 +124,7 @@ pub(crate) fn validity_s(certificate: &x509_cert::Certificate) -> (u64, u64) {
 }
 
 /// Formats a duration in the largest unit that fits at least twice.
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     let units = [(86_400, "days"), (3_600, "hours"), (60, "minutes")];
     let unit = units.into_iter().find(|(length, _)| seconds >= 2 * length);
     unit.map_or_else(|| format!("{seconds} seconds"), |(length, name)| format!("{} {name}", seconds / length))
@@ -148,7 +150,7 @@ impl CertificateFiles {
 
     fn read_once(&self) -> Result<(Vec<u8>, Vec<u8>), CertificateProblem> {
         let folder = self.certificate.parent().filter(|folder| self.key.parent() == Some(*folder));
-        let newest = folder.and_then(|folder| std::fs::canonicalize(folder.join(NEWEST)).ok());
+        let newest = folder.and_then(|folder| std::fs::canonicalize(folder.join(DATA_DIR)).ok());
         let read = |path: &Path| -> io::Result<Vec<u8>> {
             match (&newest, path.file_name()) {
                 (Some(newest), Some(name)) => std::fs::read(newest.join(name)),

@@ -46,7 +46,7 @@ pub enum Side {
 #[derive(Clone, Debug)]
 pub struct MemberKeys {
     pub server: Arc<ServerConfig>,
-    pub to_members: ToMembers,
+    pub connector: MemberConnector,
 }
 
 impl MemberKeys {
@@ -61,20 +61,20 @@ impl MemberKeys {
     /// # Errors
     /// rustls rejects the keys.
     pub fn mutual(secrets: &Secrets) -> Result<Self, Error> {
-        Self::with_verifier(secrets, Arc::new(OfThisRing::new(secrets, &ring::default_provider())?))
+        Self::with_verifier(secrets, Arc::new(RingKeyVerifier::new(secrets, &ring::default_provider())?))
     }
 
     fn with_verifier(secrets: &Secrets, callers: Arc<dyn ClientCertVerifier>) -> Result<Self, Error> {
         let provider = Arc::new(ring::default_provider());
-        let server = Arc::new(server(secrets, &provider, callers)?);
-        Ok(Self { server, to_members: ToMembers::new(secrets, &provider)? })
+        let server = Arc::new(server_config(secrets, &provider, callers)?);
+        Ok(Self { server, connector: MemberConnector::new(secrets, &provider)? })
     }
 
     /// # Errors
     /// The connection broke, or the callee has no key of this ring.
-    pub async fn shake_hands(&self, socket: TcpStream, side: Side) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn handshake(&self, socket: TcpStream, side: Side) -> io::Result<TlsStream<TcpStream>> {
         Ok(match side {
-            Side::Caller => self.to_members.open(socket).await?.into(),
+            Side::Caller => self.connector.open(socket).await?.into(),
             Side::Callee => TlsAcceptor::from(Arc::clone(&self.server)).accept(socket).await?.into(),
         })
     }
@@ -98,13 +98,13 @@ pub enum TlsFailure {
 /// # Errors
 /// The handshake failed. The connection cannot be reused.
 pub async fn connect_over_tls(socket: TcpStream, secrets: &Secrets) -> Result<TlsStream<TcpStream>, TlsFailure> {
-    let to_members = ToMembers::new(secrets, &Arc::new(ring::default_provider())).map_err(io::Error::other)?;
+    let connector = MemberConnector::new(secrets, &Arc::new(ring::default_provider())).map_err(io::Error::other)?;
     let failure = |error: io::Error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => TlsFailure::Plain,
         Some(Error::InvalidCertificate(_)) => TlsFailure::OtherSecret,
         _ => TlsFailure::Broken(error),
     };
-    Ok(to_members.open(socket).await.map_err(failure)?.into())
+    Ok(connector.open(socket).await.map_err(failure)?.into())
 }
 
 /// Peeks at the connection's first byte, and returns whether it starts a TLS handshake. Errors are ignored, since the
@@ -115,7 +115,7 @@ pub async fn begins_with_tls(socket: &TcpStream) -> bool {
 }
 
 /// The server configuration for connections from other members.
-fn server(
+fn server_config(
     secrets: &Secrets,
     provider: &Arc<CryptoProvider>,
     callers: Arc<dyn ClientCertVerifier>,
@@ -132,11 +132,11 @@ fn server(
 
 /// Opens TLS connections to other members.
 #[derive(Clone)]
-pub struct ToMembers(TlsConnector);
+pub struct MemberConnector(TlsConnector);
 
-impl ToMembers {
+impl MemberConnector {
     fn new(secrets: &Secrets, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
-        let verifier = OfThisRing::new(secrets, provider)?;
+        let verifier = RingKeyVerifier::new(secrets, provider)?;
         // The key is not advertised as a raw public key, because a callee that requests no key would reject that
         // extension.
         let own = SingleCertAndKey::from(own_key(secrets, provider)?);
@@ -158,49 +158,49 @@ impl ToMembers {
     }
 }
 
-impl std::fmt::Debug for ToMembers {
+impl std::fmt::Debug for MemberConnector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ToMembers")
     }
 }
 
 fn own_key(secrets: &Secrets, provider: &CryptoProvider) -> Result<CertifiedKey, Error> {
-    let key = pairs(secrets, provider)?.into_iter().next().ok_or(Error::General("there is no secret".into()))?;
-    Ok(CertifiedKey::new(vec![CertificateDer::from(public(&*key)?.to_vec())], key))
+    let key = key_pairs(secrets, provider)?.into_iter().next().ok_or(Error::General("there is no secret".into()))?;
+    Ok(CertifiedKey::new(vec![CertificateDer::from(public_key(&*key)?.to_vec())], key))
 }
 
 /// Derives one key pair from each valid secret.
-fn pairs(secrets: &Secrets, provider: &CryptoProvider) -> Result<Vec<Arc<dyn SigningKey>>, Error> {
+fn key_pairs(secrets: &Secrets, provider: &CryptoProvider) -> Result<Vec<Arc<dyn SigningKey>>, Error> {
     let key = |seed: [u8; 32]| PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from([&ED25519[..], &seed].concat()));
     secrets.derive(ROLE).map(|seed| provider.key_provider.load_private_key(key(seed))).collect()
 }
 
-fn public(key: &dyn SigningKey) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+fn public_key(key: &dyn SigningKey) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     key.public_key().map(SubjectPublicKeyInfoDer::into_owned).ok_or(Error::General("a key without a public one".into()))
 }
 
 /// Accepts any peer whose key is derived from one of the ring's secrets.
 #[derive(Debug)]
-struct OfThisRing {
+struct RingKeyVerifier {
     accepted: Vec<SubjectPublicKeyInfoDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl OfThisRing {
+impl RingKeyVerifier {
     fn new(secrets: &Secrets, provider: &CryptoProvider) -> Result<Self, Error> {
-        let accepted = pairs(secrets, provider)?.iter().map(|key| public(&**key)).collect::<Result<_, _>>()?;
+        let accepted = key_pairs(secrets, provider)?.iter().map(|key| public_key(&**key)).collect::<Result<_, _>>()?;
         Ok(Self { accepted, algorithms: provider.signature_verification_algorithms })
     }
 
-    fn check(&self, shown: &[u8]) -> Result<(), Error> {
-        match self.accepted.iter().any(|key| key.as_ref() == shown) {
+    fn check(&self, presented: &[u8]) -> Result<(), Error> {
+        match self.accepted.iter().any(|key| key.as_ref() == presented) {
             true => Ok(()),
             false => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }
 }
 
-impl ClientCertVerifier for OfThisRing {
+impl ClientCertVerifier for RingKeyVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -237,7 +237,7 @@ impl ClientCertVerifier for OfThisRing {
     }
 }
 
-impl ServerCertVerifier for OfThisRing {
+impl ServerCertVerifier for RingKeyVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -300,7 +300,7 @@ mod tests {
     fn the_name_of_members_does_not_replace_a_client_certificate() {
         let (secrets, provider) = (Secrets::parse("secret").unwrap(), Arc::new(ring::default_provider()));
         let (open, mutual) = (MemberKeys::new(&secrets).unwrap(), MemberKeys::mutual(&secrets).unwrap());
-        let member = open.to_members.0.config();
+        let member = open.connector.0.config();
         assert_eq!((handshake(member, &open), handshake(member, &mutual)), (Ok(()), Ok(())));
         let mut other = ClientConfig::clone(member);
         let keyless = crate::Authorities::default().client_config().unwrap().with_no_client_auth();

@@ -43,7 +43,7 @@ pub(crate) fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> 
 
 /// Describes what a file contains instead of the expected PEM section.
 fn other_content(bytes: &[u8], text: &str) -> Option<&'static str> {
-    let signs = [
+    let markers = [
         (BEGIN_IN_BASE64, "it is base64-encoded twice: in a Secret, put plain PEM under stringData"),
         ("CERTIFICATE REQUEST", "it is a signing request: use the certificate that the CA issued for it"),
         ("BEGIN PKCS7", "it is PKCS #7: convert it with `openssl pkcs7 -print_certs -in FILE`"),
@@ -55,7 +55,7 @@ fn other_content(bytes: &[u8], text: &str) -> Option<&'static str> {
     } else if text.trim().is_empty() {
         Some("it is empty")
     } else {
-        signs.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, why)| why)
+        markers.into_iter().find(|(marker, _)| text.contains(marker)).map(|(_, why)| why)
     }
 }
 

@@ -35,12 +35,12 @@ fn files_are_read_as_editors_and_shells_leave_them() {
         let chain = Certificate::parse(&file, &file).map(|read| read.key.cert.clone());
         assert_eq!(chain, Ok(vec![own.der().clone(), issuer.der().clone()]), "form {number}");
     }
-    assert!(Certificate::parse(own.der(), key.serialized_der()).unwrap().names("s3.test"));
+    assert!(Certificate::parse(own.der(), key.serialized_der()).unwrap().matches_host("s3.test"));
     assert_eq!(Certificate::parse(issuer.der(), key.serialized_der()).err(), Some(CertificateProblem::Mismatched));
 }
 
 #[test]
-fn a_wrong_file_is_named_for_what_it_is() {
+fn the_error_for_a_wrong_file_describes_its_contents() {
     let (own, key) = self_signed();
     let (own, key) = (own.pem(), key.serialize_pem());
     for (chain, key, cause) in [

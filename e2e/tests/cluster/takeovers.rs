@@ -171,7 +171,7 @@ async fn kill_a_primary(bed: &Bed, run: &mut Run, phase: &str, leads: bool) -> R
 /// Whether the ring could survive the next crash: no shard and no vote still depends on a dead process.
 fn is_whole(ring: &Ring, dead: Holder) -> bool {
     let has_copies =
-        |shard: &Shard| shard.in_sync.len() >= COPIES && !shard.holds(dead) && shard.pending_from.is_none();
+        |shard: &Shard| shard.in_sync.len() >= COPIES && !shard.has_in_sync(dead) && shard.pending_from.is_none();
     ring.shards.values().all(has_copies) && ring.voters.iter().all(|voter| ring.member_of_voter(*voter).is_some())
 }
 

@@ -479,7 +479,7 @@ impl<E: Env> Control<E> {
             pod: pod.clone(),
             disk: self.driver.inspect(MemberCore::disk_claim).flatten(),
         };
-        presence.at(*feature_level)
+        presence.at_level(*feature_level)
     }
 
     /// A member's address in the newest ring.

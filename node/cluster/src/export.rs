@@ -110,7 +110,7 @@ impl<'a, T> Export<'a, T> {
     fn await_sync(&mut self) -> Result<(), ExportError> {
         loop {
             let ring = self.driver.ring().ok_or(ExportError::NotInSync)?;
-            if !ring.shards.values().any(|shard| shard.holds(self.driver.holder())) {
+            if !ring.shards.values().any(|shard| shard.has_in_sync(self.driver.holder())) {
                 return Err(ExportError::NotInSync);
             }
             if self.driver.gate().may_execute(Access::ReplicaRead, self.driver.env().now()) == Admission::Yes {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_ring::{
-    Acks, BootId, Command, CountingDisk, Feature, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss,
+    Acks, BootId, Command, EligibleDisk, Feature, FeatureLevel, Holder, LONG_LEASE, Member, MemberId, OnDataLoss,
     Position, Ring, Rule, Shard, ShardChange, ShardId, Version,
 };
 
@@ -313,7 +313,7 @@ fn choose(
     let in_sync: Vec<Holder> =
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
     let without_replica = || {
-        let answers = |disk: &CountingDisk| watch.position(disk.holder, now, patience).is_some();
+        let answers = |disk: &EligibleDisk| watch.position(disk.holder, now, patience).is_some();
         match (by_disks(ring, id, answers, watch.waited(id, now)), ring.on_data_loss(id)) {
             (ByDisks::Recover(change), _) => Some(change),
             (ByDisks::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, patience),

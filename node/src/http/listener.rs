@@ -57,6 +57,6 @@ async fn open(socket: TcpStream, from: SocketAddr, keys: MemberKeys) -> io::Resu
         return Ok((RealStream::Plain(socket), from));
     }
     socket.set_nodelay(true)?;
-    let stream = tokio::time::timeout(HANDSHAKE_LIMIT, keys.shake_hands(socket, Side::Callee)).await??;
+    let stream = tokio::time::timeout(HANDSHAKE_LIMIT, keys.handshake(socket, Side::Callee)).await??;
     Ok((RealStream::Tls(Box::new(stream)), from))
 }

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use ringmaster_ring::{Behind, Command, Holder, MemberId, Place, PlaceAddresses, Ring, ShardChange, ShardId};
+use ringmaster_ring::{
+    AddressTarget, Command, Holder, MemberId, Ring, ShardChange, ShardId, StableAddress, StableAddressTable,
+};
 
 use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
 use crate::support::ports::free_port;
@@ -121,7 +123,8 @@ impl Addresses {
     /// Routes each address to the member that the ring assigns to it, or else to the primary.
     fn lead(&self, cluster: &Cluster) {
         for (place, target) in (0..).zip(&self.targets) {
-            let Behind { member, stands_in } = cluster.ring().behind(SHARD, Place(place)).unwrap();
+            let AddressTarget { member, is_fallback: stands_in } =
+                cluster.ring().address_target(SHARD, StableAddress(place)).unwrap();
             let member = cluster.members.iter().find(|known| known.id == member).unwrap();
             let port = if stands_in && self.know_guests { member.guest_port } else { member.port() };
             target.store(port, Ordering::Relaxed);
@@ -167,7 +170,7 @@ fn replace_all(test: &'static str, times: usize, know_guests: bool, have_secret:
     let are_named = |ring: &Ring| !ring.places.addresses.hosts.is_empty();
     cluster.insist("clients are told of the addresses", are_named, |ring| {
         let hosts = BTreeMap::from([(SHARD, (0..PLACES).map(host).collect())]);
-        let addresses = PlaceAddresses { port, hosts, names: String::new() };
+        let addresses = StableAddressTable { port, hosts, names: String::new() };
         Command::NamePlaces { if_version: ring.places.version, addresses }
     });
     // A member that does not have the stable addresses yet would redirect a client to a pod's own address, which is not

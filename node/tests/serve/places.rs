@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ringmaster_node::serve::ServeConfig;
-use ringmaster_ring::{MemberId, Place, PlaceAddresses, ShardId, Version};
+use ringmaster_ring::{MemberId, ShardId, StableAddress, StableAddressTable, Version};
 
 use super::harness::{Client, Node};
 use crate::support::ports::free_port;
@@ -18,11 +18,11 @@ fn with_places_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
     let mut node = Node::with(configure);
     node.publish_ring(|ring| {
         for (member, place) in [(1, 0), (2, 1), (3, 0)] {
-            ring.members.get_mut(&MemberId(member)).unwrap().place = Some(Place(place));
+            ring.members.get_mut(&MemberId(member)).unwrap().place = Some(StableAddress(place));
         }
         let hosts = |shard: u16, count| (0..count).map(|place| format!("10.96.{shard}.{place}")).collect();
         ring.places.version = Version(1);
-        ring.places.addresses = PlaceAddresses {
+        ring.places.addresses = StableAddressTable {
             port: 6379,
             hosts: BTreeMap::from([(ShardId(0), hosts(0, 3)), (ShardId(1), hosts(1, 2))]),
             names: "{shard}-{place}.places.test".to_owned(),
@@ -73,7 +73,7 @@ fn with_guests() -> (Node, u16) {
 
 /// Hands over to the other member, and assigns it the stable address `index`.
 fn hand_over(node: &mut Node, place: u16) {
-    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(Place(place)));
+    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(place)));
     node.hand_over();
 }
 
@@ -107,7 +107,7 @@ fn a_client_of_a_retired_member_connects_again_once_the_primary_is_where_that_on
         let mut client = begin_request(node.connect());
         hand_over(&mut node, 1);
         node.retire_me();
-        node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(Place(place)));
+        node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(place)));
         let moved = format!("-MOVED 3300 10.96.0.{place}:6379");
         assert_eq!(client.send_bytes(b"$1\r\nb\r\n").reply(), moved);
         match leads_back {

@@ -310,7 +310,7 @@ impl Cluster {
         let seeds = living.map(|member| ("127.0.0.1".to_owned(), member.control.config().address.peer_port));
         let spare = Member::start(self.test, id, shard, SHAPE, seeds.collect());
         self.members.push(spare);
-        self.until("the spare is in sync", |ring| ring.is_offered(id));
+        self.until("the spare is in sync", |ring| ring.is_advertised(id));
         id
     }
 

@@ -150,7 +150,7 @@ impl Node {
 
     /// Replaces the old member with a running spare, as the operator does: hands over, then retires the old member.
     pub fn swap_in(&self, shard: ShardId, old: MemberId, spare: MemberId) {
-        let ring = self.until("the spare to be in sync", |ring| ring.is_offered(spare));
+        let ring = self.until("the spare to be in sync", |ring| ring.is_advertised(spare));
         let to = Holder { member: spare, boot: ring.members[&spare].boot().unwrap() };
         let hand_over = |ring: &Ring| Command::on_shard(ring, shard, ShardChange::Handover { to }).unwrap();
         self.insist("a handover", |ring| !ring.is_primary(old), hand_over);

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use ringmaster_ring::{ANY_PLACE, ANY_SHARD, BUCKET_DATABASES, Generation, MEMCACHED_PORT, MemberId, Place, ShardId};
+use ringmaster_ring::{
+    ADDRESS_PLACEHOLDER, BUCKET_DATABASES, Generation, MEMCACHED_PORT, MemberId, SHARD_PLACEHOLDER, ShardId,
+    StableAddress,
+};
 
 use crate::persistence::VolumePart;
 
@@ -135,14 +138,14 @@ pub fn member_service(cluster: &str) -> String {
 
 /// The Service that provides one stable address of a shard.
 #[must_use]
-pub fn address(cluster: &str, shard: ShardId, place: Place) -> String {
+pub fn address(cluster: &str, shard: ShardId, place: StableAddress) -> String {
     format!("{cluster}-shard-{shard}-{place}")
 }
 
 /// The DNS name pattern of the stable addresses, with placeholders for the shard and address numbers.
 #[must_use]
 pub fn host_of_address(cluster: &str, namespace: &str) -> String {
-    format!("{cluster}-shard-{ANY_SHARD}-{ANY_PLACE}.{namespace}.svc")
+    format!("{cluster}-shard-{SHARD_PLACEHOLDER}-{ADDRESS_PLACEHOLDER}.{namespace}.svc")
 }
 
 /// A command-line option that a member has if and only if it was created with `spec.tls`.
@@ -154,7 +157,9 @@ pub const ANY_MEMBER: &str = "{member}";
 /// Replaces each member, shard and address placeholder in a DNS name with `0`.
 #[must_use]
 pub fn with_numbers(host: &str) -> String {
-    [ANY_MEMBER, ANY_SHARD, ANY_PLACE].iter().fold(host.to_owned(), |host, any| host.replace(any, "0"))
+    [ANY_MEMBER, SHARD_PLACEHOLDER, ADDRESS_PLACEHOLDER]
+        .iter()
+        .fold(host.to_owned(), |host, any| host.replace(any, "0"))
 }
 
 /// The hostname at which TLS clients reach a member. One wildcard in a certificate covers all members. Without cluster

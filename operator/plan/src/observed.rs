@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ringmaster_ring::{
-    Behind, BridgeReport, ClusterUuid, Generation, MemberId, MemberStatus, Place, Ring, ShardId, VoterId,
+    AddressTarget, BridgeReport, ClusterUuid, Generation, MemberId, MemberStatus, Ring, ShardId, StableAddress, VoterId,
 };
 use sha2::{Digest, Sha256};
 
@@ -39,7 +39,7 @@ pub struct Observed {
     /// The newest ring of the newest generation that any member knows.
     pub ring: Option<Ring>,
     /// The Services that provide the stable addresses. Empty in the playground.
-    pub addresses: BTreeMap<(ShardId, Place), PlaceAddress>,
+    pub addresses: BTreeMap<(ShardId, StableAddress), PlaceAddress>,
     pub surroundings: Surroundings,
 }
 
@@ -50,7 +50,7 @@ pub struct PlaceAddress {
     pub uid: String,
     pub created_at: Timestamp,
     pub host: String,
-    pub leads_to: Option<Behind>,
+    pub leads_to: Option<AddressTarget>,
 }
 
 /// Other objects and events in the namespace that affect the members.

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use ringmaster_plan::crd::ClientAddresses;
 use ringmaster_plan::names;
 use ringmaster_plan::{Observed, Spec, build, plan};
-use ringmaster_ring::{FeatureLevel, MemberId, Place, Ring, ShardId};
+use ringmaster_ring::{FeatureLevel, MemberId, Ring, ShardId, StableAddress};
 
 const NODES: [(&str, &str); 4] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3"), ("node4", "zone-3")];
 
@@ -47,7 +47,7 @@ fn addresses_stay_while_every_member_is_replaced() {
     }
     world.settle(400);
     for member in members(&world) {
-        assert!(ring(&world).reached_at(member).is_some(), "{member} has no address");
+        assert!(ring(&world).stable_address_of(member).is_some(), "{member} has no address");
         assert!(world.leads_to(ring(&world), member));
     }
 }
@@ -92,7 +92,7 @@ fn a_new_cluster_that_cannot_get_all_its_services_does_without_them() {
     let mut world = world("{shards: 1, copies: 2}");
     let mut reasons = Vec::new();
     for _ in 0..60 {
-        world.addresses.remove(&(ShardId(0), Place(2)));
+        world.addresses.remove(&(ShardId(0), StableAddress(2)));
         let conditions = world.turn(|| true).status.conditions;
         reasons.extend(conditions.into_iter().filter(|it| it.type_ == "Ready").map(|it| it.reason));
     }
@@ -182,7 +182,7 @@ fn nobody_is_told_before_there_is_an_address_for_each_place() {
     let begins =
         |observed: &Observed| plan(observed, world.now).steps.iter().any(|note| note.why.contains("stable addresses"));
     assert!(begins(&observed));
-    observed.addresses.remove(&(ShardId(0), Place(2)));
+    observed.addresses.remove(&(ShardId(0), StableAddress(2)));
     assert!(!begins(&observed));
 }
 

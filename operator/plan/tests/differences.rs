@@ -53,11 +53,11 @@ fn a_differing_replica_is_replaced_without_losing_a_copy_until_that_has_failed_t
         let replica = record(&mut world, true).replica;
         assert_eq!(reason(&world).unwrap(), "ReplicaDiffers");
         world.settle(200);
-        assert!(!shard(&world).holds(replica) && reason(&world).is_none());
+        assert!(!shard(&world).has_in_sync(replica) && reason(&world).is_none());
     }
     let replica = record(&mut world, true).replica;
     world.settle(200);
-    assert!(shard(&world).holds(replica));
+    assert!(shard(&world).has_in_sync(replica));
     assert_eq!((reason(&world).unwrap().as_str(), world.fewest_copies), ("RepairsFailed", 2));
     record(&mut world, false);
     record(&mut world, true);
@@ -84,7 +84,7 @@ fn without_room_a_differing_replica_stays_in_sync_and_keeps_its_mark_over_a_rest
     world.refuses_pods = true;
     let replica = record(&mut world, true).replica;
     (0..200).for_each(|_| drop(world.turn(|| true)));
-    assert!(shard(&world).holds(replica));
+    assert!(shard(&world).has_in_sync(replica));
     let member = &ring(&world).members[&replica.member];
     let mut presence = member.present.clone().unwrap();
     presence.boot.0 += 1_000;
@@ -119,7 +119,7 @@ fn a_drain_ends_on_sound_copies_although_the_replica_and_the_spare_differ() {
     let replica = Holder { member, boot };
     world.take(&Step::Propose(Command::RecordCheck(CheckResult { replica, ..spare }))).unwrap();
     world.settle(300);
-    assert!([primary, replica, spare.replica].iter().all(|copy| !shard(&world).holds(*copy)));
+    assert!([primary, replica, spare.replica].iter().all(|copy| !shard(&world).has_in_sync(*copy)));
     assert_eq!((reason(&world), world.fewest_copies), (None, 2));
 }
 

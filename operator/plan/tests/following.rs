@@ -3,7 +3,7 @@
 use ringmaster_plan::backups::{JobSettings, Schedule, needs_restore_job, restore_job};
 use ringmaster_plan::crd::{Follow, FollowStatus, Serve, Stage};
 use ringmaster_plan::{NewMember, RecoveryStep, Spec, StaleCopies, Step, build, names, recover};
-use ringmaster_ring::{Command, FeatureLevel, FollowStage, Following, Generation, MemberId, ShardId};
+use ringmaster_ring::{Command, FeatureLevel, FollowSettings, FollowStage, Generation, MemberId, ShardId};
 use serde_json::{Value, json};
 
 use crate::world::World;
@@ -61,7 +61,7 @@ fn status(world: &World) -> &FollowStatus {
     world.cluster.status.as_ref().unwrap().follow.as_ref().unwrap()
 }
 
-fn following(world: &World) -> Option<&Following> {
+fn following(world: &World) -> Option<&FollowSettings> {
     world.ring.as_ref().unwrap().settings.following.as_deref()
 }
 

@@ -96,7 +96,7 @@ fn clients_reach_members_that_are_ready_and_members_reach_all() {
 
 #[test]
 fn an_address_for_all_shards_is_made_once_every_member_knows_it() {
-    let (level, former) = (Feature::Detours.level(), Feature::Tls.level());
+    let (level, former) = (Feature::HandoverForwarding.level(), Feature::Tls.level());
     let made = |yaml: &str, level: FeatureLevel| {
         let mut ring = ring_of_one();
         ring.feature_level = level;

@@ -9,32 +9,32 @@ use kube::api::{Api, DeleteParams, ObjectList, Preconditions};
 use kube::{Client, ResourceExt};
 use ringmaster_plan::observed::PlaceAddress;
 use ringmaster_plan::{Observed, Timestamp, names};
-use ringmaster_ring::{Behind, Place, ShardId};
+use ringmaster_ring::{AddressTarget, ShardId, StableAddress};
 
 use super::refusals::Refusals;
 use super::{ClusterError, guards, within};
 
-pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, Place), PlaceAddress> {
+pub(super) fn observed(services: &ObjectList<Service>) -> BTreeMap<(ShardId, StableAddress), PlaceAddress> {
     services.iter().filter_map(address).collect()
 }
 
 /// A Service that has no IP yet counts as missing.
-fn address(service: &Service) -> Option<((ShardId, Place), PlaceAddress)> {
+fn address(service: &Service) -> Option<((ShardId, StableAddress), PlaceAddress)> {
     let (shard, place) = place_of(service)?;
     let spec = service.spec.as_ref()?;
     let host = spec.cluster_ip.clone().filter(|ip| !ip.is_empty() && ip != "None")?;
     let member = spec.selector.as_ref().and_then(|selector| selector.get(names::LABEL_MEMBER)?.parse().ok());
     let for_guests = IntOrString::String(names::PORT_OF_GUESTS.to_owned());
     let stands_in = spec.ports.iter().flatten().any(|port| port.target_port.as_ref() == Some(&for_guests));
-    let leads_to = member.map(|member| Behind { member, stands_in });
+    let leads_to = member.map(|member| AddressTarget { member, is_fallback: stands_in });
     let uid = service.uid()?;
     let created_at = service.creation_timestamp().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     Some(((shard, place), PlaceAddress { uid, created_at, host, leads_to }))
 }
 
-fn place_of(service: &Service) -> Option<(ShardId, Place)> {
+fn place_of(service: &Service) -> Option<(ShardId, StableAddress)> {
     let number = |label| service.labels().get(label)?.parse().ok();
-    number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_PLACE).map(Place))
+    number(names::LABEL_SHARD).map(ShardId).zip(number(names::LABEL_PLACE).map(StableAddress))
 }
 
 /// Recreates deleted Services with the IP that was advertised to clients, and returns their kinds and names. If that IP

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use ringmaster_ring::frames::Frames;
+use ringmaster_ring::frames::ReplyFramer;
 
 /// How much of the start of each message is stored. Setup requests are shorter than this.
 const HEAD_BYTES_MAX: usize = 4 << 10;
@@ -86,7 +86,7 @@ pub(super) fn is_error(reply: &[u8]) -> bool {
 /// Splits the bytes of one direction into messages.
 #[derive(Debug, Default)]
 pub(super) struct Messages {
-    frames: Frames,
+    frames: ReplyFramer,
     /// An incomplete line.
     rest: Vec<u8>,
     /// The start of the current message.

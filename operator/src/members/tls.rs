@@ -94,7 +94,7 @@ mod tests {
         let ((listener, endpoint), members) = (listen().await, Members::new());
         let keys = MemberKeys::new(&Secrets::parse("token").unwrap()).unwrap();
         let hear = async || {
-            let mut stream = keys.shake_hands(listener.accept().await.unwrap().0, Side::Callee).await.ok()?;
+            let mut stream = keys.handshake(listener.accept().await.unwrap().0, Side::Callee).await.ok()?;
             let mut heard = String::new();
             while !heard.ends_with('}') {
                 heard.push(stream.read_u8().await.unwrap().into());

@@ -12,9 +12,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use ringmaster_plan::{names, parse_uid};
 use ringmaster_ring::{
-    Address, Applied, BootId, ClusterUuid, Command, FeatureLevel, Formation, Generation, Holder, MemberId,
-    MemberStatus, NotApplied, Position, Presence, Rejection, Ring, Role, ShardChange, ShardId, VoteMove, VoterId,
-    next_vote_move,
+    Address, BootId, ClusterUuid, Command, FeatureLevel, Formation, Generation, Holder, MemberId, MemberStatus,
+    Position, Presence, ProposalFailure, ProposalSuccess, Rejection, Ring, Role, ShardChange, ShardId, VoteMove,
+    VoterId, next_vote_move,
 };
 use serde_json::{Value, json};
 
@@ -99,7 +99,7 @@ impl Cluster {
             pod: Some(format!("pod-{id}")),
             disk: None,
         };
-        self.members.insert(id, (presence.at(FeatureLevel::SUPPORTED), shard));
+        self.members.insert(id, (presence.at_level(FeatureLevel::SUPPORTED), shard));
         self.go_on();
         host
     }
@@ -109,7 +109,7 @@ impl Cluster {
     fn go_on(&mut self) {
         let Some(mut ring) = self.ring.take() else { return };
         for (id, (presence, _)) in &self.members {
-            let presence = presence.clone().at(ring.feature_level);
+            let presence = presence.clone().at_level(ring.feature_level);
             let Some(member) = ring.members.get(id).filter(|member| member.present.as_ref() != Some(&presence)) else {
                 continue;
             };
@@ -124,7 +124,7 @@ impl Cluster {
         for shard in ring.shards.keys().copied().collect::<Vec<_>>() {
             let members: Vec<_> = ring.members_of(shard).filter_map(|(id, it)| Some((id, it.boot()?))).collect();
             for copy in members.into_iter().map(|(member, boot)| Holder { member, boot }) {
-                if !ring.shards[&shard].holds(copy) {
+                if !ring.shards[&shard].has_in_sync(copy) {
                     ring = ring.apply(&Command::on_shard(&ring, shard, ShardChange::Add(copy)).unwrap()).unwrap();
                 }
             }
@@ -146,11 +146,11 @@ impl Cluster {
                 let ring_epoch = ring.epoch;
                 self.ring = Some(ring);
                 self.go_on();
-                Json(Applied { ring_epoch }).into_response()
+                Json(ProposalSuccess { ring_epoch }).into_response()
             }
             Err(rejection) => {
                 let message = rejection.to_string();
-                (StatusCode::CONFLICT, Json(NotApplied { rejection: Some(rejection), message })).into_response()
+                (StatusCode::CONFLICT, Json(ProposalFailure { rejection: Some(rejection), message })).into_response()
             }
         }
     }

@@ -55,7 +55,7 @@ impl Snapshot {
         // Read the lineage first, so that it changes if the data is discarded after the checks below.
         let lineage = gate.ticket(Access::ReplicaRead).lineage;
         let is_current = gate.may_execute(Access::ReplicaRead, driver.env().now()) == Admission::Yes;
-        let holds = |ring: &Arc<Ring>| ring.shards.get(&wanted.shard).is_some_and(|shard| shard.holds(holder));
+        let holds = |ring: &Arc<Ring>| ring.shards.get(&wanted.shard).is_some_and(|shard| shard.has_in_sync(holder));
         let ring = driver.ring().filter(|ring| is_current && holds(ring)).ok_or(Broken::NotInSync)?;
         let origin = Origin { cluster: ring.cluster, generation: ring.generation, shard: wanted.shard, member, boot };
         let snapshot = Self { _log: driver.keep_log_for_reader(), driver, wanted, origin, lineage };

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{Entry, EntryPayload, LogId, OptionalSend, SnapshotMeta, StorageError, StorageIOError, Vote};
 use parking_lot::Mutex;
-use ringmaster_ring::{ClusterUuid, Generation, TooNew, VoterId};
+use ringmaster_ring::{ClusterUuid, Generation, RingTooNew, VoterId};
 use ringmaster_runtime::env::Disk;
 use ringmaster_runtime::wire;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ pub enum RaftStoreError {
     #[error("the {what} in the log's file is whole, but another version of this program wrote it: run that version")]
     OtherFormat { what: &'static str },
     #[error(transparent)]
-    TooNew(#[from] TooNew),
+    TooNew(#[from] RingTooNew),
 }
 
 #[derive(Debug, Default)]

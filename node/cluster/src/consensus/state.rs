@@ -8,7 +8,7 @@ use openraft::{
     Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageError, StorageIOError,
     StoredMembership,
 };
-use ringmaster_ring::{Command, FeatureLevel, Rejection, Ring, RingEpoch, TooNew, VoterId};
+use ringmaster_ring::{Command, FeatureLevel, Rejection, Ring, RingEpoch, RingTooNew, VoterId};
 use ringmaster_runtime::wire;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ struct State {
 }
 
 impl State {
-    fn check_supported(&self, supported: FeatureLevel) -> Result<(), TooNew> {
+    fn check_supported(&self, supported: FeatureLevel) -> Result<(), RingTooNew> {
         self.ring.as_ref().map_or(Ok(()), |ring| ring.check_supported(supported))
     }
 }
@@ -70,7 +70,7 @@ impl StateMachine {
 
     /// # Errors
     /// The entry produces a ring whose feature level this process does not support. That ring is not published.
-    fn apply_entry(&mut self, entry: Entry<Types>) -> Result<CommandOutcome, TooNew> {
+    fn apply_entry(&mut self, entry: Entry<Types>) -> Result<CommandOutcome, RingTooNew> {
         self.state.last_applied = Some(entry.log_id);
         let epoch = self.state.ring.as_ref().map_or(RingEpoch(0), |ring| ring.epoch);
         Ok(CommandOutcome(match entry.payload {

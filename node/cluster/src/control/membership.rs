@@ -75,7 +75,7 @@ impl<E: Env> Control<E> {
             return true;
         }
         let is_loading = self.driver.inspect(MemberCore::is_loading) == Some(true);
-        let presence = self.presence().at(ring.feature_level);
+        let presence = self.presence().at_level(ring.feature_level);
         // After shutdown, the core and its disk claim are gone. An announcement without the claim would make the disk
         // count as lost.
         if self.config.shard.is_some() && self.driver.inspect(|_| ()).is_none() {
@@ -122,7 +122,7 @@ impl<E: Env> Control<E> {
     async fn copy_answers(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
         let Some(other) = member.present.as_ref().filter(|other| other.pod != own.pod) else { return false };
         let holder = Holder { member: self.identity.member, boot: other.boot };
-        let is_copy = !ring.is_superseded(holder) && ring.shards.values().any(|shard| shard.holds(holder));
+        let is_copy = !ring.is_superseded(holder) && ring.shards.values().any(|shard| shard.has_in_sync(holder));
         if !is_copy || other.pod.is_none() || self.is_own(&other.address) {
             return false;
         }

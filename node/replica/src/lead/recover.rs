@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmaster_ring::{BootId, CountingDisk, Holder, MemberId, Prospect, Ring, Rule, ShardChange, ShardId};
+use ringmaster_ring::{BootId, EligibleDisk, Holder, MemberId, RecoveryOutlook, Ring, Rule, ShardChange, ShardId};
 
 /// How long a shard that could already recover from one disk waits for another that is still loading. The wait is
 /// limited because the loading process may crash on every attempt.
@@ -33,35 +33,35 @@ pub(super) enum ByDisks {
 }
 
 /// Decides how a shard recovers. `is_alive` returns whether the process that loaded a disk answered a recent probe.
-pub(super) fn by_disks(ring: &Ring, id: ShardId, answers: impl Fn(&CountingDisk) -> bool, waited: Waited) -> ByDisks {
-    let there = ring.counting_disks(id).filter(&answers).max_by_key(CountingDisk::rank);
+pub(super) fn by_disks(ring: &Ring, id: ShardId, answers: impl Fn(&EligibleDisk) -> bool, waited: Waited) -> ByDisks {
+    let there = ring.eligible_disks(id).filter(&answers).max_by_key(EligibleDisk::rank);
     let recover =
-        |disk: CountingDisk| ByDisks::Recover(ShardChange::Recover { on: disk.holder, position: disk.position });
-    let has_waited = match ring.shards.get(&id).is_some_and(|shard| ring.loads_disk(shard)) {
+        |disk: EligibleDisk| ByDisks::Recover(ShardChange::Recover { on: disk.holder, position: disk.position });
+    let has_waited = match ring.shards.get(&id).is_some_and(|shard| ring.is_loading_disk(shard)) {
         true => there.is_some() && waited.without_copy >= ring.settings.disk_wait().max(LOAD_WAIT),
         false => waited.without_copy >= ring.settings.disk_wait(),
     };
-    match (ring.prospect(id), there) {
+    match (ring.recovery_outlook(id), there) {
         (_, Some(disk)) if disk.is_complete => match waited.with_complete_disk >= comparison_wait(ring, id, answers) {
             true => recover(disk),
             false => ByDisks::Wait,
         },
-        (Some(Prospect::MayLive), Some(disk)) if !Rule::RecoveryWaitsForAll.holds() => recover(disk),
-        (Some(Prospect::Recovers(best)), Some(disk)) if disk == best || has_waited => recover(disk),
-        (Some(Prospect::AwaitsDisks { .. }), Some(disk)) if has_waited => recover(disk),
-        (Some(Prospect::AwaitsDisks { best: None, .. }), None) if has_waited => ByDisks::Lost,
-        (Some(Prospect::Lost), _) => ByDisks::Lost,
+        (Some(RecoveryOutlook::MayLive), Some(disk)) if !Rule::RecoveryWaitsForAll.holds() => recover(disk),
+        (Some(RecoveryOutlook::Recovers(best)), Some(disk)) if disk == best || has_waited => recover(disk),
+        (Some(RecoveryOutlook::AwaitsDisks { .. }), Some(disk)) if has_waited => recover(disk),
+        (Some(RecoveryOutlook::AwaitsDisks { best: None, .. }), None) if has_waited => ByDisks::Lost,
+        (Some(RecoveryOutlook::Lost), _) => ByDisks::Lost,
         _ => ByDisks::Wait,
     }
 }
 
 /// How long to wait for the disks of in-sync members that cannot be compared yet. Zero if there is no such disk.
-fn comparison_wait(ring: &Ring, id: ShardId, answers: impl Fn(&CountingDisk) -> bool) -> Duration {
+fn comparison_wait(ring: &Ring, id: ShardId, answers: impl Fn(&EligibleDisk) -> bool) -> Duration {
     let Some(shard) = ring.shards.get(&id) else { return Duration::ZERO };
-    if ring.loads_disk(shard) {
+    if ring.is_loading_disk(shard) {
         return COMPARISON_LOAD_WAIT;
     }
-    let may_come = |(&member, &boot): (&MemberId, &BootId)| match ring.counting_disk(member) {
+    let may_come = |(&member, &boot): (&MemberId, &BootId)| match ring.eligible_disk(member) {
         Some(disk) => !answers(&disk),
         None => !ring.is_superseded(Holder { member, boot }),
     };

@@ -124,14 +124,14 @@ impl Watch {
                 watched.asked_at = now;
             }
             watched.is_self_sufficient = is_self_sufficient;
-            let withdrawn = watched.withdrawn.filter(|(holder, _)| shard.holds(*holder));
+            let withdrawn = watched.withdrawn.filter(|(holder, _)| shard.has_in_sync(*holder));
             watched.withdrawn = withdrawn.or_else(|| Some((shard.withdrawn_copy()?, now)));
-            let is_complete = ring.counting_disks(*id).any(|disk| disk.is_complete);
+            let is_complete = ring.eligible_disks(*id).any(|disk| disk.is_complete);
             watched.complete_disk_since = is_complete.then(|| watched.complete_disk_since.unwrap_or(now));
             let is_gone =
                 |(member, boot): (&MemberId, &BootId)| ring.is_superseded(Holder { member: *member, boot: *boot });
             if shard.in_sync.iter().all(is_gone) {
-                let loads = ring.loads_disk(shard);
+                let loads = ring.is_loading_disk(shard);
                 let before = watched.without_copy_since.filter(|(_, loaded)| *loaded == loads);
                 watched.without_copy_since = before.or(Some((now, loads)));
             }

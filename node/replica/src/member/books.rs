@@ -191,7 +191,7 @@ impl Books {
     }
 
     pub(super) fn is_needed(&self, me: Holder, shard: &Shard, replica: Holder) -> bool {
-        shard.holds(replica) || self.needed(me, shard).any(|needed| needed == replica)
+        shard.has_in_sync(replica) || self.needed(me, shard).any(|needed| needed == replica)
     }
 
     fn acked(&self, replica: Holder) -> Option<Seq> {

@@ -272,5 +272,5 @@ fn all_end(ring: &Ring, shard: &Shard, me: Holder) -> bool {
     let ends = |holder: Holder| {
         ring.is_superseded(holder) || ring.members.get(&holder.member).is_some_and(|member| member.leaving)
     };
-    shard.holds(me) && shard.in_sync.iter().all(|(member, boot)| ends(Holder { member: *member, boot: *boot }))
+    shard.has_in_sync(me) && shard.in_sync.iter().all(|(member, boot)| ends(Holder { member: *member, boot: *boot }))
 }

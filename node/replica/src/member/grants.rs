@@ -80,7 +80,7 @@ impl MemberCore {
     /// The command that reports this process's withdrawal to the ring, so that the leader need not wait out the long
     /// lease once the process is gone.
     pub(super) fn tell_withdrawal(&self, ring: &Ring, shard: &Shard) -> Option<Command> {
-        let matters = self.end.is_some() && ring.may_have_long_lease(shard) && shard.holds(self.me);
+        let matters = self.end.is_some() && ring.may_have_long_lease(shard) && shard.has_in_sync(self.me);
         (matters && !shard.leases.withdrawn.contains(&self.me)).then_some(Command::EndGrants(self.me))
     }
 
@@ -94,8 +94,9 @@ impl MemberCore {
     fn granted_until(&self, shard: &Shard) -> Mono {
         let serves = self.is_primary(shard) || self.is_frozen(shard);
         let Some(books) = self.books.as_ref().filter(|_| serves) else { return Mono::ZERO };
-        let needed =
-            books.needed(self.me, shard).filter(|replica| Rule::AdditionMustGrant.holds() || shard.holds(*replica));
+        let needed = books
+            .needed(self.me, shard)
+            .filter(|replica| Rule::AdditionMustGrant.holds() || shard.has_in_sync(*replica));
         let ends = needed.map(|replica| self.grants.held.get(&(books.epoch, replica)).copied().unwrap_or_default());
         let until = if Rule::AllReplicasGrant.holds() { ends.min() } else { ends.max() }.unwrap_or_default();
         if Rule::GrantsNeedLongLease.holds() { until.min(self.lease.long_until(books.epoch)) } else { until }
@@ -157,7 +158,7 @@ impl MemberCore {
 
     /// Reports a suspect primary to the leader, which does not monitor self-sufficient shards itself.
     pub(super) fn watch_primary(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
-        if !self.grants.is_self_sufficient || self.is_mine(shard) || !shard.holds(self.me) {
+        if !self.grants.is_self_sufficient || self.is_mine(shard) || !shard.has_in_sync(self.me) {
             self.grants.healthy_at = now;
             return;
         }

@@ -246,7 +246,7 @@ impl MemberCore {
     /// The next slots that can be taken: the source has released them, and every in-sync copy of this shard holds all
     /// their data (rules M1, M4 and D8).
     fn next_take(&self, ring: &Ring, shard: &Shard) -> Option<Take> {
-        let to = ring.condition(self.shard_id).filter(|_| ring.has_its_copies(self.shard_id))?;
+        let to = ring.condition(self.shard_id).filter(|_| ring.has_enough_copies(self.shard_id))?;
         let has_disks = ring.members_of(self.shard_id).any(|(_, member)| member.has_disk());
         self.target.imports.iter().find_map(|(slots, import)| {
             let (imported, released) = (import.imported.filter(|imported| imported.is_whole)?, import.released?);

@@ -241,7 +241,7 @@ impl MemberCore {
         let can_take = |slots: &SlotRange| {
             let to = ring.moves.iter().find(|other| other.slots == *slots).map(|found| found.to);
             to.is_some_and(|to| {
-                ring.has_its_copies(to) && ring.shards.get(&to).is_some_and(|t| t.pending_from.is_none())
+                ring.has_enough_copies(to) && ring.shards.get(&to).is_some_and(|t| t.pending_from.is_none())
             })
         };
         let close = self.source.giving.iter_mut().filter(|(slots, giving)| giving.is_close && can_take(slots));

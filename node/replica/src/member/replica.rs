@@ -56,7 +56,7 @@ impl MemberCore {
     /// Whether this replica may discard its data: it has seen itself outside the in-sync set in this epoch, or has no
     /// data (rule 2).
     fn may_discard(&self, shard: &Shard, epoch: ShardEpoch) -> bool {
-        let outside = shard.epoch == epoch && !shard.holds(self.me);
+        let outside = shard.epoch == epoch && !shard.has_in_sync(self.me);
         outside || self.log.is_empty() || !Rule::NoDiscardInSet.holds()
     }
 
@@ -244,7 +244,7 @@ impl MemberCore {
     pub(super) fn fresh_until(&self, ring: &Ring, shard: &Shard) -> Mono {
         let stream = self.follow.stream.filter(|stream| stream.stage == Stage::Following);
         match stream {
-            Some(stream) if shard.holds(self.me) => stream.fresh_at.plus(millis(ring.settings.copy_fresh_ms)),
+            Some(stream) if shard.has_in_sync(self.me) => stream.fresh_at.plus(millis(ring.settings.copy_fresh_ms)),
             _ => Mono::ZERO,
         }
     }

@@ -34,7 +34,7 @@ impl MemberCore {
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
-        shard.is_some_and(|shard| shard.holds(self.me))
+        shard.is_some_and(|shard| shard.has_in_sync(self.me))
     }
 
     /// The last record held.
@@ -85,7 +85,7 @@ impl MemberCore {
                     copy: replica,
                     acknowledged: Position { epoch: self.log.history.epoch_at(seq).unwrap_or_default(), seq },
                     lag_records: self.log.end.0.saturating_sub(seq.0),
-                    in_sync: shard.is_some_and(|shard| shard.holds(replica)),
+                    in_sync: shard.is_some_and(|shard| shard.has_in_sync(replica)),
                     follows: book.stream.is_some(),
                 }
             })

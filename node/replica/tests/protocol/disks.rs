@@ -343,8 +343,8 @@ fn a_shard_waits_for_a_disk_that_may_come_back_and_no_longer_than_it_was_told_to
     configure(&mut world, |settings| settings.disk_wait_s = Some(5));
     go_for_good(&mut world, 0);
     cut(&mut world, &[1], 0);
-    let prospect = world.ring().prospect(ShardId(0));
-    assert!(matches!(prospect, Some(Prospect::AwaitsDisks { best: Some(_), .. })), "{prospect:?}");
+    let prospect = world.ring().recovery_outlook(ShardId(0));
+    assert!(matches!(prospect, Some(RecoveryOutlook::AwaitsDisks { best: Some(_), .. })), "{prospect:?}");
     world.run_ms(3_000);
     assert_eq!((recovery(&world), world.serving()), ((Some(false), 1, 0), vec![1]));
 }
@@ -419,7 +419,7 @@ fn with_sync_always_a_spare_joins_while_clients_write_without_a_pause() {
         world.write(0);
         world.run_ms(3);
     }
-    assert!(world.shard().holds(world.holder(spare)), "{}", told(&world));
+    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", told(&world));
 }
 
 #[test]
@@ -448,7 +448,7 @@ fn with_sync_always_a_spare_joins_a_ring_that_knows_of_no_disks_yet_and_is_compl
         world.write(0);
         world.run_ms(3);
     }
-    assert!(world.shard().holds(world.holder(spare)), "{}", told(&world));
+    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", told(&world));
     world.level = Feature::Storage.level();
     world.run_ms(1_000);
     acknowledged_write_within(&mut world, 0, 200);

@@ -115,7 +115,7 @@ fn moves_without_faults_end_soon_and_close_no_connection() {
             let region = 1 + world.rng.below(2) as usize;
             let (slots, from) = (slots_of(region), world.owner(region));
             let to = ShardId(1 - from.0);
-            if !world.ring().has_its_copies(to) {
+            if !world.ring().has_enough_copies(to) {
                 break;
             }
             assert!(world.commit(&Command::MoveSlots { slots, from, to }));
@@ -208,7 +208,7 @@ fn nobody_is_added_without_the_slots_that_were_taken() {
         e.to == spare && matches!(e.packet, Packet::Stream { what: Frame::Records { .. } | Frame::Walk { .. }, .. })
     });
     world.run_ms(200);
-    assert!(world.held() > 0 && !world.ring().shards[&SECOND].holds(world.holder(spare)), "{}", told(&world));
+    assert!(world.held() > 0 && !world.ring().shards[&SECOND].has_in_sync(world.holder(spare)), "{}", told(&world));
 }
 
 fn what_is_wrong(rule: Rule) -> Result<(), String> {

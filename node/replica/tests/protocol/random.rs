@@ -155,7 +155,7 @@ pub fn recovers(world: &mut World) -> Result<(), String> {
         let ring = world.ring().clone();
         let mut active =
             ring.shards.iter().flat_map(|(id, shard)| ring.members_of(*id).map(move |(id, _)| (id, shard)));
-        let in_sync = active.all(|(id, shard)| shard.holds(world.holder(id.0 as usize)));
+        let in_sync = active.all(|(id, shard)| shard.has_in_sync(world.holder(id.0 as usize)));
         let serving: Vec<usize> =
             (0..REGIONS).filter_map(|region| world.serving_region(region).first().copied()).collect();
         if in_sync && serving.len() == REGIONS && world.unfinished().is_none() {

@@ -26,7 +26,7 @@ impl RealStream {
     pub(super) async fn encrypt(&mut self, keys: &MemberKeys, side: Side) -> io::Result<()> {
         let Self::Plain(socket) = self else { return Ok(()) };
         // Boxed, because the large future would otherwise enlarge every connection's task.
-        let stream = Box::pin(keys.shake_hands(duplicate(socket)?, side)).await?;
+        let stream = Box::pin(keys.handshake(duplicate(socket)?, side)).await?;
         *self = Self::Tls(Box::new(stream));
         Ok(())
     }

@@ -98,7 +98,7 @@ pub(crate) fn proxy(
         return must_wait.then_some(RequestOutcome::Parked);
     }
     let Some(topology) = topology else { return refuse(NO_RING, reply) };
-    if !topology.ring.has(Feature::Detours) || thread.shared.secrets.get().is_none() {
+    if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.get().is_none() {
         return refuse(TOO_EARLY, reply);
     }
     thread.shared.note_use(moment.now);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use ringmaster_engine::{Merge, parse_int};
-use ringmaster_ring::frames::Frames;
+use ringmaster_ring::frames::ReplyFramer;
 use ringmaster_runtime::env::boot_now;
 
 use super::info::merge_info;
@@ -128,7 +128,7 @@ pub(super) fn number(reply: &[u8]) -> i64 {
 /// The elements of an array.
 pub(super) fn elements(array: &[u8]) -> Vec<&[u8]> {
     let begin = array.iter().position(|byte| *byte == b'\n').map_or(array.len(), |end| end.saturating_add(1));
-    let (mut frames, mut elements, mut first, mut at) = (Frames::default(), Vec::new(), begin, begin);
+    let (mut frames, mut elements, mut first, mut at) = (ReplyFramer::default(), Vec::new(), begin, begin);
     while let Ok(Some(piece)) = frames.next(array.get(at..).unwrap_or_default()) {
         at = at.saturating_add(piece.len);
         if piece.ends {

@@ -14,10 +14,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use ringmaster_engine::Protocol;
-use ringmaster_ring::frames::{Frames, NoReply};
+use ringmaster_ring::frames::{InvalidReply, ReplyFramer};
 use ringmaster_ring::{Holder, Ring, TlsUse};
 use ringmaster_runtime::env::set_up;
-use ringmaster_runtime::peer::keys::ToMembers;
+use ringmaster_runtime::peer::keys::MemberConnector;
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
@@ -69,7 +69,7 @@ pub(crate) struct Upstream {
     /// How much of `unread` was already processed.
     taken: usize,
     read_bytes: usize,
-    frames: Frames,
+    frames: ReplyFramer,
     frame: Frame,
     /// The bytes of the current message that have arrived so far.
     message: Vec<u8>,
@@ -133,7 +133,7 @@ pub(crate) struct Destination<'a> {
     /// The timeout for the TCP connect, at most [`DIAL_TIMEOUT`].
     pub(crate) connect_limit: Duration,
     /// `None` for a plaintext connection.
-    pub(crate) tls: Option<ToMembers>,
+    pub(crate) tls: Option<MemberConnector>,
     pub(crate) marks: bool,
     /// The client's signed identity. `None` if the client is authenticated by its password alone.
     pub(crate) introduction: Option<[Vec<u8>; 3]>,
@@ -178,7 +178,7 @@ impl Upstream {
             unread: Vec::new(),
             taken: 0,
             read_bytes: READ_BYTES_MIN,
-            frames: Frames::default(),
+            frames: ReplyFramer::default(),
             frame: Frame::Greeting,
             message: Vec::new(),
             greetings: greeting.replies(),
@@ -242,7 +242,7 @@ impl Upstream {
 
     /// Whether part of a reply was passed to the client, and the rest has yet to arrive.
     pub(crate) fn is_amid_reply(&self) -> bool {
-        self.frames.is_amid_reply() && matches!(self.frame, Frame::Reply { .. })
+        self.frames.is_inside_reply() && matches!(self.frame, Frame::Reply { .. })
     }
 
     /// Shuts down the sending side, once all requests are written.
@@ -263,7 +263,7 @@ impl Upstream {
         let mut at = self.taken;
         let outcome = loop {
             let rest = self.unread.get(at..).unwrap_or_default();
-            let is_text = self.frames.is_amid_text();
+            let is_text = self.frames.is_inside_string();
             let Some(piece) = self.frames.next(rest)? else { break None };
             let bytes = rest.get(..piece.len).unwrap_or_default();
             if piece.begins {
@@ -284,7 +284,7 @@ impl Upstream {
             match self.frame {
                 Frame::Message | Frame::Mark => self.message.extend_from_slice(bytes),
                 Frame::Reply { .. } if !wants.silence => {
-                    to_client.reserve(bytes.len() + self.frames.text_bytes_due().min(READ_BYTES));
+                    to_client.reserve(bytes.len() + self.frames.string_bytes_left().min(READ_BYTES));
                     pass(bytes, is_text, wants.protocol, to_client);
                 }
                 Frame::Reply { .. } | Frame::Greeting | Frame::Known => {}
@@ -357,7 +357,7 @@ pub(crate) enum Broken {
     #[error("it refuses the greeting: {0}")]
     Greeting(String),
     #[error(transparent)]
-    NoReply(#[from] NoReply),
+    NoReply(#[from] InvalidReply),
 }
 
 /// Waits for the next event on an upstream connection, and performs its I/O. `waiting_bytes` is the size of the
@@ -417,7 +417,7 @@ pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize)
 }
 
 /// The TLS connector for forwarding a client to another member. `None` if the connection is to be plaintext.
-pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: bool) -> Option<ToMembers> {
+pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: bool) -> Option<MemberConnector> {
     // With optional TLS, match the client's connection, so that the primary counts it correctly. While members without
     // TLS are left, all connections are plaintext.
     let over_tls = match ring.settings.tls {

@@ -17,7 +17,7 @@ use crate::state::topology::Topology;
 /// Whether a client that is redirected to `primary` may retry on its existing connection to this member.
 pub(crate) fn leads_back(thread: &Thread, topology: &Topology, client: &Client, primary: MemberId) -> bool {
     let ring = &topology.ring;
-    let (Some(me), Some((shard, place, _))) = (ring.members.get(&topology.me), ring.reached_at(primary)) else {
+    let (Some(me), Some((shard, place, _))) = (ring.members.get(&topology.me), ring.stable_address_of(primary)) else {
         return false;
     };
     let is_guest = thread.config.guest_port == Some(client.laddr.port());

@@ -150,7 +150,7 @@ mod tests {
         let shared = Shared::new(ME, Arc::new(Engine::new(EngineConfig::default())), Arc::default());
         let mut ring = ring_that_moves(ShardId(0));
         let (url, wanted, version) = (String::new(), FollowRequests::default(), ring.settings_version);
-        ring.settings.following = Some(Box::new(ringmaster_ring::Following { url, stage, wanted }));
+        ring.settings.following = Some(Box::new(ringmaster_ring::FollowSettings { url, stage, wanted }));
         shared.follow_ring(watch::channel(Some(Arc::new(ring))).1);
         publish(&shared, Phase::Primary, EPOCH);
         (shared, version)

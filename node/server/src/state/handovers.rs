@@ -70,7 +70,7 @@ impl Handovers {
         let was_handed_over = |id: &ShardId| ring.shards.get(id).is_some_and(|shard| !is_mine(shard));
         let former = std::mem::take(&mut served.shards);
         served.left.retain(|left| now.since(left.at) <= longest());
-        if ring.has(Feature::Detours) {
+        if ring.has(Feature::HandoverForwarding) {
             let left = former.into_iter().filter(|(id, _)| was_handed_over(id));
             served.left.extend(left.map(|(_, slots)| Left { slots, at: now, successor: Successor::Unknown }));
         }

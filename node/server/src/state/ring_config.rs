@@ -110,8 +110,8 @@ impl InForce {
 
     fn holds(&self, command: &Command) -> bool {
         match command {
-            Command::Config(change) => self.config.holds(change.author, &change.settings),
-            Command::Users(change) => self.users.holds(change),
+            Command::Config(change) => self.config.is_unchanged_by(change.author, &change.settings),
+            Command::Users(change) => self.users.is_unchanged_by(change),
             _ => false,
         }
     }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use ringmaster_ring::MemberId;
 use ringmaster_runtime::env::wall_now_ms;
 use ringmaster_runtime::peer::Secrets;
-use ringmaster_runtime::peer::keys::{MemberKeys, ToMembers};
+use ringmaster_runtime::peer::keys::{MemberConnector, MemberKeys};
 use ringmaster_tls::{Certificate, CertificateFiles, CertificateProblem, ClientCertificates};
 use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -41,7 +41,7 @@ pub struct Tls {
     for_clients: Arc<ServerConfig>,
     verifier: Option<ClientVerifier>,
     pub(crate) for_members: Arc<ServerConfig>,
-    pub(crate) to_members: ToMembers,
+    pub(crate) to_members: MemberConnector,
     failures: AtomicU64,
     without_certificate: AtomicU64,
     warned_ms: AtomicU64,
@@ -82,7 +82,7 @@ impl Tls {
             .with_cert_resolver(resolver);
         let is_mutual = clients.as_ref().is_some_and(|clients| clients.are_required);
         let keys = if is_mutual { MemberKeys::mutual(secrets) } else { MemberKeys::new(secrets) };
-        let MemberKeys { server: for_members, to_members } = keys?;
+        let MemberKeys { server: for_members, connector: to_members } = keys?;
         let tls = Self {
             files,
             host: host.to_owned(),
@@ -155,7 +155,7 @@ impl Tls {
 
     /// Whether the current certificate covers `host`.
     pub(crate) fn is_named(&self, host: &str) -> bool {
-        self.shown.0.lock().as_ref().is_some_and(|shown| shown.names(host))
+        self.shown.0.lock().as_ref().is_some_and(|shown| shown.matches_host(host))
     }
 
     /// Starts a thread that reloads the files until this is dropped.

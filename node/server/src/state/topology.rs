@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::{Holder, Member, MemberId, Place, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange};
+use ringmaster_ring::{Holder, Member, MemberId, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange, StableAddress};
 use tokio::sync::watch;
 
 use super::tls::Tls;
@@ -126,7 +126,7 @@ impl Topology {
     }
 
     fn is_listed(&self, id: MemberId, member: &Member) -> bool {
-        member.present.is_some() && self.ring.is_offered(id)
+        member.present.is_some() && self.ring.is_advertised(id)
     }
 
     /// The address to advertise for a member. For a TLS client (`tls` is set), it includes a name that the certificate
@@ -134,7 +134,8 @@ impl Topology {
     pub(crate) fn told_of(&self, member: MemberId, tls: Option<&Tls>) -> Option<Told<'_>> {
         let own = &self.ring.members.get(&member)?.present.as_ref()?.address;
         let id = self.node_id(member);
-        let at_place = self.ring.reached_at(member).and_then(|(shard, place, _)| self.told_at(shard, place, tls));
+        let at_place =
+            self.ring.stable_address_of(member).and_then(|(shard, place, _)| self.told_at(shard, place, tls));
         Some(match at_place {
             Some(told) => Told { member: Some(member), id, peer_port: own.peer_port, ..told },
             None => Told {
@@ -149,7 +150,7 @@ impl Topology {
     }
 
     /// A stable address, if it can be advertised to this client.
-    fn told_at(&self, shard: ShardId, place: Place, tls: Option<&Tls>) -> Option<Told<'_>> {
+    fn told_at(&self, shard: ShardId, place: StableAddress, tls: Option<&Tls>) -> Option<Told<'_>> {
         let places = &self.ring.places;
         let ip = places.of_shard(shard).get(usize::from(place.0))?;
         let name = tls.map(|_| places.name(shard, place));
@@ -163,9 +164,9 @@ impl Topology {
     /// All advertised addresses of a shard: those of [`Topology::listed_members`], then the unassigned stable
     /// addresses. Lettuce does not follow a redirect to an address that was not advertised before.
     pub(crate) fn told(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<Told<'_>> {
-        let members: Vec<(MemberId, Option<Place>)> =
+        let members: Vec<(MemberId, Option<StableAddress>)> =
             self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
-        let places = (0..).map(Place).take(self.ring.places.of_shard(shard).len());
+        let places = (0..).map(StableAddress).take(self.ring.places.of_shard(shard).len());
         let free = places.filter(|place| !members.iter().any(|(_, taken)| *taken == Some(*place)));
         let free: Vec<Told<'_>> = free.filter_map(|place| self.told_at(shard, place, tls)).collect();
         members.iter().filter_map(|(id, _)| self.told_of(*id, tls)).chain(free).collect()
@@ -216,7 +217,7 @@ const PLACE_IDS: u16 = 0xf000;
 /// Where clients without TLS reach a member, if the ring knows it.
 fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
     let own = &ring.members.get(&member)?.present.as_ref()?.address;
-    let at_place = ring.reached_at(member).map(|(_, _, host)| (host, ring.places.addresses.port));
+    let at_place = ring.stable_address_of(member).map(|(_, _, host)| (host, ring.places.addresses.port));
     Some(at_place.unwrap_or((&own.host, own.client_port)))
 }
 

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use ringmaster_ring::{Behind, Place, ShardId};
+use ringmaster_ring::{AddressTarget, ShardId, StableAddress};
 
 use super::services::{annotated, port, selecting};
 use crate::plan::Addresses;
@@ -13,8 +13,8 @@ pub fn addresses(spec: &Spec, addresses: &Addresses) -> Vec<Service> {
     addresses.iter().map(|((shard, place), behind)| address(spec, *shard, *place, *behind)).collect()
 }
 
-fn address(spec: &Spec, shard: ShardId, place: Place, behind: Behind) -> Service {
-    let Behind { member, stands_in } = behind;
+fn address(spec: &Spec, shard: ShardId, place: StableAddress, behind: AddressTarget) -> Service {
+    let AddressTarget { member, is_fallback: stands_in } = behind;
     let mut metadata = annotated(spec, names::address(&spec.name, shard, place), &spec.service.member_annotations);
     let labels = metadata.labels.get_or_insert_default();
     labels.insert(names::LABEL_SHARD.to_owned(), names::shard_label(Some(shard)));

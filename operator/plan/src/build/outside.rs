@@ -14,7 +14,7 @@ const ANNOTATION_EXPOSE: &str = "ringmaster.dev/expose";
 /// Returns `None` without `spec.expose`, and while some members are too old to have the proxy port.
 #[must_use]
 pub fn outside(spec: &Spec, ring: Option<&Ring>) -> Option<Service> {
-    let expose = spec.expose.as_ref().filter(|_| ring.is_some_and(|ring| ring.has(Feature::Detours)))?;
+    let expose = spec.expose.as_ref().filter(|_| ring.is_some_and(|ring| ring.has(Feature::HandoverForwarding)))?;
     let mut selector = names::selector(&spec.uid);
     selector.insert(names::LABEL_HOLDS.to_owned(), names::HOLDS_DATA.to_owned());
     let port = ServicePort {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmaster_ring::{MemberId, Place, ShardId};
+use ringmaster_ring::{MemberId, ShardId, StableAddress};
 
 use super::{PlaceAddress, Workload};
 use crate::Timestamp;
@@ -41,7 +41,7 @@ impl OwnClock {
     pub fn translate(
         &mut self,
         workloads: &mut BTreeMap<MemberId, Workload>,
-        addresses: &mut BTreeMap<(ShardId, Place), PlaceAddress>,
+        addresses: &mut BTreeMap<(ShardId, StableAddress), PlaceAddress>,
         now: Timestamp,
     ) {
         let before = self.begun.take();

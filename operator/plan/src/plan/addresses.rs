@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_ring::{Behind, Command, Feature, MemberId, Place, PlaceAddresses, Ring, ShardId};
+use ringmaster_ring::{AddressTarget, Command, Feature, MemberId, Ring, ShardId, StableAddress, StableAddressTable};
 
 use super::draft::Draft;
 use super::view::View;
@@ -28,7 +28,7 @@ const FOLLOWED_S: i64 = 10;
 const AWAITED_S: i64 = 40;
 
 /// The member that each stable address's Service should point to.
-pub type Addresses = BTreeMap<(ShardId, Place), Behind>;
+pub type Addresses = BTreeMap<(ShardId, StableAddress), AddressTarget>;
 
 /// The Services of a cluster that has no ring yet. They are created while the pods start, with the targets that the
 /// first ring will assign.
@@ -40,10 +40,10 @@ pub(super) fn at_birth(view: &View<'_>) -> Option<Addresses> {
     for shard in view.spec.shard_ids() {
         let of_shard = view.observed.workloads.iter().filter(|(_, workload)| workload.shard == Some(shard));
         let founders: Vec<MemberId> = of_shard.map(|(id, _)| *id).collect();
-        let stand_in = Behind { member: *founders.first()?, stands_in: true };
+        let stand_in = AddressTarget { member: *founders.first()?, is_fallback: true };
         for place in 0..=view.spec.copies {
-            let own = founders.get(usize::from(place)).map(|&member| Behind { member, stands_in: false });
-            addresses.insert((shard, Place(place)), own.unwrap_or(stand_in));
+            let own = founders.get(usize::from(place)).map(|&member| AddressTarget { member, is_fallback: false });
+            addresses.insert((shard, StableAddress(place)), own.unwrap_or(stand_in));
         }
     }
     Some(addresses)
@@ -59,12 +59,12 @@ pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
         // An address is kept for as long as it is advertised.
         let told = u16::try_from(ring.places.of_shard(shard).len()).unwrap_or(0);
         let count = count(view, ring, shard).max(told);
-        (0..count).map(move |place| (shard, Place(place)))
+        (0..count).map(move |place| (shard, StableAddress(place)))
     });
     let present = view.observed.addresses.keys().copied();
     let were_told = has_told(ring) && !have_addresses(view, ring);
     let still_known = present.filter(|(shard, _)| were_told && shards.contains(shard));
-    let places: BTreeSet<(ShardId, Place)> = places.chain(still_known).collect();
+    let places: BTreeSet<(ShardId, StableAddress)> = places.chain(still_known).collect();
     let known = places.into_iter().filter_map(|(shard, place)| Some(((shard, place), leads_to(ring, shard, place)?)));
     // The observed ring may be stale. Shard numbers are never reused, so a shard beyond the ring's last is a new one
     // and not a dissolved one.
@@ -74,11 +74,11 @@ pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Addresses {
 
 /// Proposes the addresses to the ring once all of them are known.
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    if !ring.has(Feature::Places) {
+    if !ring.has(Feature::StableAddresses) {
         return;
     }
     let is_followed = |address: &&PlaceAddress| view.seconds_since(address.created_at) >= FOLLOWED_S;
-    let address = |shard, place| view.observed.addresses.get(&(shard, Place(place))).filter(is_followed);
+    let address = |shard, place| view.observed.addresses.get(&(shard, StableAddress(place))).filter(is_followed);
     let host = |shard, place| address(shard, place).map(|address| address.host.clone());
     let hosts_of = |shard| (0..count(view, ring, shard)).map(|place| host(shard, place)).collect::<Option<Vec<_>>>();
     let shards = shards::all(ring).into_iter().filter(|_| have_addresses(view, ring));
@@ -94,14 +94,14 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         false => "Advertising stable addresses to clients.",
     };
     let names = names::host_of_address(&view.spec.name, &view.spec.namespace);
-    let addresses = PlaceAddresses { port: names::CLIENT_PORT, hosts, names };
+    let addresses = StableAddressTable { port: names::CLIENT_PORT, hosts, names };
     draft.step(Step::Propose(Command::NamePlaces { if_version: ring.places.version, addresses }), why);
 }
 
 /// Whether the address that is advertised for a member actually points to it.
 pub(super) fn are_right(view: &View<'_>, ring: &Ring, id: MemberId) -> bool {
-    let Some((shard, place, host)) = ring.reached_at(id) else { return true };
-    let leads_there = Some(Behind { member: id, stands_in: false });
+    let Some((shard, place, host)) = ring.stable_address_of(id) else { return true };
+    let leads_there = Some(AddressTarget { member: id, is_fallback: false });
     let address = view.observed.addresses.get(&(shard, place));
     address.is_some_and(|address| address.host == host && address.leads_to == leads_there)
 }
@@ -129,12 +129,13 @@ fn have_addresses(view: &View<'_>, ring: &Ring) -> bool {
         // The user did not ask for the Services. If some could not be created, the others only waste quota.
         None => {
             let has_all = |shard: &ShardId| {
-                (0..=view.spec.copies).all(|place| view.observed.addresses.contains_key(&(*shard, Place(place))))
+                (0..=view.spec.copies)
+                    .all(|place| view.observed.addresses.contains_key(&(*shard, StableAddress(place))))
             };
             is_any_new(view) || ring.shards.keys().all(has_all)
         }
     };
-    are_wanted && view.spec.cluster_mode && ring.has(Feature::Places)
+    are_wanted && view.spec.cluster_mode && ring.has(Feature::StableAddresses)
 }
 
 /// The number of stable addresses of a shard: one more than `copies`, or more if members left from a higher `copies`
@@ -148,9 +149,10 @@ fn count(view: &View<'_>, ring: &Ring, shard: ShardId) -> u16 {
     copies.saturating_add(1).max(taken.map_or(0, |place| place.next().0))
 }
 
-fn leads_to(ring: &Ring, shard: ShardId, place: Place) -> Option<Behind> {
+fn leads_to(ring: &Ring, shard: ShardId, place: StableAddress) -> Option<AddressTarget> {
     // Before a shard is founded and after it is dissolved, each address points to the last member that had it.
     let of_shard = || ring.members.iter().rev().filter(|(_, member)| member.shard == Some(shard));
     let was_there = || of_shard().find(|(_, member)| member.place == Some(place)).or_else(|| of_shard().next());
-    ring.behind(shard, place).or_else(|| was_there().map(|(id, _)| Behind { member: *id, stands_in: false }))
+    ring.address_target(shard, place)
+        .or_else(|| was_there().map(|(id, _)| AddressTarget { member: *id, is_fallback: false }))
 }

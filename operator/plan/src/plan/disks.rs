@@ -2,7 +2,7 @@
 //! and which volumes a shard is waiting for after it has lost every process.
 
 use ringmaster_ring::{
-    Feature, Member, MemberId, MemberStatus, OnDataLoss, Position, Prospect, ReplaceReason, Ring, ShardId,
+    Feature, Member, MemberId, MemberStatus, OnDataLoss, Position, RecoveryOutlook, ReplaceReason, Ring, ShardId,
     StorageCause, StorageProblem, StorageState, StorageStatus, TierStatus,
 };
 
@@ -75,7 +75,7 @@ pub(super) fn is_lost(view: &View<'_>, id: MemberId) -> bool {
 pub(super) fn is_awaited(ring: &Ring, id: MemberId) -> bool {
     let Some((shard, _)) = ring.shard_of_member(id) else { return false };
     ring.on_data_loss(shard) == OnDataLoss::Wait
-        && matches!(ring.prospect(shard), Some(Prospect::AwaitsDisks { members, best: None }) if members.contains(&id))
+        && matches!(ring.recovery_outlook(shard), Some(RecoveryOutlook::AwaitsDisks { members, best: None }) if members.contains(&id))
 }
 
 /// What a replacement waits for if its spare is in sync but has not persisted the data yet. A drain does not wait for a
@@ -134,9 +134,9 @@ pub(super) fn tell(view: &View<'_>, draft: &mut Draft) {
 }
 
 fn tell_what_is_awaited(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &mut Draft) {
-    let Some(Prospect::AwaitsDisks { members, best }) = ring.prospect(shard) else { return };
+    let Some(RecoveryOutlook::AwaitsDisks { members, best }) = ring.recovery_outlook(shard) else { return };
     let names = members.iter().map(|id| view.name(*id)).collect::<Vec<_>>().join(", ");
-    let is_read = ring.shards.get(&shard).is_some_and(|shard| ring.loads_disk(shard));
+    let is_read = ring.shards.get(&shard).is_some_and(|shard| ring.is_loading_disk(shard));
     // Each restarted process reports that it is loading, which pauses the shard's timeout. A crash loop would therefore
     // block the shard forever.
     let crashes =

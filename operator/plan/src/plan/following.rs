@@ -4,7 +4,7 @@
 mod status;
 
 use kube::ResourceExt;
-use ringmaster_ring::{COPY_REQUEST, Feature, FollowRequests, FollowStage, Following, Generation, Ring, Settings};
+use ringmaster_ring::{COPY_REQUEST, Feature, FollowRequests, FollowSettings, FollowStage, Generation, Ring, Settings};
 
 use super::draft::Draft;
 use super::view::View;
@@ -36,13 +36,13 @@ pub(super) fn in_force(observed: &Observed, spec: Spec) -> Spec {
 
 /// The initial `following` setting of a new ring. A later generation follows the source only if no earlier one can have
 /// cut over.
-pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<Following>> {
+pub(super) fn at_birth(view: &View<'_>, generation: Generation) -> Option<Box<FollowSettings>> {
     let follow = view.observed.cluster.spec.follow.as_ref()?;
     let was_forwarding = |former: &FollowStatus| former.stage == Stage::Forwarding && !former.cut_over_pending;
     let is_due = generation == Generation(1)
         || follow.serve == Serve::Source && view.remembered.follow().is_some_and(was_forwarding);
     let wanted = requests(view, follow);
-    is_due.then(|| Box::new(Following { url: follow.url.clone(), stage: FollowStage::Forwarding, wanted }))
+    is_due.then(|| Box::new(FollowSettings { url: follow.url.clone(), stage: FollowStage::Forwarding, wanted }))
 }
 
 /// Blocks the bootstrap if it is unknown whether the lost ring had cut over. Forwarding could bring back outdated data,
@@ -68,7 +68,7 @@ pub(super) fn after_recovery(view: &View<'_>, ring: &Ring) -> Settings {
 }
 
 /// What [`Settings::following`] should be.
-pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Option<Box<Following>> {
+pub(super) fn wanted(view: &View<'_>, ring: &Ring) -> Option<Box<FollowSettings>> {
     let mut following = ring.settings.following.clone()?;
     match (&view.observed.cluster.spec.follow, following.stage.is_serving()) {
         (None, true) => return None,

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ringmaster_ring::{BootId, LONG_LEASE, MemberId, MemberStatus, OnDataLoss, Prospect, Ring, ShardId, VoterId};
+use ringmaster_ring::{
+    BootId, LONG_LEASE, MemberId, MemberStatus, OnDataLoss, RecoveryOutlook, Ring, ShardId, VoterId,
+};
 
 use super::draft::Draft;
 use super::view::View;
@@ -15,7 +17,7 @@ pub(super) const EVERY_COPY_LOST: &str = "EveryCopyLost";
 /// The shards whose data is lost: every process that held it is proven dead, and left no usable disk. A shard without
 /// slots has nothing to lose.
 pub(super) fn lost_shards(ring: &Ring) -> impl Iterator<Item = ShardId> {
-    shards::with_slots(ring).map(|(id, _)| id).filter(|id| ring.prospect(*id) == Some(Prospect::Lost))
+    shards::with_slots(ring).map(|(id, _)| id).filter(|id| ring.recovery_outlook(*id) == Some(RecoveryOutlook::Lost))
 }
 
 /// For this long, a ring without a leader may still be in an election.
@@ -76,9 +78,9 @@ pub(super) fn tell(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
 /// Reports shards that could resume, but must wait because their former copies may still be running.
 fn tell_long_leases(ring: &Ring, draft: &mut Draft) {
     for (id, shard) in shards::with_slots(ring) {
-        let would_resume = match ring.prospect(id) {
-            Some(Prospect::Lost) => ring.settings.on_data_loss == OnDataLoss::StartEmpty,
-            prospect => matches!(prospect, Some(Prospect::Recovers(_))),
+        let would_resume = match ring.recovery_outlook(id) {
+            Some(RecoveryOutlook::Lost) => ring.settings.on_data_loss == OnDataLoss::StartEmpty,
+            prospect => matches!(prospect, Some(RecoveryOutlook::Recovers(_))),
         };
         if would_resume && ring.may_have_long_lease(shard) && shard.withdrawn_copy().is_none() {
             await_long_lease(&format!("all copies of shard {id}"), draft);

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use ringmaster_ring::{
-    Feature, Generation, LONG_LEASE, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Remnant, Ring,
-    RingEpoch, ShardId, SlotMove, StorageState, Succession, Survivor, VoterId,
+    Feature, Generation, LONG_LEASE, Member, MemberId, MemberStatus, OnDataLoss, Position, Presence, Ring, RingEpoch,
+    ShardId, SlotMove, StorageState, Succession, SurvivingData, Survivor, VoterId,
 };
 
 use super::remembered::Remembered;
@@ -317,16 +317,18 @@ fn outcome(
     let (left, all) = (ring.voters.iter().filter(is_left).count(), ring.voters.len());
     let gone = all.saturating_sub(left);
     let mut text = format!("{gone} of {all} voters of the ring are gone. Generation {generation}:\n");
-    let was_in_sync = |shard: &ShardId| matches!(succession.remnant(*shard), Remnant::InSync { .. } | Remnant::Disk(_));
+    let was_in_sync = |shard: &ShardId| {
+        matches!(succession.surviving_data(*shard), SurvivingData::InSync { .. } | SurvivingData::Disk(_))
+    };
     for shard in ring.shards.keys() {
-        let fate = match succession.remnant(*shard) {
-            Remnant::InSync { most_advanced, copies } => {
+        let fate = match succession.surviving_data(*shard) {
+            SurvivingData::InSync { most_advanced, copies } => {
                 let others: Vec<String> = copies.iter().filter(|copy| **copy != most_advanced).map(at).collect();
                 let beside =
                     if others.is_empty() { String::new() } else { format!(", together with {}", others.join(", ")) };
                 format!("resumes from {}, which was in sync{beside}", at(&most_advanced))
             }
-            Remnant::Disk(disk) => {
+            SurvivingData::Disk(disk) => {
                 let kept = match (disk.is_complete, Timestamp::from_millisecond(disk.written_ms.cast_signed())) {
                     (true, _) => "has every acknowledged write".to_owned(),
                     (false, Ok(last)) if disk.written_ms > 0 => format!("may lack writes after {last:.0}"),
@@ -334,7 +336,7 @@ fn outcome(
                 };
                 format!("resumes from the disk of {}, which was in sync and {kept}", at(&disk.holder.member))
             }
-            Remnant::Stale(copy) => match stale {
+            SurvivingData::Stale(copy) => match stale {
                 Some(StaleCopies::Keep) => {
                     format!("resumes from {}, which was behind: acknowledged writes may be lost", at(&copy))
                 }
@@ -347,7 +349,7 @@ fn outcome(
                     ));
                 }
             },
-            Remnant::Nothing => lost(ring, *shard),
+            SurvivingData::Nothing => lost(ring, *shard),
         };
         let _ = writeln!(text, "  shard {shard} {fate}");
     }

@@ -205,7 +205,7 @@ fn clear_retired(view: &View<'_>, ring: &Ring, id: MemberId, member: &Member, dr
 fn has_lingered(view: &View<'_>, ring: &Ring, status: &MemberStatus) -> bool {
     let mut behind = view.observed.addresses.values().filter_map(|address| address.leads_to);
     let is_reached = view.is_ready(status.member) || behind.any(|behind| behind.member == status.member);
-    let mut settings = ring.settings.clone().at(status.presence.feature_level);
+    let mut settings = ring.settings.clone().at_level(status.presence.feature_level);
     settings.quick_linger &= !is_reached;
     settings.has_lingered(status.retired_ms, status.last_client_use_ms)
 }

@@ -9,7 +9,7 @@ use super::{following, resize, tls, users};
 
 pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     // Members drop settings above their feature level, so proposing one would update the ring in an endless loop.
-    let wanted = wanted(view, ring).at(ring.feature_level);
+    let wanted = wanted(view, ring).at_level(ring.feature_level);
     if wanted != ring.settings {
         let why = format!("Applying the settings in the spec of {}.", view.spec.name);
         draft.step(
@@ -27,7 +27,9 @@ fn follow_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         if !settings.is_empty() {
             users::say_that_it_waits(ring, Feature::SharedConfig, "config", draft);
         }
-    } else if view.observed.surroundings.makes_sense("spec.config") && !ring.config.holds(Author::Resource, settings) {
+    } else if view.observed.surroundings.makes_sense("spec.config")
+        && !ring.config.is_unchanged_by(Author::Resource, settings)
+    {
         let (if_version, author) = (ring.config.version, Author::Resource);
         let change = ConfigChange { if_version, author, settings: settings.clone() };
         let why = format!("Applying spec.config of {}.", view.spec.name);

@@ -88,7 +88,7 @@ pub(super) fn follow(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     }
     let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
     let change = UsersChange { if_version, author, users: wanted(view, ring, passwords), deleted };
-    if !ring.users.holds(&change) {
+    if !ring.users.is_unchanged_by(&change) {
         let why = format!("Updating the users of {} from its spec and its Secrets.", view.spec.name);
         draft.step(super::Step::Propose(Command::Users(change)), why);
     }

@@ -33,9 +33,9 @@ use ringmaster_plan::{
     KILL_GRACE_S, Observed, Plan, Recovery, RecoveryStep, Spec, StaleCopies, Step, Timestamp, build, plan, recover,
 };
 use ringmaster_ring::{
-    Address, Behind, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Place, Position,
-    Presence, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange, SyncProgress, VoterId,
-    Work,
+    Address, AddressTarget, BootId, Command, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Position,
+    Presence, Ring, RingEpoch, Role, Seq, ShardChange, ShardEpoch, ShardId, SlotMove, SlotRange, StableAddress,
+    SyncProgress, VoterId, Work,
 };
 
 /// How many turns a spare takes to sync.
@@ -56,7 +56,7 @@ pub struct World {
     processes: BTreeMap<MemberId, Process>,
     pub now: Timestamp,
     /// The Service of each stable address.
-    pub addresses: BTreeMap<(ShardId, Place), PlaceAddress>,
+    pub addresses: BTreeMap<(ShardId, StableAddress), PlaceAddress>,
     pub surroundings: Surroundings,
     /// The number of TLS clients that each member reports.
     pub clients_over_tls: u64,
@@ -290,7 +290,7 @@ impl World {
     /// Creates, updates and deletes the Services of stable addresses, as the operator does.
     fn keep_addresses(&mut self, plan: &Plan) {
         let Some(wanted) = plan.addresses.as_ref().filter(|_| plan.asked.is_some()) else { return };
-        let address = |(&(shard, place), behind): (&(ShardId, Place), &Behind)| {
+        let address = |(&(shard, place), behind): (&(ShardId, StableAddress), &AddressTarget)| {
             let host = format!("10.96.{shard}.{place}");
             let created_at = self.addresses.get(&(shard, place)).map_or(self.now, |address| address.created_at);
             ((shard, place), PlaceAddress { uid: host.clone(), created_at, host, leads_to: Some(*behind) })
@@ -300,8 +300,8 @@ impl World {
 
     /// Whether the member's advertised stable address routes to it. Also true if it has no stable address.
     pub fn leads_to(&self, ring: &Ring, member: MemberId) -> bool {
-        let place = ring.reached_at(member).map(|(shard, place, _)| (shard, place));
-        place.is_none_or(|place| self.addresses[&place].leads_to == Some(Behind { member, stands_in: false }))
+        let place = ring.stable_address_of(member).map(|(shard, place, _)| (shard, place));
+        place.is_none_or(|place| self.addresses[&place].leads_to == Some(AddressTarget { member, is_fallback: false }))
     }
 
     /// Runs turns until no work is in progress. Panics after `turns_max` turns.
@@ -658,5 +658,5 @@ fn presence(id: MemberId, process: &Process, level: FeatureLevel) -> Presence {
         pod: Some(process.pod_uid.clone()),
         disk: process.disk.clone(),
     };
-    presence.at(level)
+    presence.at_level(level)
 }

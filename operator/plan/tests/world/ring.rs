@@ -18,7 +18,7 @@ impl World {
         }
         for id in self.processes.keys().copied().filter(|id| self.takes_part(*id)).collect::<Vec<_>>() {
             let Some(member) = ring.members.get(&id) else { continue };
-            let presence = self.presence(id).at(ring.feature_level);
+            let presence = self.presence(id).at_level(ring.feature_level);
             let process = self.processes.get_mut(&id).unwrap();
             process.knows_ring = Some(ring.epoch);
             if !member.is_active() {
@@ -104,7 +104,8 @@ impl World {
             let Some(process) = self.processes.get(&member).cloned() else { continue };
             let copy = Holder { member, boot: process.boot };
             let is_let_in = ring.members[&member].boot() == Some(process.boot);
-            if !self.takes_part(member) || !is_let_in || ring.shards[&id].holds(copy) || ring.is_superseded(copy) {
+            if !self.takes_part(member) || !is_let_in || ring.shards[&id].has_in_sync(copy) || ring.is_superseded(copy)
+            {
                 continue;
             }
             if self.is_kept_out_by_disk(member) || self.is_sync_blocked(&ring) {

@@ -6,7 +6,8 @@
 use ringmaster_plan::observed::VolumeClaim;
 use ringmaster_plan::{NewMember, VolumeChange, VolumeStep};
 use ringmaster_ring::{
-    DiskBoot, DiskClaim, Feature, Prospect, StorageCause, StorageProblem, StorageState, StorageStatus, TierStatus,
+    DiskBoot, DiskClaim, Feature, RecoveryOutlook, StorageCause, StorageProblem, StorageState, StorageStatus,
+    TierStatus,
 };
 
 use super::*;
@@ -189,12 +190,12 @@ impl World {
 
     /// Simulates how the ring's leader recovers a shard without a live copy. Returns `None` if `onDataLoss` decides.
     pub(super) fn recover_from_disk(&mut self, ring: &Ring, id: ShardId) -> Option<Ring> {
-        let disk = match ring.prospect(id).unwrap() {
-            Prospect::MayLive | Prospect::Lost => return None,
-            Prospect::Recovers(disk) => disk,
-            Prospect::AwaitsDisks { best, .. } => {
+        let disk = match ring.recovery_outlook(id).unwrap() {
+            RecoveryOutlook::MayLive | RecoveryOutlook::Lost => return None,
+            RecoveryOutlook::Recovers(disk) => disk,
+            RecoveryOutlook::AwaitsDisks { best, .. } => {
                 let waited = self.storage.waited.entry(id).or_default();
-                *waited += u64::from(!ring.loads_disk(&ring.shards[&id]));
+                *waited += u64::from(!ring.is_loading_disk(&ring.shards[&id]));
                 if *waited < ring.settings.disk_wait().as_secs() {
                     return Some(ring.clone());
                 }

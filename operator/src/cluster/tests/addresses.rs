@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, ListParams, ObjectList};
 use ringmaster_plan::observed::PlaceAddress;
 use ringmaster_plan::{Spec, build};
-use ringmaster_ring::{Behind, MemberId, Place, ShardId};
+use ringmaster_ring::{AddressTarget, MemberId, ShardId, StableAddress};
 use serde_json::json;
 
 use super::bed;
@@ -16,15 +16,15 @@ use crate::cluster::{Context, guards, read};
 
 const SERVICES: &str = "/api/v1/namespaces/shop/services";
 
-type Addresses = BTreeMap<(ShardId, Place), Behind>;
+type Addresses = BTreeMap<(ShardId, StableAddress), AddressTarget>;
 
-fn behind(member: u32, stands_in: bool) -> Behind {
-    Behind { member: MemberId(member), stands_in }
+fn behind(member: u32, stands_in: bool) -> AddressTarget {
+    AddressTarget { member: MemberId(member), is_fallback: stands_in }
 }
 
 /// The stable addresses of the first shard, each with the member that it should route to.
-fn places<const N: usize>(behind: [Behind; N]) -> Addresses {
-    (0..).map(|place| (ShardId(0), Place(place))).zip(behind).collect()
+fn places<const N: usize>(behind: [AddressTarget; N]) -> Addresses {
+    (0..).map(|place| (ShardId(0), StableAddress(place))).zip(behind).collect()
 }
 
 async fn present(context: &Context) -> ObjectList<Service> {
@@ -61,8 +61,8 @@ async fn addresses_are_made_lead_to_another_member_and_go() {
     for place in [0, 2] {
         api.change(&path(place), |service| service["spec"]["clusterIP"] = json!(format!("10.96.0.{place}")));
     }
-    let address = |place: u16, behind| ((ShardId(0), Place(place)), format!("10.96.0.{place}"), Some(behind));
-    let told = |(place, address): ((ShardId, Place), PlaceAddress)| (place, address.host, address.leads_to);
+    let address = |place: u16, behind| ((ShardId(0), StableAddress(place)), format!("10.96.0.{place}"), Some(behind));
+    let told = |(place, address): ((ShardId, StableAddress), PlaceAddress)| (place, address.host, address.leads_to);
     let found: Vec<_> = observed(&present(&context).await).into_iter().map(told).collect();
     assert_eq!(found, [address(0, behind(1, false)), address(2, behind(1, true))]);
     keep(&context, &three).await;

@@ -2,7 +2,7 @@
 
 use ringmaster_plan::backups::restore_job;
 use ringmaster_plan::{Observed, Timestamp};
-use ringmaster_ring::{FollowRequests, FollowStage, Following, Ring};
+use ringmaster_ring::{FollowRequests, FollowSettings, FollowStage, Ring};
 use serde_json::json;
 
 use super::super::{Context, backups, observe, read, restore};
@@ -23,7 +23,7 @@ async fn pass(context: &Context, stage: FollowStage) -> Observed {
     let mut ring: Ring = serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap();
     ring.settings.restoring = (!stage.is_serving()).then_some(1);
     let (url, wanted) = ("redis://old".to_owned(), FollowRequests::default());
-    ring.settings.following = Some(Box::new(Following { url, stage, wanted }));
+    ring.settings.following = Some(Box::new(FollowSettings { url, stage, wanted }));
     observed.ring = Some(ring);
     backups::observe(context, &mut observed).await.unwrap();
     observed

@@ -54,7 +54,7 @@ mod tests {
         let mut client = UnixStream::connect(tunnel.socket()).await.unwrap();
         client.write_u8(7).await.unwrap();
         let keys = MemberKeys::mutual(&Secrets::parse("token").unwrap()).unwrap();
-        let mut member = keys.shake_hands(listener.accept().await.unwrap().0, Side::Callee).await.unwrap();
+        let mut member = keys.handshake(listener.accept().await.unwrap().0, Side::Callee).await.unwrap();
         assert_eq!(member.read_u8().await.unwrap(), 7);
     }
 }

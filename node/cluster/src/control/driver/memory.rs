@@ -47,7 +47,7 @@ impl<E: Env> Driver<E> {
         let evicts = self.engine.eviction().takes_any_key();
         self.streams.lock().iter().fold(own, |all, ((replica, _), stream)| {
             let demand = *stream.progress.memory_demand.lock();
-            if shard.is_some_and(|(_, shard)| shard.holds(*replica)) {
+            if shard.is_some_and(|(_, shard)| shard.has_in_sync(*replica)) {
                 return all.and(demand);
             }
             all.and(Demand { data_bytes_max: demand.data_bytes_max.filter(|_| evicts), ..Demand::default() })

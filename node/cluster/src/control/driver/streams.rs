@@ -55,7 +55,7 @@ impl<E: Env> Driver<E> {
         };
         for ((replica, _), stream) in self.streams.lock().iter_mut() {
             consider(stream, &|walks| match shard {
-                Some(shard) if shard.holds(*replica) => Stage::InSync,
+                Some(shard) if shard.has_in_sync(*replica) => Stage::InSync,
                 None => Stage::InSync,
                 Some(_) if walks => Stage::Walks,
                 Some(_) => Stage::CatchesUp,

@@ -105,7 +105,7 @@ impl World {
     /// Starts the storage thread's next step, if one is due.
     pub(super) fn store(&mut self, index: usize) {
         let me = self.holder(index);
-        let names_earlier = |shard: &Shard| shard.in_sync.contains_key(&me.member) && !shard.holds(me);
+        let names_earlier = |shard: &Shard| shard.in_sync.contains_key(&me.member) && !shard.has_in_sync(me);
         let is_earlier_named = self.ring().shards.values().any(names_earlier);
         let (now, node) = (self.now, &mut self.nodes[index]);
         let (Some(volume), Some(duty)) = (&mut node.volume, node.replica.disk_duty()) else { return };

@@ -179,7 +179,7 @@ impl World {
         let id = MemberId(index as u32);
         let Some(member) = self.rings[known].members.get(&id).filter(|m| m.is_active()) else { return };
         let disk = self.nodes[index].replica.disk_claim();
-        let presence = Presence { disk, ..presence(index, boot, self.level) }.at(self.rings[known].feature_level);
+        let presence = Presence { disk, ..presence(index, boot, self.level) }.at_level(self.rings[known].feature_level);
         let is_new = member.present.as_ref() != Some(&presence);
         if is_new && self.now >= self.nodes[index].announced_at + 20 * MS {
             self.nodes[index].announced_at = self.now;

@@ -156,7 +156,8 @@ fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
 
 /// Whether members of this ring forward requests at all. Assumed true until this member has received the ring.
 fn may_forward(call: &Call<'_>) -> bool {
-    !call.thread.config.cluster_mode || call.topology().is_none_or(|topology| topology.ring.has(Feature::Detours))
+    !call.thread.config.cluster_mode
+        || call.topology().is_none_or(|topology| topology.ring.has(Feature::HandoverForwarding))
 }
 
 /// Writes the reply to the HELP subcommand of a container command.

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
 use futures::FutureExt;
-use ringmaster_ring::frames::Frames;
+use ringmaster_ring::frames::ReplyFramer;
 use ringmaster_source::Stream;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
@@ -23,7 +23,7 @@ pub(super) struct Link {
     stream: Stream,
     output: BytesMut,
     input: BytesMut,
-    frames: Frames,
+    frames: ReplyFramer,
     /// How much of the input belongs to the reply that is not complete yet.
     framed: usize,
     reply_bytes_max: usize,

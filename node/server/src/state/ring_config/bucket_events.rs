@@ -41,7 +41,7 @@ impl RingConfig {
             return Standing::Refused("the bucket belongs to no cluster".to_owned());
         };
         let settings = [(format!("{PREFIX}{number}"), format!("{} {letters}", bucket.uid))].into();
-        if in_force.config.holds(Author::Client, &settings) {
+        if in_force.config.is_unchanged_by(Author::Client, &settings) {
             return Standing::Holds;
         }
         let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };

@@ -39,7 +39,7 @@ impl RingConfig {
         }
         let change = match decide(&in_force.users) {
             // Propose a deletion even if the ring lacks the user, because a proposal that adds it may be in flight.
-            Ok(Some(change)) if !change.deleted.is_empty() || !in_force.users.holds(&change) => change,
+            Ok(Some(change)) if !change.deleted.is_empty() || !in_force.users.is_unchanged_by(&change) => change,
             Ok(_) => return Standing::Holds,
             Err(why) => return Standing::Refused(why),
         };

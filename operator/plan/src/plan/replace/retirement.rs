@@ -38,7 +38,7 @@ pub(in crate::plan) fn blocks_retirement(ring: &Ring, id: MemberId, member: &Mem
     if shard.primary.member == id {
         return Some(RetirementBlocker::Serves);
     }
-    let left = ring.living_without(shard, id);
+    let left = ring.live_copies_without(shard, id);
     let counts = shard.in_sync.contains_key(&id);
     (counts && left < usize::from(ring.settings.copies)).then_some(RetirementBlocker::Copies(shard_id))
 }
