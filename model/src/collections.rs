@@ -48,8 +48,8 @@ impl<T: Copy + Default, const N: usize> List<T, N> {
 
     /// Appends the item unless the list is full. Returns whether it did.
     pub(crate) fn push(&mut self, item: T) -> bool {
-        let Some(place) = self.items.get_mut(usize::from(self.length)) else { return false };
-        *place = item;
+        let Some(element) = self.items.get_mut(usize::from(self.length)) else { return false };
+        *element = item;
         self.length += 1;
         true
     }

@@ -45,7 +45,7 @@ pub(crate) struct State {
     /// A proposed cut-over. It can still commit after the bridge has crashed.
     proposal: Option<(u8, Epochs)>,
     at_source: Writes,
-    left: Limits,
+    remaining: Limits,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -95,7 +95,7 @@ impl Model for CutOverModel {
     type Step = Step;
 
     fn initial_state(&self) -> State {
-        State { left: self.limits, ..State::default() }
+        State { remaining: self.limits, ..State::default() }
     }
 
     fn add_steps(next: &mut Successors<'_, Self>) {
@@ -113,7 +113,7 @@ impl Model for CutOverModel {
     }
 
     fn recovers(&self, mut state: State) -> bool {
-        state.left = Limits::default();
+        state.remaining = Limits::default();
         while self.take_step(&mut state, |_| true) {}
         state.is_serving
     }

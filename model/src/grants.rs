@@ -127,7 +127,7 @@ impl Model for GrantsModel {
     fn normalize(&self, state: &mut State) {
         state.served = self.serving(state).fold(state.served, u8::max);
         state.watch_withdrawals();
-        state.forget_the_past();
+        state.clear_old_versions();
     }
 
     fn violation(&self, state: &State) -> Option<Violation> {
@@ -138,7 +138,7 @@ impl Model for GrantsModel {
     fn recovers(&self, mut state: State) -> bool {
         use Step::*;
         let state = &mut state;
-        state.left = Limits { commits: 1, ..Limits::default() };
+        state.remaining = Limits { commits: 1, ..Limits::default() };
         self.take_all(state, |step| {
             matches!(step, ShortLeaseEnds(_) | LongLeaseEnds(_) | GrantEnds(_) | NextGeneration)
         });

@@ -1,6 +1,6 @@
 //! The steps of the bridge, and the commits that it causes.
 
-use super::shards::Former;
+use super::shards::FormerPrimary;
 use super::{CutOverModel, Epochs, Mutation, State, Writes, is_holding};
 use crate::search::Successors;
 
@@ -40,24 +40,24 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>) {
         }
     };
     let epochs = state.shards.map(|shard| shard.epoch);
-    let is_settled =
-        state.shards.iter().all(|shard| shard.former == Former::Nothing) || model.has(Mutation::HoldBeforeSettled);
+    let is_settled = state.shards.iter().all(|shard| shard.former == FormerPrimary::Nothing)
+        || model.has(Mutation::HoldBeforeSettled);
     add(now.epochs.is_none() && is_settled, Step::Settle, &|state| state.bridge.epochs = Some(epochs));
     add(now.epochs.is_some() && now.hold.is_none() && !is_holding(state.version), Step::Hold, &|state| {
         state.version += 1;
         state.bridge.hold = Some(state.version);
     });
     for (index, (shard, epoch)) in state.shards.iter().zip(now.epochs.unwrap_or_default()).enumerate() {
-        let knows = now.hold.is_some_and(|hold| {
-            shard.known == hold || model.has(Mutation::HoldIgnoresVersion) && is_holding(shard.known)
+        let knows_hold = now.hold.is_some_and(|hold| {
+            shard.known_version == hold || model.has(Mutation::HoldIgnoresVersion) && is_holding(shard.known_version)
         });
         let is_quiet = shard.in_flight == 0 || model.has(Mutation::HoldIgnoresRequests);
-        let serves = shard.epoch == epoch && shard.former != Former::Forwards;
-        add(knows && is_quiet && serves, Step::Confirm(index), &|state| state.bridge.held |= 1 << index);
-        let has = now
+        let serves = shard.epoch == epoch && shard.former != FormerPrimary::Forwards;
+        add(knows_hold && is_quiet && serves, Step::Confirm(index), &|state| state.bridge.held |= 1 << index);
+        let has_position = now
             .position
             .is_some_and(|position| position & shard.sent & !shard.copied == 0 || model.has(Mutation::NoBarrier));
-        add(has, Step::Reach(index), &|state| state.bridge.reached |= 1 << index);
+        add(has_position, Step::Reach(index), &|state| state.bridge.reached |= 1 << index);
     }
     let is_held = now.held == BOTH_SHARDS;
     let may_read = is_held || now.hold.is_some() && model.has(Mutation::PositionBeforeHold);
@@ -77,12 +77,12 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>) {
     add(is_outdated, Step::GiveUp, &|state| state.bridge = Bridge::default());
     // Timing out an abandoned hold is not a fault, so it does not count against `aborts`.
     let is_abandoned = now.hold.is_none() && state.proposal.is_none();
-    add(is_holding(state.version) && (is_abandoned || state.left.aborts > 0), Step::HoldTimesOut, &|state| {
-        state.left.aborts -= u8::from(!is_abandoned);
+    add(is_holding(state.version) && (is_abandoned || state.remaining.aborts > 0), Step::HoldTimesOut, &|state| {
+        state.remaining.aborts -= u8::from(!is_abandoned);
         state.version += 1;
     });
-    add(state.left.crashes > 0, Step::Crash, &|state| {
-        state.left.crashes -= 1;
+    add(state.remaining.crashes > 0, Step::Crash, &|state| {
+        state.remaining.crashes -= 1;
         state.bridge = Bridge::default();
     });
 }

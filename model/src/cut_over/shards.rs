@@ -7,8 +7,8 @@ use crate::search::Successors;
 pub(super) struct Shard {
     pub(super) epoch: u8,
     /// The newest settings version that the shard's primary has seen.
-    pub(super) known: u8,
-    pub(super) former: Former,
+    pub(super) known_version: u8,
+    pub(super) former: FormerPrimary,
     pub(super) sent: Writes,
     /// The writes whose replies the current primary awaits. Any other unacknowledged write belongs to a former primary.
     pub(super) in_flight: Writes,
@@ -20,7 +20,7 @@ pub(super) struct Shard {
 
 /// What the previous epoch's primary can still do. A crashed primary corresponds to `Nothing`.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) enum Former {
+pub(super) enum FormerPrimary {
     /// Its lease is still valid, so its successor does not serve yet.
     Forwards,
     Replies,
@@ -48,17 +48,21 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>, index: usize, n
             next.try_add(super::Step::Shard(index, step), |state| {
                 let mut shard = now;
                 change(state, &mut shard);
-                state.shards.get_mut(index).map(|place| *place = shard).is_some()
+                state.shards.get_mut(index).map(|stored| *stored = shard).is_some()
             });
         }
     };
-    add(now.known < state.version, Step::LearnRing, &|_, shard| shard.known += 1);
-    let is_by_former = now.former == Former::Forwards;
-    add(state.left.writes > 0 && (is_by_former || !is_holding(now.known)), Step::Forward, &|state, shard| {
-        state.left.writes -= 1;
-        shard.sent |= 1 << state.left.writes;
-        shard.in_flight |= u8::from(!is_by_former) << state.left.writes;
-    });
+    add(now.known_version < state.version, Step::LearnRing, &|_, shard| shard.known_version += 1);
+    let is_by_former = now.former == FormerPrimary::Forwards;
+    add(
+        state.remaining.writes > 0 && (is_by_former || !is_holding(now.known_version)),
+        Step::Forward,
+        &|state, shard| {
+            state.remaining.writes -= 1;
+            shard.sent |= 1 << state.remaining.writes;
+            shard.in_flight |= u8::from(!is_by_former) << state.remaining.writes;
+        },
+    );
     for write in [1, 2, 4].into_iter().filter(|write| now.sent & write != 0) {
         add(true, Step::SourceExecutes(write), &|state, _| state.at_source |= write);
         let is_in_time = now.overdue & write == 0 || model.has(Mutation::ReplyWithoutLease);
@@ -69,20 +73,20 @@ pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>, index: usize, n
     }
     add(!state.is_serving, Step::Copy, &|state, shard| shard.copied = state.at_source & shard.sent);
     // The former primary may still receive an older ring, whose stage is `Forwarding`.
-    let may_forward = is_by_former || now.known < state.version || !is_holding(now.known);
-    let former = if may_forward { Former::Forwards } else { Former::Replies };
-    let succeeded = Shard { epoch: now.epoch + 1, known: state.version, former, in_flight: 0, ..now };
-    add(state.left.failovers > 0, Step::NewPrimary, &|state, shard| {
-        state.left.failovers -= 1;
+    let may_forward = is_by_former || now.known_version < state.version || !is_holding(now.known_version);
+    let former = if may_forward { FormerPrimary::Forwards } else { FormerPrimary::Replies };
+    let succeeded = Shard { epoch: now.epoch + 1, known_version: state.version, former, in_flight: 0, ..now };
+    add(state.remaining.failovers > 0, Step::NewPrimary, &|state, shard| {
+        state.remaining.failovers -= 1;
         *shard = succeeded;
     });
-    add(state.left.losses > 0 && !state.is_serving, Step::LoseData, &|state, shard| {
-        state.left.losses -= 1;
+    add(state.remaining.losses > 0 && !state.is_serving, Step::LoseData, &|state, shard| {
+        state.remaining.losses -= 1;
         *shard = Shard { copied: 0, ..succeeded };
     });
-    add(is_by_former, Step::LeaseEnds, &|_, shard| shard.former = Former::Replies);
-    add(now.former == Former::Replies, Step::LateRepliesEnd, &|_, shard| {
-        shard.former = Former::Nothing;
+    add(is_by_former, Step::LeaseEnds, &|_, shard| shard.former = FormerPrimary::Replies);
+    add(now.former == FormerPrimary::Replies, Step::LateRepliesEnd, &|_, shard| {
+        shard.former = FormerPrimary::Nothing;
         shard.overdue = shard.sent & !shard.in_flight & !shard.acknowledged;
     });
 }

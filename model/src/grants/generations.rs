@@ -7,11 +7,11 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
     let (model, state) = (next.model, next.state);
     if let Some(wait) = state.succession {
         let is_leased =
-            state.those(|role| role.has_short_lease || (role.has_long_lease && wait == Wait::LongLease)) != 0;
+            state.processes_where(|role| role.has_short_lease || (role.has_long_lease && wait == Wait::LongLease)) != 0;
         if !is_leased && (state.has_waited_one_lease() || model.has(Mutation::GenerationIgnoresLastGrant)) {
             next.add(Step::NextGeneration, |state| state.served = ELSEWHERE);
         }
-    } else if state.left.lost_rings > 0 {
+    } else if state.remaining.lost_rings > 0 {
         let announced = state.ring().announced;
         for survivors in (0..=announced).filter(|set| set & !announced == 0) {
             // The survivors may have missed any commits, except the announcement of a process.
@@ -28,7 +28,7 @@ fn lose_ring(next: &mut Next<'_>, survivors: Set, known_version: u8) {
     next.add(Step::LoseRing { survivors, known_version }, |state| {
         ids(survivors).for_each(|id| state.end_process(id));
         state.begin_wait_of_one_lease();
-        (state.succession, state.left, state.watched, state.proposed) = (Some(wait), Limits::default(), 0, 0);
+        (state.succession, state.remaining, state.watched, state.proposed) = (Some(wait), Limits::default(), 0, 0);
     });
 }
 

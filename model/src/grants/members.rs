@@ -17,7 +17,7 @@ pub(super) fn add_steps(next: &mut Next<'_>, id: Id) {
     } else {
         activate(next, id);
     }
-    if next.state.left.moves > 0 && (role.is_active || next.model.has(Mutation::FreezeBeforeActivation)) {
+    if next.state.remaining.moves > 0 && (role.is_active || next.model.has(Mutation::FreezeBeforeActivation)) {
         next.add(Step::FreezeSlots(id), |state| state.role_mut(id).has_frozen_slots = true);
     }
 }
@@ -41,16 +41,16 @@ pub(super) fn add_ends_of_grants(next: &mut Next<'_>) {
 fn learn(next: &mut Next<'_>, id: Id) {
     let (process, view) = (*next.state.process(id), next.state.view(id));
     for version in process.version + 1..=next.state.version {
-        let news = next.state.ring_at(version);
-        if view.primary != id && news.primary != id {
+        let newer = next.state.ring_at(version);
+        if view.primary != id && newer.primary != id {
             continue;
         }
         next.add(Step::Learn { process: id, version }, |state| {
             state.process_mut(id).version = version;
-            let kept = if news.epoch == view.epoch { process.role } else { Role::default() };
+            let kept = if newer.epoch == view.epoch { process.role } else { Role::default() };
             *state.role_mut(id) = Role { adding: 0, has_frozen_slots: false, ..kept };
-            if process.role.is_active && news.handover_from == bit(id) && news.epoch == view.epoch + 1 {
-                state.released = news.epoch;
+            if process.role.is_active && newer.handover_from == bit(id) && newer.epoch == view.epoch + 1 {
+                state.released = newer.epoch;
             }
         });
     }
@@ -63,7 +63,7 @@ fn activate(next: &mut Next<'_>, id: Id) {
     let is_released = state.released == state.view(id).epoch;
     let skips = if is_handover { Mutation::HandoverIgnoresOwnGrant } else { Mutation::FailoverIgnoresOwnGrant };
     let awaits_grant = !is_released && state.granting & bit(id) != 0 && !model.has(skips);
-    let awaits_lease = !is_released && is_handover && state.those(|role| role.has_short_lease) != 0;
+    let awaits_lease = !is_released && is_handover && state.processes_where(|role| role.has_short_lease) != 0;
     if !awaits_lease && (!awaits_grant || model.has(Mutation::WaitAfterActivation)) {
         next.add(Step::Activate(id), |state| {
             let role = state.role_mut(id);
@@ -112,7 +112,7 @@ fn grant(next: &mut Next<'_>, from: Id, to: Id) {
 fn change_replicas(next: &mut Next<'_>, by: Id, role: Role) {
     let (state, view) = (next.state, next.state.view(by));
     // A proposal on an older version is not modelled: the ring would refuse it, and it could only prevent replies.
-    if role.adding == 0 && state.process(by).version == state.version && state.left.commits > 0 {
+    if role.adding == 0 && state.process(by).version == state.version && state.remaining.commits > 0 {
         for of in ids(view.living() & !view.in_sync) {
             next.add(Step::ProposeAddition { by, of }, |state| {
                 state.role_mut(by).adding = bit(of);

@@ -8,7 +8,7 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
     let ring = next.state.ring();
     ids(ring.announced).for_each(|id| report_process(next, id));
     change_settings(next);
-    if next.state.left.commits > 0 {
+    if next.state.remaining.commits > 0 {
         change_shard(next, ring);
         ids(ring.living() & !bit(ring.primary)).for_each(|id| promote(next, ring, id));
     }
@@ -16,12 +16,12 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
 
 fn commit(next: &mut Next<'_>, step: Step, ring: Ring) {
     next.add(step, |state| {
-        state.left.commits -= 1;
+        state.remaining.commits -= 1;
         state.version += 1;
         state.proposed = 0;
         *state.ring_mut() = ring;
         if ring.slots_have_moved {
-            (state.served, state.left.moves) = (ELSEWHERE, 0);
+            (state.served, state.remaining.moves) = (ELSEWHERE, 0);
         }
     });
 }
@@ -53,7 +53,9 @@ fn promote(next: &mut Next<'_>, ring: Ring, to: Id) {
     if is_in_sync && ring.handover_from == 0 {
         commit(next, Step::Handover(to), Ring { handover_from: bit(ring.primary), ..promoted });
     }
-    if next.state.those(|role| role.has_short_lease) != 0 && !next.model.has(Mutation::PromotionIgnoresShortLease) {
+    if next.state.processes_where(|role| role.has_short_lease) != 0
+        && !next.model.has(Mutation::PromotionIgnoresShortLease)
+    {
         return;
     }
     let alone = Ring { in_sync: bit(to), ..promoted };
@@ -80,22 +82,22 @@ fn grants_are_useless(next: &Next<'_>, skips: Mutation) -> bool {
         || (state.leases == Leases::ReducedToOneCopy && model.has(Mutation::OneCopyForgetsLongLease))
         || (state.watched != 0 && (state.has_waited_one_lease() || model.has(Mutation::LastGrantNotOutwaited)))
         || (state.ring().withdrawn & !state.ring().in_sync != 0 && model.has(Mutation::AnyWithdrawalCounts))
-        || state.those(|role| role.has_long_lease) == 0
+        || state.processes_where(|role| role.has_long_lease) == 0
 }
 
 /// The ring declares a process gone, records its withdrawal, or sees it restart. The process keeps running in each
 /// case, except after a restart in the same pod.
 fn report_process(next: &mut Next<'_>, id: Id) {
-    let (left, ring) = (next.state.left, next.state.ring());
+    let (left, ring) = (next.state.remaining, next.state.ring());
     if left.false_deaths > 0 && ring.in_sync & !ring.gone & bit(id) != 0 {
         next.add(Step::DeclareGone(id), |state| {
-            state.left.false_deaths -= 1;
+            state.remaining.false_deaths -= 1;
             state.ring_mut().gone |= bit(id);
         });
     }
     if left.withdrawals > 0 && ring.withdrawn & bit(id) == 0 {
         next.add(Step::EndGrants(id), |state| {
-            state.left.withdrawals -= 1;
+            state.remaining.withdrawals -= 1;
             state.terminating |= bit(id);
             state.ring_mut().withdrawn |= bit(id);
         });
@@ -103,7 +105,7 @@ fn report_process(next: &mut Next<'_>, id: Id) {
     for is_in_same_pod in [true, false].into_iter().filter(|_| left.restarts > 0) {
         let is_proof = is_in_same_pod || next.model.has(Mutation::VolumeProvesDeath);
         next.add(Step::Restart { of: id, is_in_same_pod }, |state| {
-            state.left.restarts -= 1;
+            state.remaining.restarts -= 1;
             state.alive |= bit(RESTARTED);
             state.ring_mut().announced ^= bit(id) | bit(RESTARTED);
             state.ring_mut().withdrawn |= if is_proof { bit(id) } else { 0 };
@@ -117,7 +119,7 @@ fn report_process(next: &mut Next<'_>, id: Id) {
 fn change_settings(next: &mut Next<'_>) {
     match next.state.leases {
         Leases::BelowLevel => next.add(Step::RaiseLevel, |state| state.leases = Leases::FromReplicas),
-        Leases::FromReplicas if next.state.left.reductions > 0 => {
+        Leases::FromReplicas if next.state.remaining.reductions > 0 => {
             next.add(Step::ReduceCopies, |state| state.leases = Leases::ReducedToOneCopy);
         }
         Leases::FromReplicas | Leases::ReducedToOneCopy => {}

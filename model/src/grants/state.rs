@@ -113,12 +113,12 @@ pub(crate) struct State {
     pub(super) served: u8,
     /// None until the ring is lost.
     pub(super) succession: Option<Wait>,
-    pub(super) left: Limits,
+    pub(super) remaining: Limits,
 }
 
 impl State {
     pub(super) fn new(in_sync: u8, leases: Leases, left: Limits) -> Self {
-        let mut state = Self { leases, left, alive: FOUNDERS, served: 1, ..Self::default() };
+        let mut state = Self { leases, remaining: left, alive: FOUNDERS, served: 1, ..Self::default() };
         *state.ring_mut() = Ring { epoch: 1, in_sync: bit(in_sync) - 1, announced: FOUNDERS, ..Ring::default() };
         state.role_mut(0).is_active = true;
         state
@@ -157,8 +157,8 @@ impl State {
     }
 
     /// The running processes whose role satisfies `predicate`.
-    pub(super) fn those(&self, is_such: impl Fn(Role) -> bool) -> Set {
-        self.running().filter(|id| is_such(self.process(*id).role)).map(bit).sum()
+    pub(super) fn processes_where(&self, predicate: impl Fn(Role) -> bool) -> Set {
+        self.running().filter(|id| predicate(self.process(*id).role)).map(bit).sum()
     }
 
     /// The predecessor of [`RESTARTED`], if a member has restarted.
@@ -187,7 +187,7 @@ impl State {
     }
 
     pub(super) fn has_waited_one_lease(&self) -> bool {
-        self.those(|role| role.older_grants != 0) == 0
+        self.processes_where(|role| role.older_grants != 0) == 0
     }
 
     /// The leader restarts its wait if the withdrawn process leaves the in-sync set (rule L7).
@@ -200,8 +200,9 @@ impl State {
     }
 
     /// Clears the process sets of older versions. Only the recovery of a lost ring reads them.
-    pub(super) fn forget_the_past(&mut self) {
-        let versions = if self.left.lost_rings == 0 { self.version + u8::from(self.succession.is_some()) } else { 0 };
+    pub(super) fn clear_old_versions(&mut self) {
+        let versions =
+            if self.remaining.lost_rings == 0 { self.version + u8::from(self.succession.is_some()) } else { 0 };
         for ring in self.rings.iter_mut().take(versions.into()) {
             (ring.announced, ring.gone, ring.withdrawn) = (0, 0, 0);
         }
