@@ -575,14 +575,14 @@ fn start_housekeeper(
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
             let asked = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
-            let evicts = driver.engine().eviction().takes_any_key();
+            let evicts = driver.engine().eviction().is_all_keys();
             let demand = driver.memory_demand();
             let configured = size.limit(asked, evicts, || memory::room(beside_data));
             let limit = match demand.bound(configured) {
                 wanted if wanted == configured => configured,
                 wanted => memory::step_down(driver.engine().maxmemory_bytes(), wanted, driver.engine().used_bytes()),
             };
-            driver.engine().lower_memory(configured, limit);
+            driver.engine().lower_memory_limit(configured, limit);
             driver.engine().set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // During a restore, do not remove keys: later pieces depend on the keys from earlier pieces.
@@ -594,7 +594,7 @@ fn start_housekeeper(
                 && Instant::now() < until
             {}
             driver.engine().evict_cycle(now, HOUSEKEEPING_KEYS, &permit);
-            driver.engine().serve_left_waiters(now, &permit);
+            driver.engine().retry_waiters(now, &permit);
             driver.engine().refill_cycle(now, &permit);
             crate::hit_curves::update(driver.engine(), &server, &mut curves_updated_at, now);
             let until = Instant::now() + HOUSEKEEPING / 4;
@@ -602,7 +602,7 @@ fn start_housekeeper(
             serve::keep_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
             // A flush or a slot migration can drop gigabytes. Free them in the background, so that expiry continues
             // meanwhile.
-            let dropped = driver.engine().take_dropped();
+            let dropped = driver.engine().take_garbage();
             if !dropped.is_empty() {
                 graveyard.bury(dropped);
             }
@@ -610,7 +610,7 @@ fn start_housekeeper(
             while defrag::step().is_some() && Instant::now() < until {}
             let wakes_at = ringmaster_engine::UnixMs(wall_now_ms() + idle::SLEEP_MAX.as_millis() as u64);
             may_idle = idle::is_idle()
-                && !(permit(ringmaster_engine::Access::Write) && driver.engine().has_upkeep_by(wakes_at));
+                && !(permit(ringmaster_engine::Access::Write) && driver.engine().has_maintenance_by(wakes_at));
         }
     })?;
     Ok(())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use ringmaster_engine::{Ctx, Engine, EngineConfig, Executed, Protocol, ReplyBuf, UnixMs, lookup};
+use ringmaster_engine::{Ctx, Engine, EngineConfig, ExecOutcome, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::heap::Returns;
 use ringmaster_ring::Database;
 
@@ -19,11 +19,11 @@ const ERROR_MAX: f64 = 0.03;
 fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_data() {
     let engine = Arc::new(Engine::new(EngineConfig::default()));
     // Keep no replication backlog, like a member without replicas.
-    engine.log().keep(false);
+    engine.log().set_retaining(false);
     // Warm up: allocate the tables of all slots, and this thread's buffers.
     fill(&engine, 1_000);
     run(&engine, &[b"FLUSHALL"]);
-    drop(engine.take_dropped());
+    drop(engine.take_garbage());
 
     let (resident, used) = (resident_bytes(), engine.used_bytes());
     fill(&engine, 200_000);
@@ -40,7 +40,7 @@ fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_d
     returns.look(engine.used_bytes());
     run(&engine, &[b"FLUSHALL"]);
     let others = Arc::clone(&engine);
-    thread::spawn(move || drop(others.take_dropped())).join().unwrap();
+    thread::spawn(move || drop(others.take_garbage())).join().unwrap();
     // The allocator purges freed pages after a short delay.
     for _ in 0..3 {
         returns.look(engine.used_bytes());
@@ -77,7 +77,7 @@ fn run(engine: &Engine, args: &[&[u8]]) {
         &Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
         &mut reply,
     );
-    assert!(matches!(executed, Executed::Replied { .. }) && !reply.as_bytes().starts_with(b"-"));
+    assert!(matches!(executed, ExecOutcome::Replied { .. }) && !reply.as_bytes().starts_with(b"-"));
 }
 
 /// The resident memory of this process, as the kernel reports it.

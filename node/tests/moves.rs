@@ -92,7 +92,7 @@ fn slow(test: &'static str) -> Cluster {
 fn until_half_way(cluster: &Cluster) {
     cluster.until("some slots have arrived", |ring| {
         assert!(!ring.moves.is_empty(), "the move is over already");
-        cluster.primary_of(TARGET).engine.imports().iter().any(|import| import.whole > 500)
+        cluster.primary_of(TARGET).engine.imports().iter().any(|import| import.slots_done > 500)
     });
     let told = cluster.primary_of(TARGET).control.driver().import_progress();
     let Some(ImportProgress { from: SOURCE, progress, .. }) = told.first() else { panic!("{told:?}") };
@@ -102,7 +102,7 @@ fn until_half_way(cluster: &Cluster) {
 /// The number of fully imported slots at each live member of the target shard.
 fn wholes(cluster: &Cluster) -> impl Iterator<Item = u16> {
     let members = cluster.members.iter().filter(|member| !member.is_killed() && member.shard() == TARGET);
-    members.map(|member| member.engine.imports().iter().map(|import| import.whole).max().unwrap_or(0))
+    members.map(|member| member.engine.imports().iter().map(|import| import.slots_done).max().unwrap_or(0))
 }
 
 fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
@@ -143,7 +143,8 @@ fn a_move_goes_on_through_handovers_on_both_sides() {
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
     until_half_way(&cluster);
-    let whole = || cluster.primary_of(TARGET).engine.imports().iter().map(|import| import.whole).max().unwrap_or(0);
+    let whole =
+        || cluster.primary_of(TARGET).engine.imports().iter().map(|import| import.slots_done).max().unwrap_or(0);
     for shard in [SOURCE, TARGET] {
         let before = whole();
         cluster.hand_over(shard);
@@ -204,7 +205,7 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
         cluster.begin_move(moving, SOURCE, TARGET);
         cluster.until("the move has begun", |ring| !ring.moves.is_empty());
         let version = cluster.ring().shards[&SOURCE].version;
-        cluster.until("the slot has arrived", |_| target.engine.imports().iter().any(|import| import.whole == 1));
+        cluster.until("the slot has arrived", |_| target.engine.imports().iter().any(|import| import.slots_done == 1));
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(source.engine.slots().of(slot), SlotState::Served);
         assert_eq!(cluster.ring().shards[&SOURCE].version, version, "a freeze in vain raises it");

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringmaster_engine::{Ctx, Engine, EngineConfig, Executed, Protocol, ReplyBuf, UnixMs, lookup};
+use ringmaster_engine::{Ctx, Engine, EngineConfig, ExecOutcome, Protocol, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::consensus::{Leadership, RaftTiming};
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealEnv, boot_now};
@@ -325,7 +325,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     tokio::spawn(slow_line(primary.control.config().address.peer_port, LINE_BYTES_PER_SECOND));
     let members = [primary, start("long", MemberId(2), ShardId(0), Vec::new(), "secret").await];
     let [primary, replica] = &members;
-    members.iter().for_each(|member| member.engine.limit_memory(MEMORY_MAX));
+    members.iter().for_each(|member| member.engine.set_memory_limit(MEMORY_MAX));
     primary.control.form(formation(&members)).await.unwrap();
     let gate = primary.control.driver().gate();
     until("the first member serves", || gate.may_execute(Access::Write, boot_now()) == Admission::Yes).await;
@@ -337,17 +337,17 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
         let executed = loop {
             match primary.engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply) {
                 // Retry, as the server does with a client's request.
-                Executed::NotPermitted => tokio::time::sleep(Duration::from_millis(10)).await,
+                ExecOutcome::NotPermitted => tokio::time::sleep(Duration::from_millis(10)).await,
                 executed => break executed,
             }
         };
         assert!(
-            matches!(executed, Executed::Replied { wrote: true, .. }) && reply.as_bytes()[0] != b'-',
+            matches!(executed, ExecOutcome::Replied { wrote: true, .. }) && reply.as_bytes()[0] != b'-',
             "{executed:?}"
         );
         let end = primary.engine.log().end().seq;
         until("the replica holds it", || gate.committed() >= end).await;
-        drop((primary.engine.take_dropped(), replica.engine.take_dropped()));
+        drop((primary.engine.take_garbage(), replica.engine.take_garbage()));
     };
     run(&[b"SET", b"short", b"value"]).await;
     let in_sync = || primary.control.view().ring().unwrap().shards[&ShardId(0)].version;

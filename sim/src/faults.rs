@@ -103,7 +103,7 @@ impl World {
                 destination(part).is_some_and(|(engine, slots)| engine.slots().of(slots.first) == SlotState::Parked)
             }
             Moment::Emptied { part } => destination(part).is_some_and(|(engine, slots)| {
-                engine.imports().iter().any(|import| import.slots == slots && import.whole == 0)
+                engine.imports().iter().any(|import| import.slots == slots && import.slots_done == 0)
             }),
             Moment::Taken { part } => owner(ring, part).map(|(id, _)| id) != owner(before, part).map(|(id, _)| id),
             Moment::FailedOver { part } => owner(ring, part) != owner(before, part),

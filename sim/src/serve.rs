@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringmaster_cluster::control::Control;
 use ringmaster_cluster::peer::{read_frame, write_frame};
-use ringmaster_engine::{Ctx, Engine, Executed, Protocol, ReplyBuf, UnixMs, lookup, tag_of};
+use ringmaster_engine::{Ctx, Engine, ExecOutcome, Protocol, ReplyBuf, UnixMs, lookup, tag_of};
 use ringmaster_replica::{Access, Admission, Answer, Gate, Mono, Ticket};
 use ringmaster_ring::{Database, Holder, Ring, Seq, ShardEpoch, ShardId, Slot};
 use ringmaster_runtime::admission::admission_to_slot;
@@ -252,19 +252,19 @@ impl Serving {
                 if permit(ringmaster_engine::Access::Write) {
                     self.engine.flush_tag(&owner.slots, tag_of(key), &context)
                 } else {
-                    Executed::NotPermitted
+                    ExecOutcome::NotPermitted
                 }
             }
             None => return Some(State::Told(Told::Down)),
         };
         match executed {
-            Executed::Replied { after, wrote } => {
+            ExecOutcome::Replied { after, wrote } => {
                 let bytes = reply.as_bytes().to_vec();
                 let (by, epoch) = (self.holder, ticket.epoch);
                 let executing = Executing { bytes, by, shard, epoch, after, wrote };
                 Some(State::Held { ticket: ticket.wrote(wrote), executing })
             }
-            Executed::NotPermitted => match verdict.get() {
+            ExecOutcome::NotPermitted => match verdict.get() {
                 Admission::Yes | Admission::Park => None,
                 Admission::Elsewhere => Some(State::Told(self.moved(&ring, shard))),
                 Admission::Refused => Some(State::Told(Told::Refused)),

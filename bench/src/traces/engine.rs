@@ -113,7 +113,7 @@ impl Replay {
         for &key in requests {
             if self.now.0.is_multiple_of(1_000) {
                 self.engine.update_hit_curves(self.now, |_| totals);
-                drop(self.engine.take_dropped());
+                drop(self.engine.take_garbage());
             }
             self.now.0 += 1;
             let name = self.layout.key_name(key);

@@ -31,7 +31,7 @@ pub use driver::{Driver, DriverParts, RingRequest};
 pub(crate) use driver::{Following, LogKept};
 pub use handle::{ControlHandle, begin_to_leave};
 pub(crate) use moves::{Importing, Imports, Piece, is_whole};
-use ringmaster_engine::{Dropped, Engine};
+use ringmaster_engine::{Engine, GarbageBatch};
 use ringmaster_replica::{Gate, Input, Lead, MemberCore, Mono};
 use ringmaster_ring::{
     Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, ShardId,
@@ -83,7 +83,7 @@ pub struct MemberParts<E: Env> {
     pub wake: Box<dyn Fn() + Send + Sync>,
     /// Delays client writes for the given duration.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
-    pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
+    pub graveyard: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     /// Exits the process after an unrecoverable error, so that a new process starts from a clean state.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
 }

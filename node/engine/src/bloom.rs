@@ -8,8 +8,8 @@ use crate::keyspace::sip;
 
 /// The last byte is the version of the layout.
 const MAGIC: [u8; 8] = *b"RMBLOOM\x01";
-const HEAD_BYTES: usize = 48;
-const LAYER_HEAD_BYTES: usize = 32;
+const HEADER_BYTES: usize = 48;
+const LAYER_HEADER_BYTES: usize = 32;
 /// This limit and `HASHES_MAX` bound the work per item, even if the string's headers are forged.
 const LAYERS_MAX: usize = 128;
 const HASHES_MAX: u64 = 128;
@@ -30,7 +30,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug)]
 pub(crate) struct Filter {
     pub(crate) settings: Settings,
-    full: Vec<Layer>,
+    full_layers: Vec<Layer>,
     /// The layer that new items are added to.
     last: Layer,
 }
@@ -48,7 +48,7 @@ struct Layer {
 
 /// The reason why a filter cannot add another layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Limit {
+pub(crate) enum GrowthLimit {
     NonScaling,
     Bytes,
     /// There would be too many layers, or the error rate would need too many hashes.
@@ -79,30 +79,34 @@ pub(crate) fn is_ratio(number: f64) -> bool {
 }
 
 impl Filter {
-    pub(crate) fn new(settings: Settings, capacity: u64, bytes_max: usize) -> Result<Self, Limit> {
-        let last = Layer::new(HEAD_BYTES, capacity, settings.error_of_layer(0), bytes_max)?;
-        Ok(Self { settings, full: Vec::new(), last })
+    pub(crate) fn new(settings: Settings, capacity: u64, bytes_max: usize) -> Result<Self, GrowthLimit> {
+        let last = Layer::new(HEADER_BYTES, capacity, settings.error_of_layer(0), bytes_max)?;
+        Ok(Self { settings, full_layers: Vec::new(), last })
     }
 
     /// Parses a filter. Returns `None` if the string is not a filter of this layout version.
     pub(crate) fn read(string: &[u8]) -> Option<Self> {
         let [error, tightening, expansion, k0, k1] = read_words(string.strip_prefix(&MAGIC)?)?;
         let (error, tightening) = (f64::from_bits(error), f64::from_bits(tightening));
-        let (mut full, mut last) = (Vec::new(), Layer::read(string, HEAD_BYTES)?);
-        while last.end() < string.len() && full.len() + 1 < LAYERS_MAX {
-            full.push(last);
+        let (mut full_layers, mut last) = (Vec::new(), Layer::read(string, HEADER_BYTES)?);
+        while last.end() < string.len() && full_layers.len() + 1 < LAYERS_MAX {
+            full_layers.push(last);
             last = Layer::read(string, last.end())?;
         }
         let settings = Settings { error, tightening, expansion, seed: [k0, k1] };
-        (last.end() == string.len() && is_ratio(error) && is_ratio(tightening)).then_some(Self { settings, full, last })
+        (last.end() == string.len() && is_ratio(error) && is_ratio(tightening)).then_some(Self {
+            settings,
+            full_layers,
+            last,
+        })
     }
 
     /// Writes a new filter to a key that does not exist yet.
     pub(crate) fn write_new(&self, splice: Splice<'_>) {
         let Settings { error, tightening, expansion, seed: [k0, k1] } = self.settings;
         self.write_last_layer(splice);
-        let head = [u64::from_le_bytes(MAGIC), error.to_bits(), tightening.to_bits(), expansion, k0, k1];
-        splice(0, head.map(u64::to_le_bytes).as_flattened());
+        let header = [u64::from_le_bytes(MAGIC), error.to_bits(), tightening.to_bits(), expansion, k0, k1];
+        splice(0, header.map(u64::to_le_bytes).as_flattened());
     }
 
     /// Writes the layer that [`grow`](Self::grow) has added. Only the header and the last byte are written, since
@@ -138,22 +142,22 @@ impl Filter {
         self.last.items >= self.last.capacity
     }
 
-    pub(crate) fn grow(&mut self, bytes_max: usize) -> Result<(), Limit> {
+    pub(crate) fn grow(&mut self, bytes_max: usize) -> Result<(), GrowthLimit> {
         let number = self.layer_count();
         if self.settings.expansion == 0 {
-            return Err(Limit::NonScaling);
+            return Err(GrowthLimit::NonScaling);
         }
         if number == LAYERS_MAX {
-            return Err(Limit::Work);
+            return Err(GrowthLimit::Work);
         }
         let capacity = self.last.capacity.saturating_mul(self.settings.expansion);
         let next = Layer::new(self.last.end(), capacity, self.settings.error_of_layer(number), bytes_max)?;
-        self.full.push(std::mem::replace(&mut self.last, next));
+        self.full_layers.push(std::mem::replace(&mut self.last, next));
         Ok(())
     }
 
     /// Returns a copy of the filter grown to at least `capacity`, and the limit that stopped it earlier, if any.
-    pub(crate) fn grown_to(&self, capacity: u64, bytes_max: usize) -> (Self, Option<Limit>) {
+    pub(crate) fn grown_to(&self, capacity: u64, bytes_max: usize) -> (Self, Option<GrowthLimit>) {
         let (mut grown, mut limit) = (self.clone(), None);
         while limit.is_none() && grown.capacity() < capacity {
             limit = grown.grow(bytes_max).err();
@@ -175,7 +179,7 @@ impl Filter {
     }
 
     pub(crate) fn layer_count(&self) -> usize {
-        self.full.len() + 1
+        self.full_layers.len() + 1
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -183,40 +187,40 @@ impl Filter {
     }
 
     fn layers(&self) -> impl DoubleEndedIterator<Item = &Layer> {
-        self.full.iter().chain([&self.last])
+        self.full_layers.iter().chain([&self.last])
     }
 }
 
 impl Layer {
-    fn new(at: usize, capacity: u64, error: f64, bytes_max: usize) -> Result<Self, Limit> {
+    fn new(at: usize, capacity: u64, error: f64, bytes_max: usize) -> Result<Self, GrowthLimit> {
         let error = error.min(0.5);
         let hashes = (-error.log2()).round();
         if hashes > HASHES_MAX as f64 {
-            return Err(Limit::Work);
+            return Err(GrowthLimit::Work);
         }
         // An item that is a false positive is not counted, so a full layer has received more items than its count
         // shows. The extra item corrects the usual formula, which is too optimistic for small capacities.
         let added = capacity as f64 / (1.0 - error) + 1.0;
         let bits = -hashes * added / (1.0 - error.powf(hashes.recip())).ln();
         let bytes = ((bits / 64.0).ceil() as usize).saturating_mul(8);
-        if bytes > bytes_max.saturating_sub(at + LAYER_HEAD_BYTES) {
-            return Err(Limit::Bytes);
+        if bytes > bytes_max.saturating_sub(at + LAYER_HEADER_BYTES) {
+            return Err(GrowthLimit::Bytes);
         }
         Ok(Self { at, items: 0, capacity, hashes: hashes as u64, bytes })
     }
 
     fn read(string: &[u8], at: usize) -> Option<Self> {
-        let (head, rest) = string.get(at..)?.split_at_checked(LAYER_HEAD_BYTES)?;
-        let [items, capacity, hashes, bytes] = read_words(head)?;
+        let (header, rest) = string.get(at..)?.split_at_checked(LAYER_HEADER_BYTES)?;
+        let [items, capacity, hashes, bytes] = read_words(header)?;
         let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= rest.len())?;
         // Each item takes at least one bit, so the sum of valid capacities cannot overflow.
-        let is_sound =
+        let is_valid =
             (1..=8 * bytes as u64).contains(&capacity) && items <= capacity && (1..=HASHES_MAX).contains(&hashes);
-        is_sound.then_some(Self { at, items, capacity, hashes, bytes })
+        is_valid.then_some(Self { at, items, capacity, hashes, bytes })
     }
 
     fn end(&self) -> usize {
-        self.at + LAYER_HEAD_BYTES + self.bytes
+        self.at + LAYER_HEADER_BYTES + self.bytes
     }
 
     /// Derives each bit position independently with SplitMix64. Double hashing, with its fixed stride, would not reach
@@ -227,7 +231,7 @@ impl Layer {
             let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
             let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
             let bit = (u128::from(mixed ^ mixed >> 31) * 8 * self.bytes as u128) >> 64;
-            (self.at + LAYER_HEAD_BYTES + (bit / 8) as usize, 1 << (bit % 8))
+            (self.at + LAYER_HEADER_BYTES + (bit / 8) as usize, 1 << (bit % 8))
         })
     }
 }

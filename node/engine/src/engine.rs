@@ -52,7 +52,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
-use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneCommons, Seed, is_bucket, lane_of};
+use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneShared, Seed, is_bucket, lane_of};
 use crate::log::ShardLog;
 use crate::resp::ReplyBuf;
 use crate::slots::{SlotState, SlotStates};
@@ -62,50 +62,50 @@ use crate::time::UnixMs;
 pub(crate) use functions::Libraries;
 pub use functions::{Function, Library, LibraryChange};
 
-pub(crate) use blocking::Wait;
-pub use blocking::{Attempt, Served, Waiter};
+pub(crate) use blocking::WaitSpec;
+pub use blocking::{BlockingOutcome, Waiter, WaiterReply};
 pub use buckets::BucketLimits;
-pub(crate) use cas::Shown;
+pub(crate) use cas::ItemKind;
 pub use check::{CheckCursor, Comparison, Probe};
 pub use config::{EngineConfig, Eviction, UnknownEviction};
-pub use fetch::{ColdStore, Fetch, Fetches, Unreadable};
+pub use fetch::{ColdStore, Fetch, Fetches, UnreadableValue};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use import::Import;
 pub use inspect::Fingerprint;
 use lanes::Lanes;
-pub(crate) use observe::ChangeObserver;
-pub use observe::{Cause, Changed, What};
+pub(crate) use observe::ChangeNotifier;
+pub use observe::{Cause, KeyChange, KeyEvent};
 pub(crate) use permit::WritePermit;
 pub use permit::{Access, Permit};
 pub use prefetch::PREFETCH_MAX;
 pub use refills::RefillCounts;
 use refills::Refills;
 pub(crate) use refills::Token;
-pub use restore::{BadPiece, Cut};
-pub(crate) use script::Scripts;
-pub use script::{Called, ScriptCall, ScriptFn, ScriptTxn};
+pub use restore::{BadPiece, PieceBuilder};
+pub(crate) use script::Suspensions;
+pub use script::{CallOutcome, ScriptCall, ScriptFn, ScriptTxn};
 pub use script_cache::{BucketId, CacheChange, ScriptId, script_id};
 pub use sizes::{KeySize, SlotSize};
 use tier::Tier;
-pub use tier::{Choice, TierConfig, TierCounts};
-pub use transaction::{Parts, Queued, QueuedScript, QueuedScriptFn, RestFn, SessionFn, Watch};
-pub(crate) use transient::Transient;
-pub(crate) use txn::{HeldLane, Txn};
-use warm::Lent;
+pub use tier::{OffloadBatch, TierConfig, TierCounts};
+pub use transaction::{QueuedScript, QueuedScriptFn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, Watch};
+pub(crate) use transient::CopyBudget;
+pub(crate) use txn::{LaneGuard, Txn};
+use warm::ColdStubs;
 pub use warm::ReadAhead;
 
 /// A long transaction may be suspended after every this many commands.
-const COMMANDS_A_LOOK: usize = 64;
+const COMMANDS_PER_SUSPEND_CHECK: usize = 64;
 
 /// A key's database, slot and hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Located {
+pub struct KeyLocation {
     db: Database,
     slot: Slot,
     hash: u64,
 }
 
-impl Located {
+impl KeyLocation {
     #[must_use]
     pub fn slot(&self) -> Slot {
         self.slot
@@ -147,7 +147,7 @@ impl fmt::Debug for Ctx<'_> {
 pub struct LaneBusy;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Executed {
+pub enum ExecOutcome {
     /// The reply, which may be an error, is in the buffer. Do not send it until the record `after` is replicated: that
     /// is the highest sequence number of the lanes that were accessed (0: none). `wrote` is true if any record was
     /// appended, even if only for evicted keys.
@@ -160,11 +160,11 @@ pub enum Executed {
 /// do that on a thread that serves no clients.
 #[derive(Debug, Default)]
 #[must_use = "drop it on a thread that serves nobody"]
-pub struct Dropped {
+pub struct GarbageBatch {
     garbage: Garbage,
 }
 
-impl Dropped {
+impl GarbageBatch {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.garbage.is_empty()
@@ -188,7 +188,7 @@ pub struct Engine {
     pub(crate) seed: Seed,
     lanes: Vec<Mutex<Lane>>,
     /// The address of each lane's tables, for [`Engine::prefetch`].
-    tables_at: Vec<usize>,
+    table_addrs: Vec<usize>,
     log: ShardLog,
     /// The memory use of all lanes. It is updated whenever a lane is unlocked.
     used_bytes: AtomicU64,
@@ -208,27 +208,27 @@ pub struct Engine {
     expire_lane: AtomicUsize,
     hit_curves: hit_curves::HitCurves,
     garbage: Mutex<Garbage>,
-    pub(crate) scripts: Scripts,
+    pub(crate) suspensions: Suspensions,
     pub(crate) script_caches: script_cache::ScriptCaches,
     pub(crate) libraries: Libraries,
     /// Keys with blocked requests that could not be served yet and must be retried.
-    left_waiters: Mutex<blocking::Retries>,
+    waiter_retries: Mutex<blocking::Retries>,
     refills: Refills,
-    common: LaneCommons,
+    shared: LaneShared,
     tag_sweep: Mutex<tags::Sweep>,
     buckets: buckets::BucketStates,
     pub(crate) slots: SlotStates,
     imports: Mutex<Vec<Import>>,
     sources: Mutex<Vec<SourcePosition>>,
     /// How many threads are blocked on a lane in [`Engine::lock_lane`].
-    pressing: AtomicUsize,
+    lane_waiters: AtomicUsize,
     /// Counts the random numbers generated so far. Each number is the hash of this counter.
-    random: AtomicU64,
-    pub(crate) observed: ChangeObserver,
+    random_counter: AtomicU64,
+    pub(crate) notifier: ChangeNotifier,
     /// Incremented repeatedly while a long record is applied, to show progress.
     steps_applied: AtomicU64,
     /// Held while a batch is applied, and taken before any lane: see [`Engine::between_batches`].
-    applying: Mutex<()>,
+    apply_lock: Mutex<()>,
     /// How many keys have expired, and how many were evicted.
     expired: AtomicU64,
     evicted: AtomicU64,
@@ -252,13 +252,13 @@ impl Engine {
     pub fn new(config: EngineConfig) -> Self {
         let EngineConfig { hash_seed, maxmemory_bytes, eviction, log_bytes_max, cluster_mode } = config;
         let seed = Seed(hash_seed);
-        let (refills, common) = (Refills::default(), LaneCommons::default());
-        let tokens = || refills.tokens_of_lane(common.flushed_tags.counter());
+        let (refills, shared) = (Refills::default(), LaneShared::default());
+        let tokens = || refills.tokens_of_lane(shared.flushed_tags.counter());
         let lanes: Vec<Lane> =
-            (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, tokens(), &common)).collect();
+            (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, tokens(), &shared)).collect();
         Self {
             seed,
-            tables_at: lanes.iter().map(Lane::tables_at).collect(),
+            table_addrs: lanes.iter().map(Lane::tables_addr).collect(),
             lanes: lanes.into_iter().map(Mutex::new).collect(),
             log: ShardLog::new(log_bytes_max),
             used_bytes: AtomicU64::new(0),
@@ -271,22 +271,22 @@ impl Engine {
             expire_lane: AtomicUsize::new(0),
             hit_curves: hit_curves::HitCurves::default(),
             garbage: Mutex::default(),
-            scripts: Scripts::default(),
+            suspensions: Suspensions::default(),
             script_caches: script_cache::ScriptCaches::default(),
             libraries: Libraries::default(),
-            left_waiters: Mutex::default(),
+            waiter_retries: Mutex::default(),
             refills,
-            common,
+            shared,
             tag_sweep: Mutex::default(),
             buckets: buckets::BucketStates::default(),
             slots: SlotStates::default(),
             imports: Mutex::default(),
             sources: Mutex::default(),
-            pressing: AtomicUsize::new(0),
-            random: AtomicU64::new(0),
-            observed: ChangeObserver::default(),
+            lane_waiters: AtomicUsize::new(0),
+            random_counter: AtomicU64::new(0),
+            notifier: ChangeNotifier::default(),
             steps_applied: AtomicU64::new(0),
-            applying: Mutex::default(),
+            apply_lock: Mutex::default(),
             expired: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             expired_fields: AtomicU64::new(0),
@@ -307,7 +307,7 @@ impl Engine {
         self.feature_level.fetch_max(level.0, Ordering::Relaxed);
     }
 
-    pub(crate) fn has(&self, feature: Feature) -> bool {
+    pub(crate) fn has_feature(&self, feature: Feature) -> bool {
         FeatureLevel(self.feature_level.load(Ordering::Relaxed)).has(feature)
     }
 
@@ -316,19 +316,19 @@ impl Engine {
     ///
     /// The engine also checks arity and subcommand. It appends at most one record for the command. Each key that it
     /// must evict first gets a separate record.
-    pub fn execute(&self, spec: &CommandSpec, args: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
-        self.execute_in(None, spec, args, ctx, reply)
+    pub fn execute(&self, spec: &CommandSpec, args: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
+        self.execute_in_slot(None, spec, args, ctx, reply)
     }
 
     /// Like [`execute`](Self::execute), for a caller that knows the slot of all keys.
-    pub fn execute_in(
+    pub fn execute_in_slot(
         &self,
         slot: Option<Slot>,
         spec: &CommandSpec,
         args: &[&[u8]],
         ctx: &Ctx<'_>,
         reply: &mut ReplyBuf,
-    ) -> Executed {
+    ) -> ExecOutcome {
         self.execute_at(slot, None, spec, args, ctx, reply)
     }
 
@@ -337,40 +337,40 @@ impl Engine {
     pub fn execute_at(
         &self,
         slot: Option<Slot>,
-        first: Option<Located>,
+        first_key: Option<KeyLocation>,
         spec: &CommandSpec,
         args: &[&[u8]],
         ctx: &Ctx<'_>,
         reply: &mut ReplyBuf,
-    ) -> Executed {
+    ) -> ExecOutcome {
         let mut txn = match self.prepare(slot, spec, args, ctx, reply) {
             Ok(txn) => txn,
-            Err(executed) => return executed,
+            Err(outcome) => return outcome,
         };
         txn.slot = slot;
-        if let (Some(located), [_, key, ..]) = (first, args) {
-            txn.know(key, located);
+        if let (Some(location), [_, key, ..]) = (first_key, args) {
+            txn.cache_key(key, location);
         }
-        if self.attempt(spec, args, &mut txn, reply) {
-            return self.end(&mut txn);
+        if self.try_run(spec, args, &mut txn, reply) {
+            return self.finish(&mut txn);
         }
-        self.put_off(txn)
+        self.defer(txn)
     }
 
     /// Ends an execution that will be retried later. It has changed nothing, but may have evicted keys.
-    fn put_off(&self, txn: Txn<'_>) -> Executed {
+    fn defer(&self, txn: Txn<'_>) -> ExecOutcome {
         let has_evicted = txn.appended;
         drop(txn);
         if has_evicted {
             self.log.notify();
         }
-        Executed::NotPermitted
+        ExecOutcome::NotPermitted
     }
 
     /// Computes the slot and the hash of a key once, for every later use.
     #[must_use]
-    pub fn locate(&self, db: Database, key: &[u8]) -> Located {
-        Located { db, slot: db.slot_of(key), hash: self.seed.hash_key(db, key) }
+    pub fn locate(&self, db: Database, key: &[u8]) -> KeyLocation {
+        KeyLocation { db, slot: db.slot_of(key), hash: self.seed.hash_key(db, key) }
     }
 
     /// Checks a command's arity and subcommand, locks its lanes, and requests the permit.
@@ -382,10 +382,10 @@ impl Engine {
         args: &[&[u8]],
         ctx: &Ctx<'e>,
         reply: &mut ReplyBuf,
-    ) -> Result<Txn<'e>, Executed> {
+    ) -> Result<Txn<'e>, ExecOutcome> {
         let refused = |reply: &mut ReplyBuf, error: &CommandError| {
             reply.error(&error.to_string());
-            Executed::Replied { after: Seq(0), wrote: false }
+            ExecOutcome::Replied { after: Seq(0), wrote: false }
         };
         if !spec.accepts(args.len()) {
             return Err(refused(reply, &CommandError::Arity(spec.name)));
@@ -399,9 +399,9 @@ impl Engine {
             Some(slot) => Lanes::One(lane_of(slot)),
             None => self.lanes_of(ctx.db, spec, args).unwrap_or_else(|_| Lanes::all()),
         };
-        let mut txn = self.begin_unless_busy(lanes, ctx).map_err(|LaneBusy| Executed::NotPermitted)?;
+        let mut txn = self.begin_unless_busy(lanes, ctx).map_err(|LaneBusy| ExecOutcome::NotPermitted)?;
         match access_of(spec) {
-            Some(access) if txn.holds_lanes() && !txn.request_access(access) => Err(Executed::NotPermitted),
+            Some(access) if txn.holds_lanes() && !txn.request_access(access) => Err(ExecOutcome::NotPermitted),
             _ => Ok(txn),
         }
     }
@@ -413,23 +413,23 @@ impl Engine {
         ctx: &Ctx<'_>,
         reply: &mut ReplyBuf,
         read: impl FnOnce(&mut Txn<'_>, &mut ReplyBuf) -> Result<(), CommandError>,
-    ) -> Executed {
-        let mark = reply.len();
+    ) -> ExecOutcome {
+        let start = reply.len();
         let mut txn = Txn::with(self, None, Vec::new(), ctx);
         if let Err(error) = read(&mut txn, reply) {
-            reply.truncate(mark);
+            reply.truncate(start);
             if error == CommandError::NotPermitted {
-                return Executed::NotPermitted;
+                return ExecOutcome::NotPermitted;
             }
             reply.error(&error.to_string());
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     /// Runs a command. Returns whether it was permitted. If so, the reply is in the buffer; it may be an error.
-    fn attempt(&self, spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> bool {
+    fn try_run(&self, spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> bool {
         let start = reply.len();
-        txn.may_put_off = true;
+        txn.can_defer = true;
         let room = if spec.flags.has(Flags::DENYOOM) { self.make_room(txn, spec, args) } else { Ok(()) };
         match room.and_then(|()| run(spec, args, txn, reply)) {
             Ok(()) => {}
@@ -452,18 +452,18 @@ impl Engine {
     /// the error, and the other commands are still executed.
     pub fn execute_transaction(
         &self,
-        queued: &[Queued<'_>],
+        queued: &[TxnCommand<'_>],
         watches: &[Watch],
         ctx: &Ctx<'_>,
         session: SessionFn<'_>,
         reply: &mut ReplyBuf,
-    ) -> Executed {
-        let mut without_data = |command: &Queued<'_>, reply: &mut ReplyBuf| session(command, reply);
+    ) -> ExecOutcome {
+        let mut run_session = |command: &TxnCommand<'_>, reply: &mut ReplyBuf| session(command, reply);
         self.execute_transaction_with(
             queued,
             watches,
             ctx,
-            &mut Parts { session: &mut without_data, script: None, rest: None, ended: None },
+            &mut TransactionHooks { session: &mut run_session, script: None, suspend: None, on_reply: None },
             reply,
         )
     }
@@ -472,19 +472,19 @@ impl Engine {
     /// commands.
     pub fn execute_transaction_with(
         &self,
-        queued: &[Queued<'_>],
+        queued: &[TxnCommand<'_>],
         watches: &[Watch],
         ctx: &Ctx<'_>,
-        parts: &mut Parts<'_>,
+        hooks: &mut TransactionHooks<'_>,
         reply: &mut ReplyBuf,
-    ) -> Executed {
-        let Parts { session, script, rest, ended } = parts;
+    ) -> ExecOutcome {
+        let TransactionHooks { session, script, suspend, on_reply } = hooks;
         let runs_scripts = queued.iter().any(|command| command.spec.flags.has(Flags::SCRIPT));
-        let _running = (runs_scripts || rest.is_some()).then(|| script::Running::begin(&self.scripts));
+        let _running = (runs_scripts || suspend.is_some()).then(|| script::RunningGuard::begin(&self.suspensions));
         let mut numbers = Vec::new();
         for command in queued {
             if let Some(slot) = ctx.db.slot() {
-                numbers.extend((command.spec.is_about_data() || command.changes_scripts()).then(|| lane_of(slot)));
+                numbers.extend((command.spec.accesses_data() || command.changes_scripts()).then(|| lane_of(slot)));
                 continue;
             }
             if command.changes_scripts() {
@@ -501,16 +501,16 @@ impl Engine {
         }
         let writes =
             queued.iter().any(|command| access_of(command.spec) == Some(Access::Write) || command.changes_scripts());
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return Executed::NotPermitted };
+        let Ok(mut txn) = self.begin_unless_busy(Lanes::many(numbers), ctx) else { return ExecOutcome::NotPermitted };
         if txn.holds_lanes() && !txn.request_access(if writes { Access::Write } else { Access::Read }) {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
         if watches.iter().any(|watch| self.slots.of(watch.slot) == SlotState::Parked) {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
-        let adding = queued.iter().filter(|command| command.spec.flags.has(Flags::DENYOOM));
-        let added_bytes = adding.flat_map(|command| command.args).map(|arg| arg.len()).sum();
-        txn.may_put_off = true;
+        let growing = queued.iter().filter(|command| command.spec.flags.has(Flags::DENYOOM));
+        let added_bytes = growing.flat_map(|command| command.args).map(|arg| arg.len()).sum();
+        txn.can_defer = true;
         // Evict before checking the watches: an evicted key may be watched.
         let room = txn.reserve_record(added_bytes).and_then(|()| {
             let first = queued.iter().find(|command| command.spec.flags.has(Flags::DENYOOM));
@@ -524,35 +524,36 @@ impl Engine {
             }
             Ok(())
         });
-        let warm = |()| if self.has_tier() { txn.warm_for_transaction(queued, writes) } else { Ok(Lent::default()) };
-        let lent = match room.and_then(warm) {
-            Ok(lent) => lent,
-            Err(CommandError::NotPermitted) => return self.put_off(txn),
+        let load =
+            |()| if self.has_tier() { txn.load_for_transaction(queued, writes) } else { Ok(ColdStubs::default()) };
+        let stubs = match room.and_then(load) {
+            Ok(stubs) => stubs,
+            Err(CommandError::NotPermitted) => return self.defer(txn),
             Err(error) => {
                 reply.error(&format!("EXECABORT Transaction discarded because of: {error}"));
-                return self.end(&mut txn);
+                return self.finish(&mut txn);
             }
         };
-        txn.may_put_off = false;
+        txn.can_defer = false;
         // If a watched key's slot has migrated, the new owner may have changed the key.
-        let has_gone = |watch: &Watch| self.slots.of(watch.slot) == SlotState::Elsewhere;
-        if watches.iter().any(|watch| watch.has_changed(ctx.now) || has_gone(watch)) {
+        let has_migrated = |watch: &Watch| self.slots.of(watch.slot) == SlotState::Elsewhere;
+        if watches.iter().any(|watch| watch.has_changed(ctx.now) || has_migrated(watch)) {
             reply.null_array();
-            txn.give_back(lent);
-            return self.end(&mut txn);
+            txn.restore_stubs(stubs);
+            return self.finish(&mut txn);
         }
         reply.array(queued.len());
-        let mut resting = None;
+        let mut suspension = None;
         for (number, command) in queued.iter().enumerate() {
-            if let Some(rest) = rest
-                && (number + 1).is_multiple_of(COMMANDS_A_LOOK)
+            if let Some(suspend) = suspend
+                && (number + 1).is_multiple_of(COMMANDS_PER_SUSPEND_CHECK)
             {
-                rest(&mut || {
-                    resting.get_or_insert_with(|| script::Rest::begin(self, txn.held_numbers()));
+                suspend(&mut || {
+                    suspension.get_or_insert_with(|| script::SuspendGuard::begin(self, txn.held_numbers()));
                 });
             }
             let start = reply.len();
-            if (command.spec.flags.has(Flags::SCRIPT) || command.is_about_scripts())
+            if (command.spec.flags.has(Flags::SCRIPT) || command.manages_scripts())
                 && let Some(script) = script
             {
                 script(QueuedScript { engine: self, txn: &mut txn }, command, reply);
@@ -568,54 +569,54 @@ impl Engine {
                     reply.error(&error.to_string());
                 }
             }
-            if let Some(ended) = ended {
-                ended(number, reply.as_bytes().get(start..).unwrap_or_default());
+            if let Some(on_reply) = on_reply {
+                on_reply(number, reply.as_bytes().get(start..).unwrap_or_default());
             }
         }
-        txn.give_back(lent);
-        self.end(&mut txn)
+        txn.restore_stubs(stubs);
+        self.finish(&mut txn)
     }
 
     /// Starts watching a key for WATCH. The returned [`Watch`] detects every later change of the key.
     pub fn watch(&self, db: Database, key: &[u8], now: UnixMs) -> Result<Watch, LaneBusy> {
         let key = Key::new(self.seed, db, key);
         let changed = Arc::new(AtomicBool::new(false));
-        let expires_at = self.hold_unless_busy(lane_of(key.slot))?.watch(&key, &changed, now);
+        let expires_at = self.lock_unless_busy(lane_of(key.slot))?.watch(&key, &changed, now);
         Ok(Watch { changed, expires_at, slot: key.slot })
     }
 
     /// Appends the record, unlocks the lanes, and only then wakes the replication streams.
     #[inline]
-    fn end(&self, txn: &mut Txn<'_>) -> Executed {
+    fn finish(&self, txn: &mut Txn<'_>) -> ExecOutcome {
         let (after, wrote) = txn.commit();
-        if txn.has_touched() {
+        if txn.has_ready_keys() {
             // Blocked requests may use keys in any slot of the held lanes.
             txn.slot = None;
-            self.end_serving(txn);
+            self.serve_and_unlock(txn);
         } else {
-            txn.let_go();
+            txn.unlock();
         }
         if wrote {
             self.log.notify();
         }
-        Executed::Replied { after, wrote }
+        ExecOutcome::Replied { after, wrote }
     }
 
     /// Serves the blocked requests that waited for the written keys, and then unlocks the lanes.
     #[cold]
-    fn end_serving(&self, txn: &mut Txn<'_>) {
-        let apart = self.serve_waiters(txn);
+    fn serve_and_unlock(&self, txn: &mut Txn<'_>) {
+        let cross_lane = self.serve_waiters(txn);
         let ctx = txn.ctx();
-        txn.let_go();
-        if !apart.is_empty() {
-            self.serve_apart(apart, &ctx);
+        txn.unlock();
+        if !cross_lane.is_empty() {
+            self.lock_and_serve(cross_lane, &ctx);
         }
         self.log.notify();
     }
 
     /// A pseudo-random number. Not suitable for secrets.
     pub(crate) fn random(&self) -> u64 {
-        self.seed.hash(&self.random.fetch_add(1, Ordering::Relaxed).to_le_bytes())
+        self.seed.hash(&self.random_counter.fetch_add(1, Ordering::Relaxed).to_le_bytes())
     }
 }
 
@@ -637,5 +638,5 @@ fn run(spec: &CommandSpec, args: &[&[u8]], txn: &mut Txn<'_>, reply: &mut ReplyB
         reply.add_lookups(txn.lookups.end());
         result
     };
-    if txn.engine.has_tier() { txn.run_warm(spec, args, counted) } else { counted(txn) }
+    if txn.engine.has_tier() { txn.run_loaded(spec, args, counted) } else { counted(txn) }
 }

@@ -51,14 +51,14 @@ impl Default for HyperLogLog {
 impl HyperLogLog {
     /// Returns `None` if the bytes are not a HyperLogLog.
     pub(crate) fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
-        let fits = bytes.len() >= HEADER_BYTES
+        let is_valid = bytes.len() >= HEADER_BYTES
             && bytes.starts_with(MAGIC)
             && match bytes.get(MAGIC.len())? {
                 0 => bytes.len() == DENSE_BYTES,
                 1 => true,
                 _ => false,
             };
-        fits.then_some(Self { bytes })
+        is_valid.then_some(Self { bytes })
     }
 
     pub(crate) fn as_bytes(&self) -> &[u8] {
@@ -82,12 +82,12 @@ impl HyperLogLog {
         for (index, &rank) in registers.0.iter().enumerate().filter(|(_, rank)| **rank > 0) {
             self.raise(index, rank)?;
         }
-        self.note_change();
+        self.invalidate_estimate();
         Ok(())
     }
 
     /// Marks the cached estimate in the header as out of date.
-    pub(crate) fn note_change(&mut self) {
+    pub(crate) fn invalidate_estimate(&mut self) {
         if let Some(top) = self.bytes.get_mut(HEADER_BYTES - 1) {
             *top |= 0x80;
         }
@@ -98,7 +98,7 @@ impl HyperLogLog {
             return Ok(());
         }
         let mut registers = Registers::default();
-        registers.raise_all(self)?;
+        registers.merge(self)?;
         self.bytes.truncate(HEADER_BYTES);
         self.bytes.resize(DENSE_BYTES, 0);
         if let Some(encoding) = self.bytes.get_mut(MAGIC.len()) {
@@ -157,11 +157,11 @@ impl HyperLogLog {
         if run.rank >= rank {
             return Ok(Some(false));
         }
-        let (ahead, behind) = (index - first, first + run.count - 1 - index);
+        let (leading, trailing) = (index - first, first + run.count - 1 - index);
         let mut runs = Vec::with_capacity(5);
-        push_run(run.rank, ahead, &mut runs);
+        push_run(run.rank, leading, &mut runs);
         push_run(rank, 1, &mut runs);
-        push_run(run.rank, behind, &mut runs);
+        push_run(run.rank, trailing, &mut runs);
         if runs.len() > run.bytes && self.bytes.len() + runs.len() - run.bytes > SPARSE_BYTES_MAX {
             return Ok(None);
         }
@@ -248,11 +248,11 @@ impl Registers {
     pub(crate) fn of(value: &[u8]) -> Option<Vec<u8>> {
         let value = value.starts_with(MAGIC).then(|| value.to_vec()).and_then(HyperLogLog::from_bytes)?;
         let mut registers = Self::default();
-        registers.raise_all(&value).ok()?;
+        registers.merge(&value).ok()?;
         Some(registers.0)
     }
 
-    pub(crate) fn raise_all(&mut self, by: &HyperLogLog) -> Result<(), Corrupt> {
+    pub(crate) fn merge(&mut self, by: &HyperLogLog) -> Result<(), Corrupt> {
         let bytes = by.bytes.get(HEADER_BYTES..).unwrap_or_default();
         if by.is_dense() {
             for (index, register) in self.0.iter_mut().enumerate() {
@@ -352,7 +352,7 @@ mod tests {
 
     fn estimate(of: &HyperLogLog) -> u64 {
         let mut registers = Registers::default();
-        registers.raise_all(of).unwrap();
+        registers.merge(of).unwrap();
         registers.estimate()
     }
 
@@ -384,12 +384,12 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_refused_or_read_but_never_trusted(bytes in prop::collection::vec(any::<u8>(), 0..40), index in 0usize..REGISTERS) {
+        fn garbage_never_causes_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..40), index in 0usize..REGISTERS) {
             let mut whole = HyperLogLog::default().bytes;
             whole.truncate(HEADER_BYTES);
             whole.extend(bytes);
             if let Some(mut value) = HyperLogLog::from_bytes(whole) {
-                let _ = Registers::default().raise_all(&value);
+                let _ = Registers::default().merge(&value);
                 let _ = value.raise(index, 7);
             }
         }

@@ -36,31 +36,32 @@ pub use commands::{
     sort_refusal_in_cluster,
 };
 pub use engine::{
-    Access, Attempt, BadPiece, BucketLimits, Called, Cause, Changed, Ctx, Cut, Dropped, Engine, EngineConfig, Eviction,
-    Executed, Function, Import, LaneBusy, Library, LibraryChange, Located, PREFETCH_MAX, Parts, Permit, Queued,
-    QueuedScript, QueuedScriptFn, RefillCounts, RestFn, ScriptCall, ScriptFn, ScriptId, ScriptTxn, Served, SessionFn,
-    UnknownEviction, Waiter, Watch, What, script_id,
+    Access, BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, Eviction,
+    ExecOutcome, Function, GarbageBatch, Import, KeyChange, KeyEvent, KeyLocation, LaneBusy, Library, LibraryChange,
+    PREFETCH_MAX, Permit, PieceBuilder, QueuedScript, QueuedScriptFn, RefillCounts, ScriptCall, ScriptFn, ScriptId,
+    ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand, UnknownEviction, Waiter, WaiterReply, Watch,
+    script_id,
 };
 pub use engine::{BucketId, CacheChange};
 pub use engine::{CheckCursor, Comparison, Probe};
-pub use engine::{Choice, ColdStore, Fetch, Fetches, ReadAhead, TierConfig, TierCounts, Unreadable};
+pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
 pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
-pub use keyspace::{DefragPass, HintCursor, Leaving, Locator, Page, Segment, SparsePages, Tag, tag_of};
+pub use keyspace::{DefragPass, HintCursor, Locator, OutgoingValue, Page, Segment, SparsePages, Tag, tag_of};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use rdb::export;
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};
 pub use record::BadRecord;
 pub use resp::{
-    Lookups, ParseLimits, Parsed, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for,
+    Lookups, ParseLimits, ParseStatus, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for,
     short_request, text_of, write_double,
 };
 pub use slots::{ServedSlots, SlotState, SlotStates};
 pub use table::{
     ACL_CATEGORIES, Arity, Channels, CommandSpec, Flags, Group, Handler, KeyUse, Keys, KeysError, Merge, Routing,
-    SessionCommand, SubcommandError, commands, commands_of_category, is_command_of_valkey, lookup, write_command,
+    SessionCommand, SubcommandError, commands, commands_of_category, is_valkey_command, lookup, write_command,
     write_command_count, write_command_docs, write_command_getkeys, write_command_getkeysandflags, write_command_info,
     write_command_list,
 };
 pub use time::UnixMs;
-pub use walk::{BegunChunk, Cursor, Scan, ScanScope, ScanStep, WalkError, Walked};
+pub use walk::{ChunkInfo, Cursor, PendingChunk, Scan, ScanError, ScanScope, ScanStep};

@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 /// Listeners in order of registration. None is ever removed: a process registers one, plus one each time it restarts
 /// with its existing data. Calling them takes no lock.
-pub(crate) struct Listeners<F: ?Sized>(OnceLock<Box<Named<F>>>);
+pub(crate) struct Listeners<F: ?Sized>(OnceLock<Box<ListenerNode<F>>>);
 
-struct Named<F: ?Sized> {
+struct ListenerNode<F: ?Sized> {
     listener: Box<F>,
     next: Listeners<F>,
 }
@@ -18,17 +18,17 @@ impl<F: ?Sized> Listeners<F> {
     }
 
     pub(crate) fn add(&self, listener: Box<F>) {
-        let mut named = Box::new(Named { listener, next: Self::new() });
+        let mut node = Box::new(ListenerNode { listener, next: Self::new() });
         let mut end = self;
-        while let Err(not_yet) = end.0.set(named) {
-            named = not_yet;
+        while let Err(rejected) = end.0.set(node) {
+            node = rejected;
             let Some(last) = end.0.get() else { return };
             end = &last.next;
         }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &F> {
-        std::iter::successors(self.0.get(), |named| named.next.0.get()).map(|named| &*named.listener)
+        std::iter::successors(self.0.get(), |node| node.next.0.get()).map(|node| &*node.listener)
     }
 }
 
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_who_was_named_is_told_in_order() {
+    fn all_listeners_are_called_in_order_of_registration() {
         let listeners: Listeners<dyn Fn(u32) -> u32> = Listeners::new();
         assert_eq!(listeners.iter().count(), 0);
         listeners.add(Box::new(|n| n + 1));

@@ -99,7 +99,7 @@ pub struct ShardLog {
     inner: Mutex<Runs>,
     listeners: Listeners<Listener>,
     /// A copy of `Runs::is_retaining`, for threads that can tolerate a stale value.
-    keeps: AtomicBool,
+    is_retaining: AtomicBool,
     /// The two fields of [`HeldThrough`].
     held_in_sync: AtomicU64,
     held_by_all: AtomicU64,
@@ -114,7 +114,7 @@ impl ShardLog {
         Self {
             inner: Mutex::new(Runs::new(log_bytes_max)),
             listeners: Listeners::new(),
-            keeps: AtomicBool::new(true),
+            is_retaining: AtomicBool::new(true),
             held_in_sync: AtomicU64::new(0),
             held_by_all: AtomicU64::new(0),
             is_awaited: AtomicBool::new(false),
@@ -150,30 +150,30 @@ impl ShardLog {
         let inner = self.lock();
         let (lacks_bytes, longest_bytes) = inner.bytes_after(seq);
         // A record that would take much of the budget does not count against it.
-        let beside = if longest_bytes > self.log_bytes_max / LONG_DIVISOR { longest_bytes } else { 0 };
+        let exempt = if longest_bytes > self.log_bytes_max / LONG_DIVISOR { longest_bytes } else { 0 };
         Lag {
             taken_bytes: inner.appended_bytes.saturating_sub(lacks_bytes as u64),
             lacks_bytes,
-            room_bytes: (self.log_bytes_max + beside).saturating_sub(lacks_bytes),
+            room_bytes: (self.log_bytes_max + exempt).saturating_sub(lacks_bytes),
         }
     }
 
     /// Records how far replicas have received the log. The longest later record does not count against the budget.
     /// Otherwise one oversized record would put every replica out of sync. For in-sync replicas, no long record counts
     /// against it, since there was memory for each when it was written.
-    pub fn note_held(&self, HeldThrough { in_sync, all }: HeldThrough) {
+    pub fn set_held(&self, HeldThrough { in_sync, all }: HeldThrough) {
         self.held_in_sync.store(in_sync.0, Ordering::Relaxed);
         self.held_by_all.store(all.0, Ordering::Relaxed);
     }
 
     /// Sets whether records are retained for readers, which is the initial state. Otherwise records are only numbered,
     /// and a reader needs a full sync.
-    pub fn keep(&self, keeps: bool) {
+    pub fn set_retaining(&self, is_retaining: bool) {
         let mut inner = self.lock();
-        inner.keeps = keeps;
-        self.keeps.store(keeps, Ordering::Relaxed);
+        inner.is_retaining = is_retaining;
+        self.is_retaining.store(is_retaining, Ordering::Relaxed);
         // The records may total a gigabyte, so free them outside the lock to let writes continue.
-        let released = if keeps { None } else { Some(inner.release()) };
+        let released = if is_retaining { None } else { Some(inner.release()) };
         drop(inner);
         drop(released);
     }
@@ -210,7 +210,7 @@ impl ShardLog {
         if !continues && inner.end.seq != Seq(0) {
             return Err(BadRecord::OutOfSequence { first: batch.first.0, end: inner.end.seq.0 });
         }
-        if !inner.keeps || batch.filtered || !continues {
+        if !inner.is_retaining || batch.filtered || !continues {
             // Records are missing before the batch or in it, so no record up to its end can be passed on.
             inner.restart(batch.end());
             return Ok(());
@@ -245,8 +245,8 @@ impl ShardLog {
         let mut inner = self.lock();
         let epoch = inner.epoch;
         let seq = inner.end.seq.next();
-        if !inner.keeps {
-            inner.number(Position { epoch, seq });
+        if !inner.is_retaining {
+            inner.skip_to(Position { epoch, seq });
             return seq;
         }
         if framed.len() < OWN_RUN_BYTES_MIN {
@@ -264,13 +264,13 @@ impl ShardLog {
     pub(crate) fn append_long(&self, _: WritePermit, framed: Bytes, has_waited: bool) -> Seq {
         let mut inner = self.lock();
         let (epoch, seq) = (inner.epoch, inner.end.seq.next());
-        if inner.keeps {
+        if inner.is_retaining {
             inner.long_bytes += if has_waited { framed.len() as u64 } else { 0 };
             let run = Batch { entry_epoch: epoch, first: seq, last: seq, filtered: false, bytes: framed };
             inner.push(run, self.log_bytes_max);
             inner.trim(self.log_bytes_max, self.held());
         } else {
-            inner.number(Position { epoch, seq });
+            inner.skip_to(Position { epoch, seq });
         }
         seq
     }
@@ -280,8 +280,8 @@ impl ShardLog {
     pub(crate) fn number_unless_kept(&self, _: WritePermit) -> Option<Seq> {
         let mut inner = self.lock();
         let next = Position { epoch: inner.epoch, seq: inner.end.seq.next() };
-        (!inner.keeps).then(|| {
-            inner.number(next);
+        (!inner.is_retaining).then(|| {
+            inner.skip_to(next);
             next.seq
         })
     }
@@ -307,11 +307,11 @@ impl ShardLog {
 
     /// Whether records are kept for replicas, and not only numbered.
     pub fn is_kept(&self) -> bool {
-        self.keeps.load(Ordering::Relaxed)
+        self.is_retaining.load(Ordering::Relaxed)
     }
 
     /// How many bytes are retained beyond the budget, for replicas that lack them.
-    pub(crate) fn bytes_beside_budget(&self) -> usize {
+    pub(crate) fn bytes_over_budget(&self) -> usize {
         self.lock().bytes().saturating_sub(self.log_bytes_max)
     }
 
@@ -336,7 +336,7 @@ impl ShardLog {
 
     /// Calls the listeners. Called after an append, once no lane is held any more.
     pub(crate) fn notify(&self) {
-        self.listeners.iter().for_each(|wake| wake(self.keeps.load(Ordering::Relaxed)));
+        self.listeners.iter().for_each(|wake| wake(self.is_retaining.load(Ordering::Relaxed)));
     }
 
     fn held(&self) -> HeldThrough {
@@ -376,9 +376,9 @@ mod tests {
 
     fn records(batch: &Batch) -> Vec<Vec<u8>> {
         let (mut found, mut rest) = (Vec::new(), &batch.bytes[..]);
-        while let Some((content, behind)) = record::split_frame(rest) {
+        while let Some((content, tail)) = record::split_frame(rest) {
             found.push(content.to_vec());
-            rest = behind;
+            rest = tail;
         }
         assert!(rest.is_empty());
         assert_eq!(found.len() as u64, batch.last.0 - batch.first.0 + 1);
@@ -454,7 +454,7 @@ mod tests {
         }
 
         #[test]
-        fn a_replica_that_adopts_can_hand_on_what_it_got(
+        fn a_replica_can_serve_the_records_that_it_adopted(
             contents in prop::collection::vec(content(), 1..40),
             bytes_max in prop_oneof![Just(10), Just(3000), Just(100_000)],
             written_at_once in 1usize..20,
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_budget_is_kept_too() {
+    fn a_small_budget_is_respected() {
         let log = ShardLog::new(2 << 10);
         for _ in 0..1000 {
             let seq = log.append(permit(), &framed(&[7; 24]));
@@ -520,7 +520,7 @@ mod tests {
             log.append(permit(), &framed(b"short"));
         }
         assert_eq!(log.read_after(Seq(0), 1).unwrap().unwrap().bytes, long);
-        log.note_held(HeldThrough { in_sync: seq, all: seq });
+        log.set_held(HeldThrough { in_sync: seq, all: seq });
         log.append(permit(), &framed(b"short"));
         assert_eq!(log.kept_after(), seq);
         assert!(log.lock().bytes() <= 64 << 10);
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn long_records_are_kept_for_replicas_in_sync_and_given_up_for_others() {
+    fn long_records_are_kept_for_in_sync_replicas_and_dropped_for_others() {
         let log = ShardLog::new(1 << 20);
         let long = framed(&vec![7; 3 << 20]);
         let first = log.append(permit(), &framed(b"short"));
@@ -539,7 +539,7 @@ mod tests {
             log.append(permit(), &long);
         }
         assert_eq!(log.kept_after(), Seq(0), "replicas in sync lack them");
-        log.note_held(HeldThrough { in_sync: log.end().seq, all: first });
+        log.set_held(HeldThrough { in_sync: log.end().seq, all: first });
         log.append(permit(), &framed(b"short"));
         assert_eq!(log.kept_after(), Seq(3), "one of them is kept for a replica that is being made");
         assert_eq!(log.keep_for_in_sync_only(), 0);
@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn how_far_a_reader_is_behind_is_told_in_bytes() {
+    fn lag_is_reported_in_bytes() {
         let log = ShardLog::new(1 << 20);
         let record = framed(&[7; 99]);
         for _ in 0..5000 {
@@ -589,21 +589,21 @@ mod tests {
     }
 
     #[test]
-    fn records_that_nobody_may_want_are_numbered_and_not_kept() {
+    fn without_retention_records_are_only_numbered() {
         let log = ShardLog::new(1000);
         log.append(permit(), &framed(b"kept"));
-        log.keep(false);
+        log.set_retaining(false);
         assert_eq!(log.append(permit(), &framed(b"not kept")), Seq(2));
         assert_eq!((log.end().seq, log.kept_after()), (Seq(2), Seq(2)));
         assert!(log.read_after(Seq(0), 100).is_err() && log.read_after(Seq(1), 100).is_err());
-        log.keep(true);
+        log.set_retaining(true);
         log.append(permit(), &framed(b"kept again"));
         assert!(log.read_after(Seq(1), 100).is_err());
         assert_eq!(records(&log.read_after(Seq(2), 100).unwrap().unwrap()), [b"kept again"]);
     }
 
     #[test]
-    fn a_gap_is_never_papered_over() {
+    fn a_gap_in_the_sequence_is_never_hidden() {
         let log = ShardLog::new(1000);
         let batch = |first, last, filtered| Batch {
             entry_epoch: ShardEpoch(1),
@@ -616,11 +616,11 @@ mod tests {
         assert_eq!(log.kept_after(), Seq(0));
         log.adopt(&batch(2, 2, true)).unwrap();
         assert_eq!((log.end().seq, log.kept_after()), (Seq(2), Seq(2)));
-        for (first, keeps) in [(2, true), (4, true), (2, false), (4, false)] {
-            log.keep(keeps);
+        for (first, is_retaining) in [(2, true), (4, true), (2, false), (4, false)] {
+            log.set_retaining(is_retaining);
             assert_eq!(log.adopt(&batch(first, first, false)), Err(BadRecord::OutOfSequence { first, end: 2 }));
         }
-        log.keep(true);
+        log.set_retaining(true);
         log.reset(Position::default());
         log.adopt(&batch(9, 9, false)).unwrap();
         assert_eq!((log.end().seq, log.kept_after()), (Seq(9), Seq(9)));

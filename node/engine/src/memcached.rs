@@ -141,12 +141,12 @@ fn retrieval<'a>(name: &[u8], mut words: Words<'a>) -> Result<Request<'a>, &'sta
 
 /// Parses a command that may end with `noreply`. `None` if no such command has this name and number of words.
 fn with_noreply<'a>(name: &[u8], words: Words<'a>) -> Option<Line<'a>> {
-    let (mut room, mut count): ([&[u8]; 6], usize) = Default::default();
+    let (mut buffer, mut count): ([&[u8]; 6], usize) = Default::default();
     for word in words {
-        *room.get_mut(count)? = word;
+        *buffer.get_mut(count)? = word;
         count += 1;
     }
-    let args = room.get(..count)?;
+    let args = buffer.get(..count)?;
     let mut noreply = args.last().is_some_and(|last| *last == b"noreply");
     let mut data_bytes = None;
     let operation = match (name, args) {

@@ -41,7 +41,7 @@ const VERSION_OF_REDIS_8_8: u16 = 14;
 const VERSION_OF_VALKEY_9: u16 = 80;
 const FOOTER_BYTES: usize = 10;
 /// The stored expiry of a field that has none.
-const STAYS: i64 = -1;
+const NO_EXPIRY: i64 = -1;
 /// Flags a stream entry that has the same field names as the first entry of its listpack.
 const SAME_FIELDS: i64 = 2;
 /// Stored as a consumer group's count of read entries when that is unknown.
@@ -96,7 +96,7 @@ pub(crate) fn restore(
         _ if read.is_some() && !is_empty && input.offset() == len => Ok(()),
         Fault::TooLong => Err(BadPayload::TooLong),
         Fault::TooLarge => Err(BadPayload::TooLarge),
-        Fault::Format | Fault::Cut | Fault::Io(_) => Err(BadPayload::Format),
+        Fault::Format | Fault::Truncated | Fault::Io(_) => Err(BadPayload::Format),
     }
 }
 
@@ -231,7 +231,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_checksum_is_that_of_the_field() {
+    fn the_checksum_matches_the_standard_check_value() {
         assert_eq!(crc64(b"123456789"), 0xe9c6_d914_c4b8_d9ca);
     }
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unpacked_counts_together() {
+    fn the_limit_applies_to_the_total_unpacked_size() {
         // Each member is 265 times `a`, in 5 bytes.
         let set = |count: u8| [&[2, count][..], &b"\xc3\x05\x41\x09\0a\xe0\xff\0".repeat(count.into())].concat();
         assert_eq!(restored(&set(3)).unwrap().len(), 3);

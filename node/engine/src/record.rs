@@ -310,7 +310,7 @@ impl<'a> Effects<'a> {
                 let change = match take_u8(rest).ok_or(BadRecord::Short)? {
                     inner @ (op::SCRIPT | op::SCRIPT_THAT_STAYS) => {
                         let body = take_bytes(rest).ok_or(BadRecord::Short)?;
-                        CacheChange::Insert { body, stays: inner == op::SCRIPT_THAT_STAYS }
+                        CacheChange::Insert { body, is_pinned: inner == op::SCRIPT_THAT_STAYS }
                     }
                     op::FLUSH_SCRIPTS => CacheChange::Flush,
                     other => return Err(BadRecord::Operation(other)),
@@ -320,7 +320,7 @@ impl<'a> Effects<'a> {
             op::LIBRARIES => return Ok(Effect::Libraries { change: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::SOURCE => return Ok(Effect::Source { position: take_bytes(rest).ok_or(BadRecord::Short)? }),
             op::FLUSH_DB => return Ok(Effect::Flush { db: Some(take_database(rest).ok_or(BadRecord::Short)?) }),
-            op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_of_slots(tagged, rest).ok_or(BadRecord::Short),
+            op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_slot_effect(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }
         let (db, key) = self.read_key(tagged).ok_or(BadRecord::Short)?;
@@ -355,7 +355,7 @@ fn read_hint(rest: &mut &[u8]) -> Option<UsageHint> {
 }
 
 /// Reads an effect on whole slots. `None` if the bytes end early or a slot number is invalid.
-fn read_of_slots(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
+fn read_slot_effect(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
     Some(match op {
         op::FLUSH_SLOTS => {
             let db = take_varint(rest)?.checked_sub(1).map(u16::try_from).transpose().ok()?;
@@ -368,10 +368,10 @@ fn read_of_slots(op: u8, rest: &mut &[u8]) -> Option<Effect<'static>> {
         op::EMPTY_SLOTS => Effect::EmptySlots { slots: take_range(rest)? },
         op::IMPORT => Effect::Import(Import {
             slots: take_range(rest)?,
-            begun: RingEpoch(take_varint(rest)?),
+            started_in: RingEpoch(take_varint(rest)?),
             from: ShardId(take_varint(rest)?.try_into().ok()?),
             position: Position { epoch: ShardEpoch(take_varint(rest)?), seq: Seq(take_varint(rest)?) },
-            whole: take_varint(rest)?.try_into().ok()?,
+            slots_done: take_varint(rest)?.try_into().ok()?,
             ring: RingEpoch(take_varint(rest)?),
         }),
         _ => Effect::KnownRing(RingEpoch(take_varint(rest)?)),
@@ -463,10 +463,10 @@ mod tests {
         (slots(), any::<[u64; 4]>(), any::<u16>(), any::<u16>()).prop_map(
             |(slots, [begun, epoch, seq, ring], from, whole)| Import {
                 slots,
-                begun: RingEpoch(begun),
+                started_in: RingEpoch(begun),
                 from: ShardId(from),
                 position: Position { epoch: ShardEpoch(epoch), seq: Seq(seq) },
-                whole,
+                slots_done: whole,
                 ring: RingEpoch(ring),
             },
         )
@@ -495,7 +495,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn effects_survive_their_record(expected in prop::collection::vec(effect(), 0..12)) {
+        fn effects_round_trip_through_a_record(expected in prop::collection::vec(effect(), 0..12)) {
             let mut writer = RecordWriter::default();
             expected.iter().for_each(|effect| writer.push(effect));
             let framed = writer.finish(<[u8]>::to_vec);
@@ -602,10 +602,10 @@ mod tests {
         let slots = SlotRange { first: Slot::new(1).unwrap(), last: Slot::new(300).unwrap() };
         let import = Import {
             slots,
-            begun: RingEpoch(2),
+            started_in: RingEpoch(2),
             from: ShardId(3),
             position: Position { epoch: ShardEpoch(4), seq: Seq(300) },
-            whole: 5,
+            slots_done: 5,
             ring: RingEpoch(6),
         };
         let of_slots = [

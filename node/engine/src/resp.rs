@@ -11,5 +11,5 @@ mod text;
 pub(crate) use number::{fixed_add, parse_double, write_int};
 pub use number::{parse_int, write_double};
 pub use reply::{Lookups, Protocol, ReplyBuf, reserve_for};
-pub use request::{ParseLimits, Parsed, ProtocolError, RequestParser, short_request};
+pub use request::{ParseLimits, ParseStatus, ProtocolError, RequestParser, short_request};
 pub use text::text_of;

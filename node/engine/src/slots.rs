@@ -39,7 +39,7 @@ pub struct SlotStates {
     /// The epoch of the ring from which the states were set.
     known_ring: AtomicU64,
     /// The newest ring epoch in any record that emptied or imported slots.
-    named_ring: AtomicU64,
+    required_ring: AtomicU64,
     /// Held while states are set, so that those of one call are not mixed with those of another.
     setting: Mutex<()>,
     /// Served slots in which client writes are briefly paused.
@@ -69,7 +69,7 @@ impl Default for SlotStates {
             served: [const { AtomicU64::new(u64::MAX) }; LANE_COUNT],
             has_parked: AtomicBool::new(false),
             known_ring: AtomicU64::new(0),
-            named_ring: AtomicU64::new(0),
+            required_ring: AtomicU64::new(0),
             setting: Mutex::new(()),
             write_paused: Mutex::default(),
             has_write_paused: AtomicBool::new(false),
@@ -85,7 +85,7 @@ impl fmt::Debug for SlotStates {
             .field("served", &count(SlotState::Served))
             .field("parked", &count(SlotState::Parked))
             .field("known_ring", &self.known_ring)
-            .field("named_ring", &self.named_ring)
+            .field("named_ring", &self.required_ring)
             .finish_non_exhaustive()
     }
 }
@@ -112,7 +112,7 @@ impl SlotStates {
     /// does not yet know which shard owns its slots, and must not answer reads. Call this before [`of`](Self::of).
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.known_ring.load(Ordering::Acquire) >= self.named_ring.load(Ordering::Acquire)
+        self.known_ring.load(Ordering::Acquire) >= self.required_ring.load(Ordering::Acquire)
     }
 
     /// Sets the state of every slot: those in neither list are served elsewhere. Returns whether any state changed.
@@ -170,19 +170,19 @@ impl SlotStates {
 
     /// Records the ring epoch that a record's writer knew. The caller holds the lanes of the slots that the record
     /// empties or fills.
-    pub(crate) fn note_ring(&self, ring: RingEpoch) {
-        self.named_ring.fetch_max(ring.0, Ordering::Release);
+    pub(crate) fn require_ring(&self, ring: RingEpoch) {
+        self.required_ring.fetch_max(ring.0, Ordering::Release);
     }
 
     /// The newest ring epoch in any record that emptied or imported slots.
     #[must_use]
-    pub fn named_ring(&self) -> RingEpoch {
-        RingEpoch(self.named_ring.load(Ordering::Acquire))
+    pub fn required_ring(&self) -> RingEpoch {
+        RingEpoch(self.required_ring.load(Ordering::Acquire))
     }
 
     /// Resets the required ring epoch, because the data is being discarded.
-    pub(crate) fn forget_named_ring(&self) {
-        self.named_ring.store(0, Ordering::Release);
+    pub(crate) fn reset_required_ring(&self) {
+        self.required_ring.store(0, Ordering::Release);
     }
 
     /// Whether the shard owns any slot.
@@ -208,7 +208,7 @@ impl SlotStates {
     /// Copies the states of one word to `own` and `served`. The caller holds `setting`.
     fn index_by_lane(&self, index: usize, word: u64) {
         for slot in (0..SLOTS_PER_WORD).filter_map(|offset| slot_in_word(index, offset)) {
-            let (state, bit) = (word >> place_of(slot).1 & bits::MASK, 1 << keyspace::place_of(slot));
+            let (state, bit) = (word >> word_and_shift(slot).1 & bits::MASK, 1 << keyspace::index_in_lane(slot));
             for (masks, is_set) in [(&self.own, state & bits::NOT_OWN == 0), (&self.served, state == bits::SERVED)] {
                 if let Some(mask) = masks.get(lane_of(slot)) {
                     let others = mask.load(Ordering::Relaxed) & !bit;
@@ -220,7 +220,7 @@ impl SlotStates {
 
     #[inline]
     fn bits(&self, slot: Slot) -> u64 {
-        let (word, shift) = place_of(slot);
+        let (word, shift) = word_and_shift(slot);
         self.words.get(word).map_or(bits::SERVED, |word| word.load(Ordering::Relaxed) >> shift & bits::MASK)
     }
 }
@@ -251,7 +251,7 @@ impl ServedSlots {
 }
 
 #[inline]
-fn place_of(slot: Slot) -> (usize, usize) {
+fn word_and_shift(slot: Slot) -> (usize, usize) {
     let number = usize::from(slot.number());
     (number / SLOTS_PER_WORD, 2 * (number % SLOTS_PER_WORD))
 }
@@ -261,7 +261,7 @@ fn slot_in_word(index: usize, offset: usize) -> Option<Slot> {
 }
 
 fn put(words: &mut [u64; WORDS], slot: Slot, state: u64) {
-    let (word, shift) = place_of(slot);
+    let (word, shift) = word_and_shift(slot);
     if let Some(word) = words.get_mut(word) {
         *word = *word & !(bits::MASK << shift) | state << shift;
     }
@@ -269,12 +269,12 @@ fn put(words: &mut [u64; WORDS], slot: Slot, state: u64) {
 
 /// Marks a range as served. Works a word at a time, since each new ring sets all slots.
 fn serve(words: &mut [u64; WORDS], range: &SlotRange) {
-    let ((first, from), (last, to)) = (place_of(range.first), place_of(range.last));
-    for (place, word) in words.iter_mut().enumerate().take(last + 1).skip(first) {
-        let begun = if place == first { u64::MAX << from } else { u64::MAX };
-        let unended = if place == last { u64::MAX >> (u64::BITS as usize - 2 - to) } else { u64::MAX };
+    let ((first, from), (last, to)) = (word_and_shift(range.first), word_and_shift(range.last));
+    for (index, word) in words.iter_mut().enumerate().take(last + 1).skip(first) {
+        let from_first = if index == first { u64::MAX << from } else { u64::MAX };
+        let up_to_last = if index == last { u64::MAX >> (u64::BITS as usize - 2 - to) } else { u64::MAX };
         // The bits of a served slot are zeros.
-        *word &= !(begun & unended);
+        *word &= !(from_first & up_to_last);
     }
 }
 
@@ -291,9 +291,9 @@ impl LaneSlots {
     /// The slots of these ranges that are in a lane.
     pub(crate) fn of_ranges(lane: usize, ranges: &[SlotRange]) -> Self {
         let of_range = |range: &SlotRange| {
-            let (first, last) = (keyspace::place_of(range.first), keyspace::place_of(range.last));
+            let (first, last) = (keyspace::index_in_lane(range.first), keyspace::index_in_lane(range.last));
             let spanned = Self(u64::MAX << first & u64::MAX >> (SLOTS_PER_LANE - 1 - last));
-            let is_outside = |place: &usize| !slot_at(lane, *place).is_some_and(|slot| range.contains(slot));
+            let is_outside = |index: &usize| !slot_at(lane, *index).is_some_and(|slot| range.contains(slot));
             [first, last].into_iter().filter(is_outside).fold(spanned, Self::without)
         };
         Self(ranges.iter().fold(0, |slots, range| slots | of_range(range).0))
@@ -304,16 +304,16 @@ impl LaneSlots {
     }
 
     /// Whether the set contains the slot with this index in the lane.
-    pub(crate) fn has(self, place: usize) -> bool {
-        self.0 >> (place % SLOTS_PER_LANE) & 1 == 1
+    pub(crate) fn has(self, index: usize) -> bool {
+        self.0 >> (index % SLOTS_PER_LANE) & 1 == 1
     }
 
-    pub(crate) fn with(self, place: usize) -> Self {
-        Self(self.0 | 1 << (place % SLOTS_PER_LANE))
+    pub(crate) fn with(self, index: usize) -> Self {
+        Self(self.0 | 1 << (index % SLOTS_PER_LANE))
     }
 
-    pub(crate) fn without(self, place: usize) -> Self {
-        Self(self.0 & !(1 << (place % SLOTS_PER_LANE)))
+    pub(crate) fn without(self, index: usize) -> Self {
+        Self(self.0 & !(1 << (index % SLOTS_PER_LANE)))
     }
 
     pub(crate) fn and(self, other: Self) -> Self {
@@ -321,19 +321,19 @@ impl LaneSlots {
     }
 
     /// The slots at this index or higher.
-    pub(crate) fn starting_at(self, place: u32) -> Self {
-        Self(self.0 & u64::MAX.checked_shl(place).unwrap_or(0))
+    pub(crate) fn starting_at(self, index: u32) -> Self {
+        Self(self.0 & u64::MAX.checked_shl(index).unwrap_or(0))
     }
 
     /// The number of slots with a lower index.
-    pub(crate) fn count_before(self, place: usize) -> usize {
-        (self.0 & ((1 << (place % SLOTS_PER_LANE)) - 1)).count_ones() as usize
+    pub(crate) fn count_before(self, index: usize) -> usize {
+        (self.0 & ((1 << (index % SLOTS_PER_LANE)) - 1)).count_ones() as usize
     }
 
     /// The slots' indexes in the lane, in ascending order.
-    pub(crate) fn places(self) -> impl DoubleEndedIterator<Item = usize> {
+    pub(crate) fn indexes(self) -> impl DoubleEndedIterator<Item = usize> {
         let (first, end) = (self.0.trailing_zeros(), u64::BITS - self.0.leading_zeros());
-        (first as usize..end as usize).filter(move |place| self.has(*place))
+        (first as usize..end as usize).filter(move |index| self.has(*index))
     }
 
     pub(crate) fn overlaps(self, other: Self) -> bool {
@@ -341,12 +341,12 @@ impl LaneSlots {
     }
 
     pub(crate) fn contains(self, slot: Slot) -> bool {
-        self.has(keyspace::place_of(slot))
+        self.has(keyspace::index_in_lane(slot))
     }
 
     /// These slots of a lane, in order.
     pub(crate) fn slots(self, lane: usize) -> impl Iterator<Item = Slot> {
-        self.places().filter_map(move |place| slot_at(lane, place))
+        self.indexes().filter_map(move |index| slot_at(lane, index))
     }
 }
 
@@ -455,7 +455,7 @@ mod tests {
     fn a_replica_does_not_answer_by_a_ring_that_is_older_than_its_data() {
         let (states, slot) = (SlotStates::default(), Slot::of_key(b"a"));
         assert!(states.is_current() && states.of(slot) == SlotState::Served);
-        states.note_ring(RingEpoch(7));
+        states.require_ring(RingEpoch(7));
         assert!(!states.is_current());
         states.set(RingEpoch(6), &[range(0, 16_383)], &[]);
         assert!(!states.is_current());

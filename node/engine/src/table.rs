@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 
 use crate::commands::DataCommand;
 
-pub use acl::{ACL_CATEGORIES, Channels, KeyUse, commands_of_category, is_command_of_valkey};
+pub use acl::{ACL_CATEGORIES, Channels, KeyUse, commands_of_category, is_valkey_command};
 pub use reply::{
     write_command, write_command_count, write_command_docs, write_command_getkeys, write_command_getkeysandflags,
     write_command_info, write_command_list,
@@ -146,12 +146,12 @@ pub enum Keys {
     /// more key (a destination), or 0 if there is none.
     Counted {
         count_at: usize,
-        also: usize,
+        extra_key: usize,
         step: usize,
     },
     /// The first argument, and the argument after a STORE or STOREDIST option. The search for that option starts at
     /// index `from`.
-    Stored {
+    WithStore {
         from: usize,
     },
     /// The argument after the subcommand, if there is one. `OBJECT HELP` has none.
@@ -311,16 +311,16 @@ impl CommandSpec {
         &self,
         args: &'b [&'a [u8]],
     ) -> Result<impl Iterator<Item = &'a [u8]> + use<'a, 'b>, KeysError> {
-        let (also, range, step) = self.key_positions(args)?;
-        let also = also.and_then(|at| args.get(at));
-        Ok(also.into_iter().chain(args.get(range).unwrap_or_default().iter().step_by(step)).copied())
+        let (extra_key, range, step) = self.key_positions(args)?;
+        let extra_key = extra_key.and_then(|at| args.get(at));
+        Ok(extra_key.into_iter().chain(args.get(range).unwrap_or_default().iter().step_by(step)).copied())
     }
 
     /// The first BY or GET pattern through which SORT reads keys that the request does not name. SORT builds those key
     /// names from the pattern and each element.
     #[must_use]
-    pub fn unnamed_keys<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
-        let Keys::Stored { from } = self.keys else { return None };
+    pub fn key_pattern<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+        let Keys::WithStore { from } = self.keys else { return None };
         let patterns = options_with_keys(args, from).filter(|(option, _)| *option == KeyOption::Pattern);
         patterns.filter_map(|(_, at)| args.get(at).copied()).find(|pattern| pattern.contains(&b'*'))
     }
@@ -336,15 +336,15 @@ impl CommandSpec {
                     _ => Err(KeysError::Arguments),
                 }
             }
-            Keys::Counted { count_at, also, step } => {
+            Keys::Counted { count_at, extra_key, step } => {
                 let count = args.get(count_at).and_then(|text| crate::resp::parse_int(text));
                 let count = count.and_then(|count| usize::try_from(count).ok()).ok_or(KeysError::Arguments)?;
                 let first = count_at.saturating_add(1);
                 let end = count.checked_mul(step).and_then(|len| first.checked_add(len));
                 let end = end.filter(|&end| end <= args.len()).ok_or(KeysError::Arguments)?;
-                Ok(((also > 0).then_some(also), first..end, step))
+                Ok(((extra_key > 0).then_some(extra_key), first..end, step))
             }
-            Keys::Stored { from } => {
+            Keys::WithStore { from } => {
                 let destination = options_with_keys(args, from).filter(|(word, _)| word.is_destination()).last();
                 Ok((Some(1), destination.map_or(0..0, |(_, at)| at..at.saturating_add(1)), 1))
             }
@@ -486,8 +486,8 @@ static INDEX: LazyLock<Vec<Option<u16>>> = LazyLock::new(|| {
         while let Some(Some(_)) = index.get(at & (INDEX_SIZE - 1)) {
             at = at.wrapping_add(1);
         }
-        if let Some(place) = index.get_mut(at & (INDEX_SIZE - 1)) {
-            *place = u16::try_from(number).ok();
+        if let Some(cell) = index.get_mut(at & (INDEX_SIZE - 1)) {
+            *cell = u16::try_from(number).ok();
         }
     }
     index

@@ -36,10 +36,10 @@ mod scan;
 use ringmaster_ring::{Feature, Position, RingEpoch, SLOT_COUNT, Seq, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
-pub use self::cold::BegunChunk;
 use self::cold::ColdEntry;
+pub use self::cold::PendingChunk;
 pub use self::scan::{Scan, ScanScope, ScanStep};
-use crate::engine::{Engine, Import, Unreadable};
+use crate::engine::{Engine, Import, UnreadableValue};
 use crate::keyspace::{Entry, Key, Lane, Seed, StreamPosition, ValueRef, lane_of, prefetch_bytes};
 use crate::log::{Batch, LONG_RECORD_BYTES, Trimmed};
 use crate::record::{self, BadRecord, Change, Effect, RecordWriter};
@@ -47,7 +47,7 @@ use crate::slots::overlap;
 use crate::time::UnixMs;
 
 /// How many bytes of records the scan reads at a time to adjust the cursor's list index.
-const MOVE_BYTES_MAX: usize = 256 << 10;
+const ADJUST_BYTES_MAX: usize = 256 << 10;
 /// How much of the next string is prefetched while the current one is copied. The hardware prefetcher handles the rest
 /// of a longer string.
 const STRING_PREFETCH_BYTES: usize = 2 << 10;
@@ -78,7 +78,7 @@ pub struct Cursor {
 
 /// The metadata of one chunk of a keyspace scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Walked {
+pub struct ChunkInfo {
     /// Where the next chunk begins.
     pub next: Cursor,
     /// The chunk contains its entries as they were after this record, regardless of later records.
@@ -115,16 +115,16 @@ impl Cursor {
 
     /// The cursor at which a scan of `slots` resumes once the first `slots_done` of them have arrived completely.
     #[must_use]
-    pub fn behind(whole: u16, slots: &SlotRange) -> Self {
-        let next = usize::from(slots.first.number()) + usize::from(whole);
+    pub fn after_slots(slots_done: u16, slots: &SlotRange) -> Self {
+        let next = usize::from(slots.first.number()) + usize::from(slots_done);
         if next > slots.last.number().into() { Self::end() } else { Self::at_slot(next) }
     }
 
     /// How many slots of a range have arrived completely once a scan has reached this cursor.
     #[must_use]
-    pub fn whole(&self, slots: &SlotRange) -> u16 {
-        let behind = if self.is_end() { SLOT_COUNT } else { self.slot.number() };
-        behind.clamp(slots.first.number(), slots.last.number() + 1) - slots.first.number()
+    pub fn slots_done(&self, slots: &SlotRange) -> u16 {
+        let reached = if self.is_end() { SLOT_COUNT } else { self.slot.number() };
+        reached.clamp(slots.first.number(), slots.last.number() + 1) - slots.first.number()
     }
 
     /// The beginning of a slot, or the end if there is no such slot.
@@ -135,14 +135,14 @@ impl Cursor {
 
     /// Returns the part of a change that is behind the cursor, which must be sent as a record; later chunks contain the
     /// rest. If the change inserts or removes elements of the list at the cursor, it also adjusts the cursor.
-    fn pass<'a>(&mut self, seed: Seed, key: &Key<'_>, change: Change<'a>) -> Option<Change<'a>> {
+    fn filter_change<'a>(&mut self, seed: Seed, key: &Key<'_>, change: Change<'a>) -> Option<Change<'a>> {
         if self.is_end() {
             return Some(change);
         }
         match (key.slot, key.hash).cmp(&(self.slot, self.position)) {
             std::cmp::Ordering::Less => Some(change),
             std::cmp::Ordering::Greater => None,
-            std::cmp::Ordering::Equal => self.pass_in_pieces(seed, change),
+            std::cmp::Ordering::Equal => self.filter_partial_key(seed, change),
         }
     }
 
@@ -152,7 +152,7 @@ impl Cursor {
     /// of a list, if there are any. It does not have the key's expiry yet, and has nothing at all if the key is absent.
     /// This stays true however the key changes. The scan then continues with the value that it finds. If no part of
     /// that value is behind the cursor, the scan sends the whole value, which replaces anything that the receiver has.
-    fn pass_in_pieces<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
+    fn filter_partial_key<'a>(&mut self, seed: Seed, change: Change<'a>) -> Option<Change<'a>> {
         let Self { element, ref mut index, ref stream, .. } = *self;
         let has_begun = element > 0 || *index > 0 || stream.is_some();
         let is_behind = match change {
@@ -171,9 +171,9 @@ impl Cursor {
             }
             Change::ListReplace { index: at, .. } => at < *index,
             Change::ListRemove { index: at, count } => {
-                let behind = index.saturating_sub(at).min(count);
-                *index -= behind;
-                return (behind > 0).then_some(Change::ListRemove { index: at, count: behind });
+                let removed = index.saturating_sub(at).min(count);
+                *index -= removed;
+                return (removed > 0).then_some(Change::ListRemove { index: at, count: removed });
             }
             Change::Del => has_begun,
             // The new string's tag may be flushed before the scan reaches it. Then nothing would replace the pieces
@@ -187,7 +187,7 @@ impl Cursor {
 
 /// Why a keyspace scan cannot continue from a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WalkError {
+pub enum ScanError {
     /// The next lane is locked: retry shortly. Log records can be sent meanwhile.
     #[error("a command runs in the lane that is next")]
     Busy,
@@ -196,7 +196,7 @@ pub enum WalkError {
     #[error(transparent)]
     BadRecord(#[from] BadRecord),
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
+    Unreadable(#[from] UnreadableValue),
 }
 
 impl Engine {
@@ -206,21 +206,27 @@ impl Engine {
     /// Locks one lane at a time, without waiting for it. A run of empty slots gives an empty chunk. `sent` is the last
     /// record that the cursor reflects: the last one that was filtered with it, or the `at` of the previous chunk. On
     /// an error nothing is written. Cold values are read from the disk tier after the lane is unlocked.
-    pub fn walk(&self, cursor: &Cursor, sent: Seq, bytes_max: usize, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
+    pub fn scan_chunk(
+        &self,
+        cursor: &Cursor,
+        sent: Seq,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<ChunkInfo, ScanError> {
         self.begin_chunk(None, cursor, sent, bytes_max)?.finish(out)
     }
 
     /// Like [`scan_chunk`](Self::scan_chunk), for a range of slots that migrates to another shard. The scan starts at
     /// [`Cursor::after_slots`], and reaches [`Cursor::end`] where the range ends. The first chunk also contains the
     /// scripts and functions, because clients expect to find them at every shard.
-    pub fn walk_slots(
+    pub fn scan_slots(
         &self,
         slots: &SlotRange,
         cursor: &Cursor,
         sent: Seq,
         bytes_max: usize,
         out: &mut Vec<u8>,
-    ) -> Result<Walked, WalkError> {
+    ) -> Result<ChunkInfo, ScanError> {
         self.begin_chunk(Some(slots), cursor, sent, bytes_max)?.finish(out)
     }
 
@@ -232,21 +238,21 @@ impl Engine {
         cursor: &Cursor,
         mut sent: Seq,
         bytes_max: usize,
-    ) -> Result<BegunChunk, WalkError> {
-        let start = only.map_or(Cursor::start(), |slots| Cursor::behind(0, slots));
+    ) -> Result<PendingChunk, ScanError> {
+        let start = only.map_or(Cursor::start(), |slots| Cursor::after_slots(0, slots));
         let mut cursor = cursor.clone().max(start.clone());
         let number = lane_of(cursor.slot);
         if cursor.is_end() {
-            let walked = Walked { next: Cursor::end(), at: self.end_of_log(), entries: 0 };
-            return Ok(BegunChunk::new(self, walked, RecordWriter::default(), Vec::new()));
+            let info = ChunkInfo { next: Cursor::end(), at: self.end_of_log(), entries: 0 };
+            return Ok(PendingChunk::new(self, info, RecordWriter::default(), Vec::new()));
         }
         // Read most of the records before locking the lane, so that few remain to be read under the lock.
-        self.move_index(&mut cursor, &mut sent, self.end_of_log().seq)?;
-        let lane = self.try_hold(number).ok_or(WalkError::Busy)?;
+        self.adjust_list_index(&mut cursor, &mut sent, self.end_of_log().seq)?;
+        let lane = self.try_lock_lane(number).ok_or(ScanError::Busy)?;
         let at = self.end_of_log();
-        self.move_index(&mut cursor, &mut sent, at.seq)?;
+        self.adjust_list_index(&mut cursor, &mut sent, at.seq)?;
         let (writer, seed) = (RecordWriter::default(), self.seed);
-        let usage_at = self.has(Feature::UsageHints).then(|| self.now());
+        let usage_at = self.has_feature(Feature::UsageHints).then(|| self.now());
         let mut chunk = Chunk { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 };
         // Scripts and libraries belong to no slot, and are sent first. They change before their record is appended, so
         // each change is in this chunk or in a later record.
@@ -256,15 +262,15 @@ impl Engine {
         }
         let stopped = chunk.add_slot(&lane, &cursor);
         let is_first = cursor == Cursor::start() && only.is_none();
-        let of_shard = is_first.then(|| (self.imports(), self.slots().named_ring(), self.lock_sources().clone()));
+        let shard_state = is_first.then(|| (self.imports(), self.slots().required_ring(), self.lock_sources().clone()));
         drop(lane);
         let last = only.map_or(Slot::LAST, |slots| slots.last);
         let next = stopped.unwrap_or_else(|| self.extend_chunk(&mut chunk, cursor.slot, last, at.seq));
-        if let Some((imports, named_ring, sources)) = of_shard {
-            chunk.describe_imports(&imports, named_ring);
+        if let Some((imports, required_ring, sources)) = shard_state {
+            chunk.describe_imports(&imports, required_ring);
             sources.iter().for_each(|at| chunk.writer.push(&Effect::Source { position: &at.encode() }));
         }
-        Ok(BegunChunk::new(self, Walked { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
+        Ok(PendingChunk::new(self, ChunkInfo { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
     }
 
     /// Adds the slots after `done` up to `last`, while their lanes are free and unchanged since the record `at`.
@@ -275,7 +281,7 @@ impl Engine {
             if number.is_multiple_of(CHUNK_SLOTS) {
                 return cursor;
             }
-            let Some(lane) = self.try_hold(lane_of(cursor.slot)).filter(|lane| lane.changed_seq() <= at) else {
+            let Some(lane) = self.try_lock_lane(lane_of(cursor.slot)).filter(|lane| lane.changed_seq() <= at) else {
                 return cursor;
             };
             if lane.len() > 0
@@ -288,21 +294,21 @@ impl Engine {
     }
 
     /// If the cursor is inside a list, adjusts its index as filtering the records after `sent` would.
-    fn move_index(&self, cursor: &mut Cursor, sent: &mut Seq, through: Seq) -> Result<(), WalkError> {
+    fn adjust_list_index(&self, cursor: &mut Cursor, sent: &mut Seq, through: Seq) -> Result<(), ScanError> {
         while cursor.index > 0
-            && let Some(batch) = self.log().read_through(*sent, through, MOVE_BYTES_MAX)?
+            && let Some(batch) = self.log().read_through(*sent, through, ADJUST_BYTES_MAX)?
         {
             let mut rest = &batch.bytes[..];
-            while let Some((content, behind)) = record::split_frame(rest) {
+            while let Some((content, tail)) = record::split_frame(rest) {
                 for effect in record::effects(content) {
                     // Only these changes move the cursor, so no other key needs to be hashed.
                     if let Effect::Keyed { db, key, change } = effect?
                         && matches!(change, Change::ListInsert { .. } | Change::ListRemove { .. })
                     {
-                        cursor.pass(self.seed, &Key::new(self.seed, db, key), change);
+                        cursor.filter_change(self.seed, &Key::new(self.seed, db, key), change);
                     }
                 }
-                rest = behind;
+                rest = tail;
             }
             *sent = batch.last;
         }
@@ -313,28 +319,28 @@ impl Engine {
     /// numbers are unchanged: a record without remaining changes stays as an empty record. The records adjust the
     /// cursor, so each batch must be filtered exactly once, in order.
     pub fn filter(&self, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        self.filter_some(None, batch, cursor)
+        self.filter_batch(None, batch, cursor)
     }
 
     /// Like [`filter`](Self::filter), and also drops all changes outside `slots`.
     pub fn filter_slots(&self, slots: &SlotRange, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
-        self.filter_some(Some(slots), batch, cursor)
+        self.filter_batch(Some(slots), batch, cursor)
     }
 
-    fn filter_some(&self, only: Option<&SlotRange>, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
+    fn filter_batch(&self, only: Option<&SlotRange>, batch: &Batch, cursor: &mut Cursor) -> Result<Batch, BadRecord> {
         let mut bytes = Vec::new();
         let (mut rest, mut writer) = (&batch.bytes[..], RecordWriter::default());
-        while let Some((content, behind)) = record::split_frame(rest) {
+        while let Some((content, tail)) = record::split_frame(rest) {
             if content.len() > LONG_RECORD_BYTES {
                 writer.reserve(content.len());
             }
             self.filter_record(only, content, cursor, &mut writer)?;
-            if behind.is_empty() && bytes.is_empty() {
+            if tail.is_empty() && bytes.is_empty() {
                 // The batch has only this record, as is the case for long records, so no copy is needed.
                 return Ok(Batch { filtered: true, bytes: writer.take(), ..*batch });
             }
             writer.finish(|framed| bytes.extend_from_slice(framed));
-            rest = behind;
+            rest = tail;
         }
         if !rest.is_empty() {
             return Err(BadRecord::Short);
@@ -355,15 +361,15 @@ impl Engine {
                     let slot = db.slot_of(key);
                     let is_wanted = only.is_none_or(|slots| slots.contains(slot));
                     let passed = is_wanted
-                        .then(|| cursor.pass(self.seed, &Key::in_slot(self.seed, db, slot, key), change))
+                        .then(|| cursor.filter_change(self.seed, &Key::in_slot(self.seed, db, slot, key), change))
                         .flatten();
                     passed.map(|change| Effect::Keyed { db, key, change })
                 }
                 // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has
                 // any of it.
-                whole => match only {
-                    Some(slots) => part_of(slots, whole),
-                    None => Some(whole),
+                other => match only {
+                    Some(slots) => restrict_to_slots(slots, other),
+                    None => Some(other),
                 },
             };
             if let Some(effect) = passed {
@@ -376,7 +382,7 @@ impl Engine {
 
 /// Restricts an effect that concerns more than one key to the slots that a shard imports. `None` if it does not apply
 /// there.
-fn part_of<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
+fn restrict_to_slots<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect<'a>> {
     match effect {
         Effect::Flush { db } => Some(Effect::FlushSlots { db, slots: *slots }),
         Effect::FlushSlots { db, slots: flushed } => {
@@ -418,9 +424,9 @@ impl Chunk {
     }
 
     /// Writes the migration state that a replica needs: the imports, and the latest ring that the log refers to.
-    fn describe_imports(&mut self, imports: &[Import], named_ring: RingEpoch) {
-        if named_ring > RingEpoch(0) {
-            self.writer.push(&Effect::KnownRing(named_ring));
+    fn describe_imports(&mut self, imports: &[Import], required_ring: RingEpoch) {
+        if required_ring > RingEpoch(0) {
+            self.writer.push(&Effect::KnownRing(required_ring));
         }
         imports.iter().for_each(|import| self.writer.push(&Effect::Import(*import)));
     }
@@ -463,9 +469,9 @@ impl Chunk {
     fn entry(&mut self, entry: &Entry, from: &Cursor) -> Option<Cursor> {
         let (seed, &Cursor { element, index, .. }) = (self.seed, from);
         let at_key = || Cursor::at_key(from.slot, from.position);
-        let in_order = |element| Cursor { element, ..at_key() };
+        let at_element = |element| Cursor { element, ..at_key() };
         self.entries += 1;
-        let goes_on = match entry.value() {
+        let resume_at = match entry.value() {
             ValueRef::String(value) => {
                 self.push(entry, Change::put(value, entry.expires_at(), entry.extension()));
                 return None;
@@ -480,7 +486,7 @@ impl Chunk {
                 let start = usize::try_from(index).unwrap_or(usize::MAX);
                 let elements = (index..).zip(list.range(start, usize::MAX));
                 let elements = elements.map(|(index, value)| (index, Change::ListInsert { index, value }));
-                self.elements(entry, index == 0, elements).map(|index| Cursor { index, ..at_key() })
+                self.add_elements(entry, index == 0, elements).map(|index| Cursor { index, ..at_key() })
             }
             ValueRef::Hash(hash) => {
                 let elements = hash.iter_from(seed, element);
@@ -489,7 +495,7 @@ impl Chunk {
                     let expires = expires.map(|expires| (at, Change::HashExpire { field, at: Some(expires) }));
                     std::iter::once((at, Change::HashSet { field, value })).chain(expires)
                 });
-                self.elements(entry, element == 0, elements).map(in_order)
+                self.add_elements(entry, element == 0, elements).map(at_element)
             }
             ValueRef::Stream(stream) => {
                 let start = from.stream.clone().unwrap_or(StreamPosition::START);
@@ -499,29 +505,29 @@ impl Chunk {
                     self.push(entry, Change::Stream(stream.describe_counters()));
                 }
                 let parts = stream.describe_from(&start).map(|part| (StreamPosition::of(&part), Change::Stream(part)));
-                let next = self.elements(entry, from.stream.is_none(), parts);
+                let next = self.add_elements(entry, from.stream.is_none(), parts);
                 next.map(|next| Cursor { stream: Some(next.into_owned()), ..at_key() })
             }
             ValueRef::Set(set) => {
                 let elements = set.iter_from(seed, element);
                 let elements = elements.map(|(at, member)| (at, Change::SetAdd { member }));
-                self.elements(entry, element == 0, elements).map(in_order)
+                self.add_elements(entry, element == 0, elements).map(at_element)
             }
             ValueRef::SortedSet(set) => {
                 let elements = set.iter_from(seed, element);
                 let elements = elements.map(|(at, (member, score))| (at, Change::ZSet { member, score }));
-                self.elements(entry, element == 0, elements).map(in_order)
+                self.add_elements(entry, element == 0, elements).map(at_element)
             }
         };
-        if goes_on.is_none() && entry.expires_at().is_some() {
+        if resume_at.is_none() && entry.expires_at().is_some() {
             self.push(entry, Change::Expire { at: entry.expires_at() });
         }
-        goes_on
+        resume_at
     }
 
     /// Writes elements until the chunk is full. Each comes with its position in the collection's order. Returns the
     /// position at which to resume, if elements are left.
-    fn elements<'a, P: PartialEq>(
+    fn add_elements<'a, P: PartialEq>(
         &mut self,
         entry: &Entry,
         is_first_piece: bool,
@@ -532,12 +538,12 @@ impl Chunk {
             self.push(entry, Change::Del);
         }
         let mut last = None;
-        for (place, change) in elements {
+        for (position, change) in elements {
             // Elements with the same position stay together, because the cursor cannot point between them.
-            if last.is_some_and(|last| last != place) && self.is_full() {
-                return Some(place);
+            if last.is_some_and(|last| last != position) && self.is_full() {
+                return Some(position);
             }
-            last = Some(place);
+            last = Some(position);
             self.push(entry, change);
         }
         None

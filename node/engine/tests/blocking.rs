@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::common::{NOW, digests, engine, replicate, run, show, words};
-use ringmaster_engine::{Attempt, Ctx, Engine, EngineConfig, Executed, Protocol, Queued, ReplyBuf, Waiter, lookup};
+use ringmaster_engine::{
+    BlockingOutcome, Ctx, Engine, EngineConfig, ExecOutcome, Protocol, ReplyBuf, TxnCommand, Waiter, lookup,
+};
 use ringmaster_ring::{Database, RingEpoch, Seq, SlotRange};
 
 struct BlockedCall {
@@ -25,21 +27,21 @@ fn attempt(engine: &Engine, line: &str, protocol: Protocol) -> Result<BlockedCal
     let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap();
     let mut reply = ReplyBuf::new(protocol);
-    let (mut made, woken) = (None, Arc::new(AtomicUsize::new(0)));
+    let (mut created, woken) = (None, Arc::new(AtomicUsize::new(0)));
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let attempt = engine.execute_or_wait(spec, &args, &ctx, &mut reply, |args| {
         let woken = Arc::clone(&woken);
         let wake = move || {
             woken.fetch_add(1, Ordering::Relaxed);
         };
-        made.insert(Waiter::new(spec, args, Database::ZERO, protocol, wake)).clone()
+        created.insert(Waiter::new(spec, args, Database::ZERO, protocol, wake)).clone()
     });
     match attempt {
-        Attempt::Waiting { timeout } => {
+        BlockingOutcome::Waiting { timeout } => {
             assert!(reply.is_empty());
-            Ok(BlockedCall { waiter: made.unwrap(), timeout, woken })
+            Ok(BlockedCall { waiter: created.unwrap(), timeout, woken })
         }
-        Attempt::Done(_) => Err(show(reply.as_bytes())),
+        BlockingOutcome::Done(_) => Err(show(reply.as_bytes())),
     }
 }
 
@@ -47,7 +49,7 @@ fn wait(engine: &Engine, line: &str) -> BlockedCall {
     attempt(engine, line, Protocol::Resp2).unwrap_or_else(|reply| panic!("{line} did not wait: {reply}"))
 }
 
-fn at_once(engine: &Engine, line: &str) -> String {
+fn immediate_reply(engine: &Engine, line: &str) -> String {
     match attempt(engine, line, Protocol::Resp2) {
         Ok(_) => panic!("{line} waits"),
         Err(reply) => reply,
@@ -55,50 +57,50 @@ fn at_once(engine: &Engine, line: &str) -> String {
 }
 
 #[test]
-fn what_is_there_is_taken_without_a_wait() {
+fn available_data_is_popped_without_blocking() {
     let engine = engine();
     run(&engine, "RPUSH {k}b 1 2 3");
-    assert_eq!(at_once(&engine, "BLPOP {k}a {k}b 0"), "[\"{k}b\" \"1\"]");
-    assert_eq!(at_once(&engine, "BRPOP {k}a {k}b 0"), "[\"{k}b\" \"3\"]");
-    assert_eq!(at_once(&engine, "BLMOVE {k}b {k}c LEFT RIGHT 0"), "\"2\"");
+    assert_eq!(immediate_reply(&engine, "BLPOP {k}a {k}b 0"), "[\"{k}b\" \"1\"]");
+    assert_eq!(immediate_reply(&engine, "BRPOP {k}a {k}b 0"), "[\"{k}b\" \"3\"]");
+    assert_eq!(immediate_reply(&engine, "BLMOVE {k}b {k}c LEFT RIGHT 0"), "\"2\"");
     assert_eq!(run(&engine, "EXISTS {k}b"), "0");
     run(&engine, "ZADD {k}z 1 one 2 two");
-    assert_eq!(at_once(&engine, "BZPOPMAX {k}z 0"), "[\"{k}z\" \"two\" \"2\"]");
-    assert_eq!(at_once(&engine, "BZMPOP 0 2 {k}y {k}z MIN COUNT 5"), "[\"{k}z\" [[\"one\" \"1\"]]]");
+    assert_eq!(immediate_reply(&engine, "BZPOPMAX {k}z 0"), "[\"{k}z\" \"two\" \"2\"]");
+    assert_eq!(immediate_reply(&engine, "BZMPOP 0 2 {k}y {k}z MIN COUNT 5"), "[\"{k}z\" [[\"one\" \"1\"]]]");
     run(&engine, "RPUSH {k}b 1 2 3");
-    assert_eq!(at_once(&engine, "BLMPOP 0 2 {k}a {k}b RIGHT COUNT 2"), "[\"{k}b\" [\"3\" \"2\"]]");
+    assert_eq!(immediate_reply(&engine, "BLMPOP 0 2 {k}a {k}b RIGHT COUNT 2"), "[\"{k}b\" [\"3\" \"2\"]]");
     assert_eq!(run(&engine, "LMPOP 2 {k}a {k}b LEFT"), "[\"{k}b\" [\"1\"]]");
     assert_eq!(run(&engine, "LMPOP 2 {k}a {k}b LEFT"), "(nil)");
 }
 
 #[test]
-fn who_could_not_be_served_when_the_data_came_is_served_once_that_is_permitted() {
+fn a_waiter_that_could_not_be_served_is_served_once_writes_are_permitted() {
     let engine = engine();
     let waiting = wait(&engine, "BLPOP {k} 0");
     // The lease expires while the push is executed.
-    let asked = AtomicUsize::new(0);
+    let gate_checks = AtomicUsize::new(0);
     let ctx = Ctx {
         now: NOW,
         db: Database::ZERO,
         touches: true,
-        permit: &|_| asked.fetch_add(1, Ordering::Relaxed) == 0,
+        permit: &|_| gate_checks.fetch_add(1, Ordering::Relaxed) == 0,
         fetches: None,
     };
     engine.execute(lookup(b"RPUSH").unwrap(), &[b"RPUSH", b"{k}", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2));
-    engine.serve_left_waiters(NOW, &|_| false);
+    engine.retry_waiters(NOW, &|_| false);
     assert_eq!(waiting.reply(), None);
     // Then the key's slot is parked for a migration to another shard.
     let all = SlotRange::split(1);
     engine.slots().set(RingEpoch(1), &[], &all);
-    engine.serve_left_waiters(NOW, &|_| true);
+    engine.retry_waiters(NOW, &|_| true);
     assert_eq!(waiting.reply(), None);
     engine.slots().set(RingEpoch(2), &all, &[]);
-    engine.serve_left_waiters(NOW, &|_| true);
+    engine.retry_waiters(NOW, &|_| true);
     assert_eq!(waiting.reply().as_deref(), Some("[\"{k}\" \"1\"]"));
 }
 
 #[test]
-fn who_came_first_is_served_first_by_the_push_itself() {
+fn the_push_itself_serves_waiters_in_arrival_order() {
     let engine = engine();
     let (one, two) = (wait(&engine, "BLPOP q 0"), wait(&engine, "BRPOP q 1.5"));
     assert_eq!((one.timeout, two.timeout), (None, Some(Duration::from_millis(1500))));
@@ -110,11 +112,11 @@ fn who_came_first_is_served_first_by_the_push_itself() {
     assert_eq!(run(&engine, "RPUSH q b c"), "2");
     assert_eq!(two.reply().unwrap(), "[\"q\" \"c\"]");
     assert_eq!(run(&engine, "LRANGE q 0 -1"), "[\"b\"]");
-    assert_eq!(engine.waiting(), 0);
+    assert_eq!(engine.waiter_count(), 0);
 }
 
 #[test]
-fn each_pop_is_a_record_behind_the_push_and_copies_agree() {
+fn each_pop_is_logged_after_the_push_and_copies_agree() {
     let (primary, copy) = (engine(), engine());
     let waiting = wait(&primary, "BLPOP q 0");
     run(&primary, "RPUSH q a b");
@@ -126,23 +128,24 @@ fn each_pop_is_a_record_behind_the_push_and_copies_agree() {
 }
 
 #[test]
-fn a_transaction_hands_out_what_it_brought_once_it_is_done() {
+fn a_transaction_serves_waiters_only_after_it_ends() {
     let engine = engine();
     let waiting = wait(&engine, "BLPOP {k}a {k}b 0");
     let lines = ["RPUSH {k}b 1", "RPUSH {k}a 2", "LLEN {k}b", "BLPOP {k}none 0"].map(words);
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|line| line.iter().map(Vec::as_slice).collect()).collect();
-    let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+    let queued: Vec<TxnCommand<'_>> =
+        args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::default();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let executed = engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut reply);
-    assert_eq!(executed, Executed::Replied { after: Seq(1), wrote: true });
+    assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
     assert_eq!(show(reply.as_bytes()), "[1 1 1 (nil)]", "it never waits");
     assert_eq!(waiting.reply().unwrap(), "[\"{k}a\" \"2\"]", "its own order of keys counts");
     assert_eq!(run(&engine, "LLEN {k}b"), "1");
 }
 
 #[test]
-fn data_of_another_kind_leaves_it_waiting_and_the_next_one_is_asked() {
+fn data_of_another_type_skips_a_waiter_and_serves_the_next() {
     let engine = engine();
     let (list, set) = (wait(&engine, "BLPOP k 0"), wait(&engine, "BZPOPMIN k 0"));
     run(&engine, "ZADD k 1.5 m 2 n");
@@ -154,7 +157,7 @@ fn data_of_another_kind_leaves_it_waiting_and_the_next_one_is_asked() {
 }
 
 #[test]
-fn a_destination_of_the_wrong_kind_is_told_when_there_is_something_to_move() {
+fn a_wrong_destination_type_is_reported_once_there_is_an_element_to_move() {
     let engine = engine();
     run(&engine, "SET {k}to string");
     let waiting = wait(&engine, "BLMOVE {k}from {k}to LEFT LEFT 0");
@@ -177,22 +180,22 @@ fn a_chain_of_moves_is_served_to_its_end() {
 }
 
 #[test]
-fn a_read_of_streams_waits_for_what_comes_behind_their_end_as_it_was() {
+fn xread_waits_for_entries_added_after_it_blocked() {
     let engine = engine();
     run(&engine, "XADD {k}a 1-1 f old");
-    assert_eq!(at_once(&engine, "XREAD STREAMS {k}a $"), "(nil)", "without BLOCK");
-    assert_eq!(at_once(&engine, "XREAD BLOCK 0 STREAMS {k}a 0"), "[[\"{k}a\" [[\"1-1\" [\"f\" \"old\"]]]]]");
+    assert_eq!(immediate_reply(&engine, "XREAD STREAMS {k}a $"), "(nil)", "without BLOCK");
+    assert_eq!(immediate_reply(&engine, "XREAD BLOCK 0 STREAMS {k}a 0"), "[[\"{k}a\" [[\"1-1\" [\"f\" \"old\"]]]]]");
     let all = [0, 1].map(|_| wait(&engine, "XREAD BLOCK 1500 COUNT 2 STREAMS {k}none {k}a $ $"));
-    assert_eq!((all[0].timeout, engine.waiting()), (Some(Duration::from_millis(1500)), 4));
+    assert_eq!((all[0].timeout, engine.waiter_count()), (Some(Duration::from_millis(1500)), 4));
     run(&engine, "XADD {k}a 2-1 f new");
     for waiting in all {
         assert_eq!(waiting.reply().unwrap(), "[[\"{k}a\" [[\"2-1\" [\"f\" \"new\"]]]]]");
     }
-    assert_eq!(engine.waiting(), 0);
+    assert_eq!(engine.waiter_count(), 0);
 }
 
 #[test]
-fn of_a_group_one_consumer_gets_what_comes_and_copies_know_of_it() {
+fn one_consumer_of_a_group_gets_a_new_entry_and_the_delivery_is_replicated() {
     let (primary, copy) = (engine(), engine());
     run(&primary, "XGROUP CREATE s g $ MKSTREAM");
     let one = wait(&primary, "XREADGROUP GROUP g one BLOCK 0 STREAMS s >");
@@ -207,7 +210,7 @@ fn of_a_group_one_consumer_gets_what_comes_and_copies_know_of_it() {
 }
 
 #[test]
-fn a_consumer_that_acknowledges_nothing_is_seen_but_not_active() {
+fn a_noack_consumer_is_seen_but_not_active() {
     let engine = engine();
     run(&engine, "XADD s 1-1 f v");
     run(&engine, "XGROUP CREATE s g 0");
@@ -223,49 +226,49 @@ fn a_consumer_that_acknowledges_nothing_is_seen_but_not_active() {
 fn keys_in_other_lanes_are_served_too_with_cluster_mode_off() {
     let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
     let (moves, pops) = (wait(&engine, "BLMOVE from to LEFT LEFT 0"), wait(&engine, "BRPOP low from high 0"));
-    let far = wait(&engine, "BLPOP to 0");
+    let on_destination = wait(&engine, "BLPOP to 0");
     run(&engine, "RPUSH from 1 2");
     assert_eq!(moves.reply().unwrap(), "\"1\"");
     assert_eq!(pops.reply().unwrap(), "[\"from\" \"2\"]");
-    assert_eq!(far.reply().unwrap(), "[\"to\" \"1\"]");
-    assert_eq!((engine.key_count(), engine.waiting()), (0, 0));
+    assert_eq!(on_destination.reply().unwrap(), "[\"to\" \"1\"]");
+    assert_eq!((engine.key_count(), engine.waiter_count()), (0, 0));
 }
 
 #[test]
-fn who_has_withdrawn_is_not_served() {
+fn a_withdrawn_waiter_is_not_served() {
     let engine = engine();
     let (one, two) = (wait(&engine, "BLPOP q r{q} 0"), wait(&engine, "BLPOP q 0"));
-    assert_eq!(engine.withdraw(&one.waiter), None);
+    assert_eq!(engine.cancel_wait(&one.waiter), None);
     run(&engine, "RPUSH q x");
     assert_eq!(one.reply(), None);
     assert_eq!(
-        engine.withdraw(&two.waiter).map(|served| show(&served.reply)).unwrap(),
+        engine.cancel_wait(&two.waiter).map(|served| show(&served.reply)).unwrap(),
         "[\"q\" \"x\"]",
         "it came first"
     );
-    assert_eq!(engine.waiting(), 0);
+    assert_eq!(engine.waiter_count(), 0);
 }
 
 #[test]
-fn nobody_is_served_without_a_permit_to_write() {
+fn no_waiter_is_served_without_a_permit_to_write() {
     let engine = engine();
     let waiting = wait(&engine, "BLPOP q 0");
-    let copy_of = crate::common::engine();
-    run(&copy_of, "RPUSH q x");
-    replicate(&copy_of, &engine);
+    let primary = crate::common::engine();
+    run(&primary, "RPUSH q x");
+    replicate(&primary, &engine);
     assert_eq!(run(&engine, "LLEN q"), "1");
     assert_eq!(waiting.reply(), None, "a copy serves nobody");
 }
 
 #[test]
-fn every_push_finds_its_waiter_whichever_threads_they_come_from() {
-    const EACH: usize = 2_000;
+fn every_push_reaches_a_waiter_across_threads() {
+    const POPS_PER_THREAD: usize = 2_000;
     let engine = Arc::new(engine());
-    let got = AtomicUsize::new(0);
+    let popped = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                for _ in 0..EACH {
+                for _ in 0..POPS_PER_THREAD {
                     match attempt(&engine, "BLPOP q 0", Protocol::Resp3) {
                         Err(_) => {}
                         Ok(waiting) => {
@@ -274,32 +277,32 @@ fn every_push_finds_its_waiter_whichever_threads_they_come_from() {
                             }
                         }
                     }
-                    got.fetch_add(1, Ordering::Relaxed);
+                    popped.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
-        scope.spawn(|| (0..2 * EACH).for_each(|_| drop(run(&engine, "RPUSH q x"))));
+        scope.spawn(|| (0..2 * POPS_PER_THREAD).for_each(|_| drop(run(&engine, "RPUSH q x"))));
     });
-    assert_eq!((got.into_inner(), engine.key_count(), engine.waiting()), (2 * EACH, 0, 0));
+    assert_eq!((popped.into_inner(), engine.key_count(), engine.waiter_count()), (2 * POPS_PER_THREAD, 0, 0));
 }
 
 #[test]
 fn wrong_arguments_are_refused_at_once() {
     let engine = engine();
-    assert_eq!(at_once(&engine, "BLPOP q x"), "(error) ERR timeout is not a float or out of range");
-    assert_eq!(at_once(&engine, "BLPOP q -1"), "(error) ERR timeout is negative");
-    assert_eq!(at_once(&engine, "BLMOVE a{q} b{q} UP LEFT 0"), "(error) ERR syntax error");
-    assert_eq!(at_once(&engine, "BLMPOP 0 0 q LEFT"), "(error) ERR numkeys should be greater than 0");
+    assert_eq!(immediate_reply(&engine, "BLPOP q x"), "(error) ERR timeout is not a float or out of range");
+    assert_eq!(immediate_reply(&engine, "BLPOP q -1"), "(error) ERR timeout is negative");
+    assert_eq!(immediate_reply(&engine, "BLMOVE a{q} b{q} UP LEFT 0"), "(error) ERR syntax error");
+    assert_eq!(immediate_reply(&engine, "BLMPOP 0 0 q LEFT"), "(error) ERR numkeys should be greater than 0");
     run(&engine, "SET q x");
     assert_eq!(
-        at_once(&engine, "BZPOPMIN q 0"),
+        immediate_reply(&engine, "BZPOPMIN q 0"),
         "(error) WRONGTYPE Operation against a key holding the wrong kind of value"
     );
     assert_eq!(run(&engine, "BLPOP none 0"), "(nil)", "executed as in a transaction");
 }
 
 #[test]
-fn a_group_named_as_a_key_does_not_hide_the_data_of_that_key() {
+fn a_group_with_the_name_of_a_key_does_not_hide_that_key() {
     let engine = engine();
     for line in ["XADD ev 1-1 f v", "XGROUP CREATE ev jobs 0", "XREADGROUP GROUP jobs c STREAMS ev >"] {
         run(&engine, line);
@@ -308,14 +311,15 @@ fn a_group_named_as_a_key_does_not_hide_the_data_of_that_key() {
     let list = wait(&engine, "BLPOP jobs 0");
     let lines = ["XACK ev jobs 1-1", "RPUSH jobs x"].map(words);
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|line| line.iter().map(Vec::as_slice).collect()).collect();
-    let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+    let queued: Vec<TxnCommand<'_>> =
+        args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::default());
     assert_eq!((stream.reply(), list.reply().as_deref()), (None, Some("[\"jobs\" \"x\"]")));
 }
 
 #[test]
-fn a_consumer_that_waits_is_known_to_copies_too() {
+fn a_blocked_consumer_is_replicated() {
     let (primary, copy) = (engine(), engine());
     run(&primary, "XGROUP CREATE s g $ MKSTREAM");
     let waiting = wait(&primary, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >");
@@ -329,7 +333,7 @@ fn a_consumer_that_waits_is_known_to_copies_too() {
 }
 
 #[test]
-fn who_waits_for_a_group_hears_that_it_is_gone() {
+fn a_blocked_consumer_gets_an_error_when_its_stream_is_removed() {
     for (end, error) in [("DEL s", "NOGROUP"), ("FLUSHALL", "NOGROUP"), ("SET s x", "WRONGTYPE")] {
         let engine = engine();
         let list = wait(&engine, "BLPOP s 0");
@@ -351,7 +355,7 @@ fn a_blocked_claim_gets_an_entry_once_it_is_idle_or_released() {
     }
     let waiting = wait(&engine, READ);
     for (ms, expected) in [(1_000, None), (4_999, None), (5_000, Some(r#"[["s" [["1-0" ["f" "v"] 5000 1]]]]"#))] {
-        engine.serve_left_waiters(ringmaster_engine::UnixMs(NOW.0 + ms), &|_| true);
+        engine.retry_waiters(ringmaster_engine::UnixMs(NOW.0 + ms), &|_| true);
         assert_eq!(waiting.reply().as_deref(), expected, "after {ms} ms");
     }
     let waiting = wait(&engine, READ);

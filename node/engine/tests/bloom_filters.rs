@@ -35,8 +35,8 @@ fn the_first_layout_is_read_and_written() {
 }
 
 #[test]
-fn no_item_is_missed_and_false_positives_keep_to_their_rate() {
-    const ASKED: usize = 200_000;
+fn no_item_is_missed_and_false_positives_match_the_error_rate() {
+    const QUERIED: usize = 200_000;
     // This many items fill 8 layers if the first has a capacity of 100.
     const ADDED: usize = 25_500;
     for (error, shape) in [
@@ -50,9 +50,9 @@ fn no_item_is_missed_and_false_positives_keep_to_their_rate() {
         assert_eq!(run(&engine, &format!("BF.RESERVE f {error} {shape}")), "OK");
         assert_eq!(count(&engine, "BF.MADD", 0..ADDED).to_string(), run(&engine, "BF.CARD f"));
         assert_eq!(count(&engine, "BF.MEXISTS", 0..ADDED), ADDED);
-        let (wrong, expected) = (count(&engine, "BF.MEXISTS", ADDED..ADDED + ASKED) as f64, error * ASKED as f64);
+        let (wrong, expected) = (count(&engine, "BF.MEXISTS", ADDED..ADDED + QUERIED) as f64, error * QUERIED as f64);
         let bits = run(&engine, "STRLEN f").parse::<f64>().unwrap() * 8.0 / ADDED as f64;
-        println!("{error} {shape}: {:.3}% false positives, {bits:.1} bits an item", 100.0 * wrong / ASKED as f64);
+        println!("{error} {shape}: {:.3}% false positives, {bits:.1} bits an item", 100.0 * wrong / QUERIED as f64);
         // The upper bound is three standard deviations of the sample. A rate far below the target would waste memory.
         assert!((expected / 3.0..expected + 3.0 * expected.sqrt()).contains(&wrong), "{error} {shape}: {wrong}");
     }
@@ -86,23 +86,23 @@ fn a_filter_that_cannot_grow_any_more_keeps_its_items() {
         let engine = engine();
         engine.set_string_bytes_max(bytes_max);
         run(&engine, &format!("BF.INSERT f CAPACITY 1 {options}"));
-        let most = run(&engine, "BF.INFO f MAXSCALEDCAPACITY");
+        let capacity_max = run(&engine, "BF.INFO f MAXSCALEDCAPACITY");
         let refused = (0..200).find(|id| run(&engine, &format!("BF.ADD f {id}")).contains(why)).unwrap();
         assert_eq!(count(&engine, "BF.MEXISTS", 0..refused), refused);
-        assert_eq!(run(&engine, "BF.CARD f"), most);
+        assert_eq!(run(&engine, "BF.CARD f"), capacity_max);
     }
 }
 
 #[test]
-fn a_damaged_filter_is_refused_untouched_or_works() {
+fn a_damaged_filter_either_works_or_is_refused_unchanged() {
     let (engine, golden) = (engine(), golden());
     engine.set_string_bytes_max(1 << 16);
-    let with = |at: usize, bytes: &[u8]| [&golden[..at], bytes, &golden[at + bytes.len()..]].concat();
+    let patched = |at: usize, bytes: &[u8]| [&golden[..at], bytes, &golden[at + bytes.len()..]].concat();
     let mut strings = vec![[&golden[..], &[0]].concat(), [&golden[..48], &golden[48..].repeat(100)].concat()];
     for (at, byte) in golden.iter().enumerate() {
         strings.push(golden[..at].to_vec());
-        strings.extend((0..8).map(|bit| with(at, &[byte ^ 1 << bit])));
-        strings.extend([0, 1, u64::MAX >> 1, u64::MAX].map(|word| with(at / 8 * 8, &word.to_le_bytes())));
+        strings.extend((0..8).map(|bit| patched(at, &[byte ^ 1 << bit])));
+        strings.extend([0, 1, u64::MAX >> 1, u64::MAX].map(|word| patched(at / 8 * 8, &word.to_le_bytes())));
     }
     let mut refused = 0;
     for string in &strings {

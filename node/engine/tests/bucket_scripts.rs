@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{
-    Access, BucketId, BucketLimits, CacheChange, Called, Ctx, Engine, Eviction, Parts, Queued, QueuedScript, ReplyBuf,
-    ScriptCall, ScriptTxn, UnixMs, lookup, script_id,
+    Access, BucketId, BucketLimits, CacheChange, CallOutcome, Ctx, Engine, Eviction, QueuedScript, ReplyBuf,
+    ScriptCall, ScriptTxn, TransactionHooks, TxnCommand, UnixMs, lookup, script_id,
 };
 use ringmaster_ring::{BucketPlacement, Database, Slot};
 
-use crate::common::tier::cool_all;
+use crate::common::tier::make_all_cold;
 use crate::common::writes::{command, key};
-use crate::common::{NOW, always, engine, lane_of, replicate, walk_into, words};
+use crate::common::{NOW, always, engine, full_sync_into, lane_of, replicate, words};
 
 const SPREAD: Database = Database::of_bucket(16, BucketPlacement::Spread);
 const ONE_SHARD: Database = Database::of_bucket(17, BucketPlacement::OneShard);
@@ -22,7 +22,7 @@ const CALL: ScriptCall<'_> = ScriptCall {
     new_body: None,
     bucket: None,
     access: Access::Write,
-    uses_declared_keys_alone: false,
+    uses_only_declared_keys: false,
     one_slot: false,
 };
 
@@ -37,7 +37,7 @@ fn ctx(db: Database) -> Ctx<'static> {
     Ctx { now: NOW, db, touches: true, permit: &always, fetches: None }
 }
 
-fn call(txn: &mut ScriptTxn<'_, '_>, line: &str) -> Called {
+fn call(txn: &mut ScriptTxn<'_, '_>, line: &str) -> CallOutcome {
     let owned = words(line);
     let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
     txn.call(lookup(args[0]).unwrap(), &args, &mut ReplyBuf::default())
@@ -110,18 +110,18 @@ fn consumer_groups_long_strings_and_emptied_collections_roll_back() {
 }
 
 #[test]
-fn observers_hear_only_of_changes_that_are_kept() {
-    let (engine, heard) = (with_buckets(1 << 30), Arc::new(AtomicUsize::new(0)));
-    let counter = Arc::clone(&heard);
+fn observers_are_not_notified_of_rolled_back_changes() {
+    let (engine, notified) = (with_buckets(1 << 30), Arc::new(AtomicUsize::new(0)));
+    let counter = Arc::clone(&notified);
     engine.on_change(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
-    engine.observe(true);
+    engine.set_observing(true);
     script(&engine, &ctx(SPREAD), |txn| {
         ["SET a 1", "RENAME a b", "COPY b c", "FLUSHDB"].iter().for_each(|line| _ = call(txn, line));
         txn.roll_back();
     });
-    assert_eq!(heard.load(Ordering::Relaxed), 0);
+    assert_eq!(notified.load(Ordering::Relaxed), 0);
     script(&engine, &ctx(SPREAD), |txn| _ = call(txn, "SET a 1"));
-    assert_ne!(heard.load(Ordering::Relaxed), 0);
+    assert_ne!(notified.load(Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -147,9 +147,9 @@ fn a_script_of_a_bucket_on_one_shard_holds_one_lane() {
     assert_ne!(lane_of(Slot::of_key(b"k")), lane_of(ONE_SHARD.slot_of(b"k")));
     script(&engine, &ctx(ONE_SHARD), |txn| {
         for line in ["MSET a 1 b 2", "KEYS *", "SCAN 0", "RANDOMKEY", "FLUSHDB"] {
-            assert_eq!(call(txn, line), Called::Replied);
+            assert_eq!(call(txn, line), CallOutcome::Replied);
         }
-        txn.rest();
+        txn.suspend();
         let mut reply = ReplyBuf::default();
         engine.execute(lookup(b"incr").unwrap(), &[b"incr", b"k"], &ctx(SPREAD), &mut reply);
         assert_eq!(reply.as_bytes(), b":1\r\n");
@@ -161,11 +161,13 @@ fn a_script_of_a_bucket_on_one_shard_holds_one_lane() {
 fn scripts_evict_in_their_bucket_and_cannot_outgrow_it() {
     let (engine, value) = (with_buckets(100_000), "v".repeat(10_000));
     for n in 0..50 {
-        script(&engine, &ctx(ONE_SHARD), |txn| assert_eq!(call(txn, &format!("SET {n} {value}")), Called::Replied));
+        script(&engine, &ctx(ONE_SHARD), |txn| {
+            assert_eq!(call(txn, &format!("SET {n} {value}")), CallOutcome::Replied)
+        });
     }
     assert!(engine.bucket_use(17).bytes < 120_000);
     script(&engine, &ctx(ONE_SHARD), |txn| {
-        assert!((0..20).any(|n| call(txn, &format!("SET more{n} {value}")) == Called::OutOfMemory));
+        assert!((0..20).any(|n| call(txn, &format!("SET more{n} {value}")) == CallOutcome::OutOfMemory));
     });
 }
 
@@ -177,7 +179,7 @@ fn above_a_lowered_quota_a_script_may_shrink_a_rejecting_bucket_but_not_grow_it(
     // A lowered quota takes effect only in the housekeeper's eviction cycle.
     engine.evict_in_buckets(NOW, 0, &always);
     script(&engine, &ctx(SPREAD), |txn| {
-        assert_eq!(["DEL 0", "SET 0 done"].map(|line| call(txn, line)), [Called::Replied; 2]);
+        assert_eq!(["DEL 0", "SET 0 done"].map(|line| call(txn, line)), [CallOutcome::Replied; 2]);
         assert!(!txn.has_overfilled_bucket());
         call(txn, &format!("SET 0 {value}{value}"));
         assert!(txn.has_overfilled_bucket());
@@ -185,11 +187,11 @@ fn above_a_lowered_quota_a_script_may_shrink_a_rejecting_bucket_but_not_grow_it(
 }
 
 #[test]
-fn each_bucket_has_a_bounded_replicated_cache_that_goes_with_it() {
-    let (primary, by_log, by_walk) = (engine(), engine(), engine());
+fn each_bucket_has_its_own_bounded_replicated_script_cache() {
+    let (primary, by_log, by_scan) = (engine(), engine(), engine());
     let [shop, blog] = [b"shop", b"blog"].map(|name| Some(BucketId::of(name)));
     let loaded = vec![b' '; 1_500_000];
-    primary.change_script_cache(shop, CacheChange::Insert { body: &loaded, stays: true }, &ctx(SPREAD));
+    primary.change_script_cache(shop, CacheChange::Insert { body: &loaded, is_pinned: true }, &ctx(SPREAD));
     let has_room = |bucket| primary.check_room_for_script(bucket, &[0; 20], &loaded).is_ok();
     assert_eq!([shop, blog].map(has_room), [false, true]);
     for n in 0..6 {
@@ -200,9 +202,9 @@ fn each_bucket_has_a_bounded_replicated_cache_that_goes_with_it() {
         primary.change_script_cache(other, CacheChange::Flush, &ctx(SPREAD));
     }
     replicate(&primary, &by_log);
-    walk_into(&primary, &by_walk);
+    full_sync_into(&primary, &by_scan);
     let id = script_id(&loaded);
-    for engine in [&primary, &by_log, &by_walk] {
+    for engine in [&primary, &by_log, &by_scan] {
         assert_eq!([shop, blog, None].map(|bucket| engine.script(bucket, &id).is_some()), [true, false, false]);
         assert_eq!(engine.used_bytes() / 500_000, 3 + 4);
     }
@@ -217,7 +219,7 @@ fn values_in_the_disk_tier_roll_back() {
     script(&engine, &ctx(Database::ZERO), |txn| {
         ["t", "k0", "k1", "k2"].iter().for_each(|key| _ = call(txn, &format!("SET {key} v")))
     });
-    cool_all(&engine);
+    make_all_cold(&engine);
     let before = digests(&engine, Database::ZERO);
     script(&engine, &ctx(Database::ZERO), |txn| {
         ["DEL t", "MSET k0 x", "EXPIRE k1 9", "APPEND k2 x"].iter().for_each(|line| _ = call(txn, line));
@@ -229,7 +231,7 @@ fn values_in_the_disk_tier_roll_back() {
 #[test]
 fn a_transaction_with_a_script_evicts_before_its_first_command_and_not_later() {
     let queued = [&[&b"dbsize"[..]][..], &[b"eval", b"body", b"0"], &[b"dbsize"]];
-    let queued = queued.map(|args| Queued { spec: lookup(args[0]).unwrap(), args });
+    let queued = queued.map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args });
     for db in [Database::ZERO, SPREAD] {
         let (engine, value, mut reply) = (with_buckets(1 << 20), "v".repeat(1_000), ReplyBuf::default());
         script(&engine, &ctx(db), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
@@ -238,10 +240,11 @@ fn a_transaction_with_a_script_evicts_before_its_first_command_and_not_later() {
         // A lowered quota takes effect only in the housekeeper's eviction cycle.
         engine.evict_in_buckets(NOW, 0, &always);
         assert_eq!(engine.key_count(), 100);
-        let mut run = |script: QueuedScript<'_, '_>, _: &Queued<'_>, reply: &mut ReplyBuf| {
+        let mut run = |script: QueuedScript<'_, '_>, _: &TxnCommand<'_>, reply: &mut ReplyBuf| {
             script.run(&CALL, &mut |_, reply| reply.ok(), reply);
         };
-        let mut parts = Parts { session: &mut |_, _| None, script: Some(&mut run), rest: None, ended: None };
+        let mut parts =
+            TransactionHooks { session: &mut |_, _| None, script: Some(&mut run), suspend: None, on_reply: None };
         engine.execute_transaction_with(&queued, &[], &ctx(db), &mut parts, &mut reply);
         let keys = engine.key_count();
         assert!(keys < 100, "{db:?}");

@@ -1,25 +1,25 @@
 //! Buckets, without connections: each is a separate keyspace with its own memory quota and TTL limits.
 use crate::common::writes::command;
-use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, replicate, run_in, walk_into};
+use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, full_sync_into, replicate, run_in};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, Queued, ReplyBuf, UnixMs, lookup};
+use ringmaster_engine::{BucketLimits, Ctx, Engine, Eviction, Protocol, ReplyBuf, TxnCommand, UnixMs, lookup};
 use ringmaster_ring::{BucketPlacement, BucketUse, Database, RingEpoch, Slot, SlotRange};
 
 const SHOP: u8 = 16;
 const BLOG: u8 = 215;
-pub const ROOMY: BucketLimits = BucketLimits {
+pub const LARGE_QUOTA: BucketLimits = BucketLimits {
     bytes_max: 1 << 30,
     ttl_default_ms: None,
     ttl_max_ms: None,
     placement: BucketPlacement::Spread,
-    is_elsewhere: false,
+    is_on_other_shard: false,
     rejects_when_full: false,
 };
 
 fn with_buckets(shop: BucketLimits) -> Engine {
     let engine = engine();
-    engine.set_buckets(&[(SHOP, shop), (BLOG, ROOMY)].into());
+    engine.set_buckets(&[(SHOP, shop), (BLOG, LARGE_QUOTA)].into());
     engine
 }
 
@@ -40,7 +40,7 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
     let config = Config { cases: 25, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&prop::collection::vec((0..3usize, line), 0..120), |steps| {
-        let (shared, alone, mut now) = (with_buckets(ROOMY), [2, 3, 4].map(engine_seeded), NOW);
+        let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), [2, 3, 4].map(engine_seeded), NOW);
         for (number, line) in &steps {
             if line == "expire" {
                 now.0 += 2_000;
@@ -54,10 +54,10 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
                 "{line}"
             );
         }
-        let (by_log, by_walk) = (engine_seeded(5), engine_seeded(6));
+        let (by_log, by_scan) = (engine_seeded(5), engine_seeded(6));
         replicate(&shared, &by_log);
-        walk_into(&shared, &by_walk);
-        for engine in [&by_log, &by_walk, &shared] {
+        full_sync_into(&shared, &by_scan);
+        for engine in [&by_log, &by_scan, &shared] {
             assert_eq!(digests(engine), digests(&shared));
             assert_eq!([SHOP, BLOG].map(|db| engine.bucket_use(db).keys), [1, 2].map(|at| alone[at].key_count()));
             run_in(engine, 0, "FLUSHALL", now);
@@ -70,8 +70,8 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
 }
 
 #[test]
-fn scans_and_counts_show_nothing_of_others() {
-    let (crowded, alone) = (with_buckets(ROOMY), with_buckets(ROOMY));
+fn scans_and_counts_exclude_other_buckets() {
+    let (crowded, alone) = (with_buckets(LARGE_QUOTA), with_buckets(LARGE_QUOTA));
     [0, BLOG].into_iter().for_each(|db| fill(&crowded, db, 0..500));
     for line in [
         "SET k1 v",
@@ -91,9 +91,9 @@ fn scans_and_counts_show_nothing_of_others() {
 }
 
 #[test]
-fn a_full_bucket_loses_its_own_keys_whatever_the_policy() {
+fn a_full_bucket_evicts_its_own_keys_under_every_policy() {
     for policy in [Eviction::NoEviction, Eviction::VolatileLfu, Eviction::AllKeysS3Fifo] {
-        let engine = with_buckets(BucketLimits { bytes_max: 50_000, ..ROOMY });
+        let engine = with_buckets(BucketLimits { bytes_max: 50_000, ..LARGE_QUOTA });
         engine.set_maxmemory(0, policy);
         [0, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..200));
         fill(&engine, SHOP, 0..1_000);
@@ -103,15 +103,15 @@ fn a_full_bucket_loses_its_own_keys_whatever_the_policy() {
             "{keys} keys, {bytes} bytes"
         );
         assert_eq!([0, BLOG].map(|db| engine.dbsize(Database::from_byte(db))), [200; 2]);
-        engine.set_buckets(&[(SHOP, BucketLimits { bytes_max: 10_000, ..ROOMY }), (BLOG, ROOMY)].into());
+        engine.set_buckets(&[(SHOP, BucketLimits { bytes_max: 10_000, ..LARGE_QUOTA }), (BLOG, LARGE_QUOTA)].into());
         engine.evict_in_buckets(NOW, 1_000, &always);
         assert!((9_000..=10_000).contains(&engine.bucket_use(SHOP).bytes));
     }
 }
 
 #[test]
-fn a_full_member_takes_no_key_of_a_bucket() {
-    let engine = with_buckets(ROOMY);
+fn a_full_member_evicts_no_key_from_a_bucket() {
+    let engine = with_buckets(LARGE_QUOTA);
     fill(&engine, SHOP, 0..200);
     engine.set_maxmemory(2 * engine.used_bytes(), Eviction::AllKeysLru);
     fill(&engine, 0, 0..2_000);
@@ -121,25 +121,25 @@ fn a_full_member_takes_no_key_of_a_bucket() {
 }
 
 #[test]
-fn buckets_that_no_longer_fit_into_the_member_evict_and_go_on() {
-    let engine = with_buckets(ROOMY);
+fn buckets_that_outgrow_the_member_evict_and_keep_accepting_writes() {
+    let engine = with_buckets(LARGE_QUOTA);
     engine.set_maxmemory(400_000, Eviction::NoEviction);
     [SHOP, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..4_000));
     assert!([SHOP, BLOG].iter().all(|db| (170_000..190_000).contains(&engine.bucket_use(*db).bytes)));
 }
 
 #[test]
-fn a_bucket_gives_up_only_what_a_full_container_lacks() {
-    let engine = with_buckets(BucketLimits { bytes_max: 400_000, ..ROOMY });
+fn a_bucket_evicts_only_as_much_as_a_full_container_needs() {
+    let engine = with_buckets(BucketLimits { bytes_max: 400_000, ..LARGE_QUOTA });
     fill(&engine, SHOP, 0..4_000);
-    engine.lower_memory(2 << 30, 380_000);
+    engine.lower_memory_limit(2 << 30, 380_000);
     fill(&engine, SHOP, 4_000..5_000);
     assert!((330_000..350_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
 }
 
 #[test]
 fn no_request_grows_a_bucket_far_beyond_its_memory() {
-    let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
+    let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..LARGE_QUOTA });
     let refusal = run_in(&engine, SHOP, &format!("SET k {}", "x".repeat(10_001)), NOW);
     assert_eq!(refusal, "(error) OOM the request is larger than the bucket's memory in this shard");
     for line in ["SETRANGE k 20000 x", "SETBIT k 200000 1", "BF.RESERVE k 0.01 1000000"] {
@@ -147,7 +147,8 @@ fn no_request_grows_a_bucket_far_beyond_its_memory() {
     }
     let keys: Vec<String> = (0..50).map(|n| format!("k{n}")).collect();
     let args: Vec<[&[u8]; 4]> = keys.iter().map(|key| [b"SETRANGE", key.as_bytes(), b"9000", b"x"]).collect();
-    let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+    let queued: Vec<TxnCommand<'_>> =
+        args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let ctx = Ctx { now: NOW, db: Database::from_byte(SHOP), touches: true, permit: &always, fetches: None };
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::new(Protocol::Resp2));
     assert!((10_000..=30_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
@@ -157,7 +158,7 @@ const TOO_LARGE: &str = "(error) OOM the request is larger than the bucket's mem
 
 #[test]
 fn a_short_request_stores_no_result_that_is_larger_than_the_bucket() {
-    let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..ROOMY });
+    let engine = with_buckets(BucketLimits { bytes_max: 10_000, ..LARGE_QUOTA });
     run_in(&engine, SHOP, &format!("SET {{a}}v {}", "x".repeat(3_000)), NOW);
     run_in(&engine, SHOP, &format!("RPUSH {{a}}l {}", "v ".repeat(400)), NOW);
     // A stream's dump stores repeated field names only once.
@@ -178,8 +179,8 @@ fn a_short_request_stores_no_result_that_is_larger_than_the_bucket() {
 }
 
 #[test]
-fn long_names_of_a_group_make_no_record_of_many_times_the_bucket() {
-    let engine = with_buckets(BucketLimits { bytes_max: 200_000, ..ROOMY });
+fn a_long_group_name_cannot_make_a_record_much_larger_than_the_bucket() {
+    let engine = with_buckets(BucketLimits { bytes_max: 200_000, ..LARGE_QUOTA });
     let run = |line: &str| run_in(&engine, SHOP, &line.replace('%', &"g".repeat(20_000)), NOW);
     (1..=100).for_each(|id| _ = run(&format!("XADD {{a}}s {id} f v")));
     assert_eq!(run("XGROUP CREATE {a}s % 0"), "OK");
@@ -198,24 +199,24 @@ fn long_names_of_a_group_make_no_record_of_many_times_the_bucket() {
 }
 
 #[test]
-fn no_live_key_is_evicted_for_the_leftovers_of_slots_that_have_moved() {
-    let engine = with_buckets(ROOMY);
+fn stale_data_of_migrated_slots_causes_no_eviction_of_live_keys() {
+    let engine = with_buckets(LARGE_QUOTA);
     fill(&engine, SHOP, 0..1_000);
-    let share = |bytes_max| engine.set_buckets(&[(SHOP, BucketLimits { bytes_max, ..ROOMY })].into());
-    let (bytes, left) = (engine.bucket_use(SHOP).bytes, [SlotRange::new(4_000, 16_383).unwrap()]);
-    let stay = SlotRange::difference(&ALL_SLOTS, &left);
+    let set_quota = |bytes_max| engine.set_buckets(&[(SHOP, BucketLimits { bytes_max, ..LARGE_QUOTA })].into());
+    let (bytes, migrated) = (engine.bucket_use(SHOP).bytes, [SlotRange::new(4_000, 16_383).unwrap()]);
+    let remaining = SlotRange::difference(&ALL_SLOTS, &migrated);
     let write = || {
         engine.evict_in_buckets(NOW, 1_000, &always);
         assert_eq!(run_in(&engine, SHOP, "SET b v", NOW), "OK");
     };
-    engine.slots().set(RingEpoch(1), &stay, &left);
-    share(bytes / 3);
+    engine.slots().set(RingEpoch(1), &remaining, &migrated);
+    set_quota(bytes / 3);
     write();
-    engine.slots().set(RingEpoch(2), &stay, &[]);
+    engine.slots().set(RingEpoch(2), &remaining, &[]);
     write();
     assert_eq!(engine.bucket_use(SHOP).keys, 1_001);
-    engine.empty_slots(&left, RingEpoch(2), &always);
-    share(bytes / 10);
+    engine.empty_slots(&migrated, RingEpoch(2), &always);
+    set_quota(bytes / 10);
     write();
     assert!(engine.bucket_use(SHOP).bytes <= bytes / 9, "then the smaller share holds");
 }
@@ -225,17 +226,17 @@ fn token(engine: &Engine, db: u8, key: &str) -> String {
 }
 
 #[test]
-fn a_bucket_with_many_tokens_pushes_out_its_own() {
+fn a_bucket_with_many_tokens_evicts_only_its_own() {
     const KEYS_MAX: u64 = 2_048;
-    let engine = with_buckets(ROOMY);
-    engine.limit_memory(KEYS_MAX * 160 * 64);
-    let take = |db, keys: std::ops::Range<usize>| -> Vec<_> {
+    let engine = with_buckets(LARGE_QUOTA);
+    engine.set_memory_limit(KEYS_MAX * 160 * 64);
+    let take_tokens = |db, keys: std::ops::Range<usize>| -> Vec<_> {
         keys.map(|n| format!("{{a}}{n}")).map(|key| (db, token(&engine, db, &key), key)).collect()
     };
-    let early = [take(0, 0..10), take(BLOG, 0..10)].concat();
+    let early = [take_tokens(0, 0..10), take_tokens(BLOG, 0..10)].concat();
     (0..3_000).for_each(|n| _ = token(&engine, SHOP, &format!("{{b}}{n}")));
-    take(SHOP, 0..3_000);
-    let late = take(BLOG, 10..11);
+    take_tokens(SHOP, 0..3_000);
+    let late = take_tokens(BLOG, 10..11);
     assert!(engine.refill_counts().keys <= KEYS_MAX);
     for (db, token, key) in early.iter().chain(&late) {
         assert_eq!(run_in(&engine, *db, &format!("SET {key} v IFTOKEN {token}"), NOW), "OK", "{key} in {db}");
@@ -243,8 +244,8 @@ fn a_bucket_with_many_tokens_pushes_out_its_own() {
 }
 
 #[test]
-fn tokens_and_cas_values_do_not_count_what_neighbours_do() {
-    let (crowded, alone) = (with_buckets(ROOMY), with_buckets(ROOMY));
+fn tokens_and_cas_values_do_not_reveal_activity_in_other_buckets() {
+    let (crowded, alone) = (with_buckets(LARGE_QUOTA), with_buckets(LARGE_QUOTA));
     for _ in 0..3 {
         fill(&crowded, BLOG, 0..5);
         let [with, without] = [&crowded, &alone].map(|engine| run_in(engine, SHOP, "MC.SET k1 \"ms k1 1 c\" v", NOW));
@@ -256,8 +257,8 @@ fn tokens_and_cas_values_do_not_count_what_neighbours_do() {
 }
 
 #[test]
-fn keys_get_the_default_time_to_live_and_no_more_than_the_longest() {
-    let engine = with_buckets(BucketLimits { ttl_default_ms: Some(100_000), ttl_max_ms: Some(500_000), ..ROOMY });
+fn keys_get_the_default_ttl_and_never_exceed_the_maximum() {
+    let engine = with_buckets(BucketLimits { ttl_default_ms: Some(100_000), ttl_max_ms: Some(500_000), ..LARGE_QUOTA });
     let ttl_after = |line: &str, now: UnixMs| {
         run_in(&engine, SHOP, line, now);
         run_in(&engine, SHOP, &format!("TTL {}", line.split(' ').nth(1).unwrap()), now).parse::<u64>().unwrap()
@@ -268,23 +269,23 @@ fn keys_get_the_default_time_to_live_and_no_more_than_the_longest() {
     assert!(defaults.iter().all(|ttl| (90..=100).contains(ttl)) && defaults != [defaults[0]; 8], "{defaults:?}");
     let later = UnixMs(NOW.0 + 50_000);
     assert_eq!(["INCR n", "HSET h g v"].map(|line| ttl_after(line, later) + 50), defaults[2..4]);
-    let given = ["SET a v EX 7", "SET a v EX 900", "EXPIRE h 300", "PERSIST h", "EXPIRE l 900", "GETEX t PERSIST"];
-    assert_eq!(given.map(|line| ttl_after(line, NOW)), [7, 500, 300, 500, 500, 500]);
+    let explicit = ["SET a v EX 7", "SET a v EX 900", "EXPIRE h 300", "PERSIST h", "EXPIRE l 900", "GETEX t PERSIST"];
+    assert_eq!(explicit.map(|line| ttl_after(line, NOW)), [7, 500, 300, 500, 500, 500]);
     assert_eq!([run_in(&engine, BLOG, "SET a v", NOW), run_in(&engine, BLOG, "TTL a", NOW)], ["OK", "-1"]);
     engine.expire_cycle(UnixMs(NOW.0 + 500_000), usize::MAX, &always);
     assert_eq!(engine.bucket_use(SHOP), BucketUse::default());
 }
 
 #[test]
-fn a_deleted_bucket_takes_no_data_and_is_emptied_by_one_record() {
-    let (engine, replica) = (with_buckets(ROOMY), engine_seeded(2));
+fn a_deleted_bucket_rejects_writes_and_is_emptied_by_one_record() {
+    let (engine, replica) = (with_buckets(LARGE_QUOTA), engine_seeded(2));
     [SHOP, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..500));
-    engine.set_buckets(&[(BLOG, ROOMY)].into());
+    engine.set_buckets(&[(BLOG, LARGE_QUOTA)].into());
     assert_eq!(run_in(&engine, SHOP, "SET k v", NOW), "(error) ERR the bucket was deleted");
     let before = engine.log().end().seq;
     (0..2).for_each(|_| engine.empty_bucket(SHOP, NOW, &always));
     assert_eq!(engine.log().end().seq, before.next());
-    assert!(engine.take_dropped().bytes() > 50_000, "another thread frees the keys");
+    assert!(engine.take_garbage().bytes() > 50_000, "another thread frees the keys");
     replicate(&engine, &replica);
     assert!([&engine, &replica].iter().all(|engine| engine.bucket_uses().into_keys().eq([BLOG])));
 }
@@ -292,7 +293,7 @@ fn a_deleted_bucket_takes_no_data_and_is_emptied_by_one_record() {
 #[test]
 fn a_bucket_with_few_keys_evicts_the_oldest_whatever_their_lanes() {
     for eviction in [Eviction::AllKeysLru, Eviction::AllKeysLfu, Eviction::AllKeysS3Fifo] {
-        let engine = with_buckets(BucketLimits { bytes_max: 100_000, ..ROOMY });
+        let engine = with_buckets(BucketLimits { bytes_max: 100_000, ..LARGE_QUOTA });
         engine.set_maxmemory(0, eviction);
         for n in 0..20 {
             let now = UnixMs(NOW.0 + n * 1_000);
@@ -304,8 +305,8 @@ fn a_bucket_with_few_keys_evicts_the_oldest_whatever_their_lanes() {
 }
 
 #[test]
-fn copy_takes_database_0_for_the_bucket() {
-    let engine = with_buckets(ROOMY);
+fn copy_to_database_0_stays_in_the_bucket() {
+    let engine = with_buckets(LARGE_QUOTA);
     let replies = ["SET a v", "COPY a {a}b DB 0", "GET {a}b", "COPY a {a}c DB 16"];
     let expected = ["OK", "1", "\"v\"", "(error) ERR DB index is out of range"];
     assert_eq!(replies.map(|line| run_in(&engine, SHOP, line, NOW)), expected);
@@ -315,7 +316,7 @@ fn copy_takes_database_0_for_the_bucket() {
 /// The docs recommend `LT` instead of `NX`, because `NX` treats the default TTL as an existing expiry.
 #[test]
 fn expire_lt_replaces_the_default_time_to_live_once() {
-    let engine = with_buckets(BucketLimits { ttl_default_ms: Some(3_600_000), ..ROOMY });
+    let engine = with_buckets(BucketLimits { ttl_default_ms: Some(3_600_000), ..LARGE_QUOTA });
     let count = |now| ["INCR r", "EXPIRE r 60 LT", "TTL r"].map(|line| run_in(&engine, SHOP, line, now));
     assert_eq!([count(NOW), count(UnixMs(NOW.0 + 10_000))], [["1", "1", "60"], ["2", "0", "50"]]);
 }

@@ -9,7 +9,7 @@ use ringmaster_engine::{Ctx, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, l
 use ringmaster_ring::Database;
 
 /// If `is_cold`, all eligible values are moved to a disk tier before each command.
-fn converse(name: &str, script: &str, is_cold: bool) {
+fn run_transcript(name: &str, script: &str, is_cold: bool) {
     let (engine, mut now, mut failures) = (engine(), NOW, Vec::new());
     let mut lines = script.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
     while let Some((number, line)) = lines.next() {
@@ -25,7 +25,7 @@ fn converse(name: &str, script: &str, is_cold: bool) {
         };
         let (_, expected) = lines.next().unwrap();
         if is_cold {
-            crate::common::tier::cool_all(&engine);
+            crate::common::tier::make_all_cold(&engine);
         }
         let (_, reply) = execute(&engine, &words(command), now, protocol);
         // MEMORY USAGE reports the size in RAM, which differs for a cold value.
@@ -36,16 +36,16 @@ fn converse(name: &str, script: &str, is_cold: bool) {
     assert!(failures.is_empty(), "cold: {is_cold}\n{}", failures.join("\n"));
 }
 
-macro_rules! conversations {
+macro_rules! transcripts {
     ($($name:ident: $file:literal,)*) => {
         $(#[test]
         fn $name() {
-            [false, true].into_iter().for_each(|is_cold| converse($file, include_str!(concat!("cases/", $file)), is_cold));
+            [false, true].into_iter().for_each(|is_cold| run_transcript($file, include_str!(concat!("cases/", $file)), is_cold));
         })*
     };
 }
 
-conversations! {
+transcripts! {
     strings_reply_as_redis_does: "strings.txt",
     keys_reply_as_redis_does: "keys.txt",
     hashes_reply_as_redis_does: "hashes.txt",
@@ -59,7 +59,7 @@ conversations! {
     stream_groups_reply_as_redis_does: "stream_groups.txt",
     dumps_reply_as_redis_does: "dumps.txt",
     other_strings_reply_as_valkey_does: "other_strings.txt",
-    places_reply_as_valkey_does: "geo.txt",
+    geo_commands_reply_as_valkey_does: "geo.txt",
     sorting_replies_as_valkey_does: "sort.txt",
     expiring_fields_reply_as_valkey_does: "hash_expiry.txt",
     conditions_counters_and_combinations_reply_as_redis_8_does: "redis_8_values.txt",
@@ -67,7 +67,7 @@ conversations! {
 }
 
 #[test]
-fn a_client_that_wants_to_leave_no_trace_leaves_none_but_by_touch() {
+fn a_no_touch_client_resets_idle_time_only_with_touch() {
     let (engine, later) = (engine(), UnixMs(NOW.0 + 10_000));
     assert_eq!(crate::common::run(&engine, "SET k v"), "OK");
     let ctx = Ctx { now: later, db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
@@ -103,7 +103,7 @@ fn keys_that_expire_are_counted_for_each_database() {
         (5, "SET b 1 PX 3000", [0, 0, 2]),
     ] {
         crate::common::run_in(&engine, db, line, NOW);
-        assert_eq!([0, 3, 5].map(|db| engine.volatile_in(Database::from_byte(db))), expected, "{line}");
+        assert_eq!([0, 3, 5].map(|db| engine.volatile_count_in(Database::from_byte(db))), expected, "{line}");
     }
     assert_eq!([0, 5].map(|db| engine.mean_ttl_ms(Database::from_byte(db), NOW)), [0, 2_000]);
     assert_eq!(

@@ -4,11 +4,11 @@ use proptest::prelude::*;
 use ringmaster_engine::{CheckCursor, Comparison, Engine, UnixMs};
 use ringmaster_ring::Database;
 
-use crate::buckets::ROOMY;
-use crate::common::tier::cool_all;
+use crate::buckets::LARGE_QUOTA;
+use crate::common::tier::make_all_cold;
 use crate::common::writes::command;
 use crate::common::{
-    ALL_SLOTS, NOW, always, digests, engine_seeded, flush_tag, replicate, run, run_in, sweep_tags, walk_into,
+    ALL_SLOTS, NOW, always, digests, engine_seeded, flush_tag, full_sync_into, replicate, run, run_in, sweep_tags,
 };
 
 /// A bucket's values never move to the tier, so even small ones are compared in parts.
@@ -23,7 +23,7 @@ impl Pair {
     fn new(db: u8, lines: &[String]) -> Self {
         let pair = Self { primary: engine(1), replica: engine(2) };
         lines.iter().for_each(|line| drop(run_in(&pair.primary, db, line, NOW)));
-        walk_into(&pair.primary, &pair.replica);
+        full_sync_into(&pair.primary, &pair.replica);
         pair
     }
 
@@ -55,7 +55,7 @@ impl Pair {
 
 fn engine(seed: u64) -> Engine {
     let engine = engine_seeded(seed);
-    engine.set_buckets(&[(BUCKET, ROOMY)].into());
+    engine.set_buckets(&[(BUCKET, LARGE_QUOTA)].into());
     engine
 }
 
@@ -101,7 +101,7 @@ proptest! {
                 run_in(&pair.primary, db, line, now);
                 let either = if event % 2 == 0 { &pair.primary } else { &pair.replica };
                 match event {
-                    0 | 1 => drop(cool_all(either)),
+                    0 | 1 => drop(make_all_cold(either)),
                     2 | 3 => sweep_tags(either),
                     4 | 5 => assert!(flush_tag(&pair.primary, db, &ALL_SLOTS, "all")),
                     6 | 7 => now = UnixMs(now.0 + 1_500),
@@ -126,7 +126,7 @@ proptest! {
         let pair = Pair::new(db, &lines);
         pair.alter(db, &alteration);
         if is_cold {
-            cool_all(&pair.replica);
+            make_all_cold(&pair.replica);
         }
         prop_assert_eq!(pair.differs(bytes_max, drop), digests(&pair.primary) != digests(&pair.replica));
     }
@@ -194,7 +194,7 @@ fn a_pass_over_large_growing_keys_ends_in_bounded_steps() {
 }
 
 #[test]
-fn a_probe_of_another_position_decides_nothing() {
+fn a_probe_from_another_log_position_is_undecided() {
     let pair = Pair::new(0, &[]);
     run(&pair.primary, "SET '' 1");
     let probe = pair.primary.probe(&CheckCursor::start(0), 100).unwrap();
@@ -202,17 +202,17 @@ fn a_probe_of_another_position_decides_nothing() {
 }
 
 #[test]
-fn a_check_is_no_use_of_a_key() {
+fn a_check_does_not_reset_idle_time() {
     let pair = Pair::new(0, &["SET k 1".to_owned()]);
     let idle_s = || run_in(&pair.primary, 0, "OBJECT IDLETIME k", UnixMs(NOW.0 + 100_000));
     assert_eq!(idle_s(), "100");
-    assert!(pair.replica.alter_copy(Database::ZERO, b"k", NOW) && pair.differs(100, drop));
+    assert!(pair.replica.corrupt_for_test(Database::ZERO, b"k", NOW) && pair.differs(100, drop));
     assert_eq!(idle_s(), "100");
 }
 
 /// If a new version computed different digests, it would falsely report a mismatch with a primary of an older version.
 #[test]
-fn the_probes_of_level_14_are_still_found_equal() {
+fn the_probes_of_level_14_still_compare_equal() {
     let pair = golden_pair();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/probes-14.bin");
     if std::env::var_os("WRITE_GOLDEN").is_some() {

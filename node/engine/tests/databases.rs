@@ -2,7 +2,8 @@
 
 use proptest::prelude::*;
 use ringmaster_engine::{
-    BucketLimits, Ctx, Cursor, Cut, Engine, EngineConfig, Eviction, Import, Queued, ReplyBuf, UnixMs, lookup,
+    BucketLimits, Ctx, Cursor, Engine, EngineConfig, Eviction, Import, PieceBuilder, ReplyBuf, TxnCommand, UnixMs,
+    lookup,
 };
 use ringmaster_ring::BucketPlacement::{OneShard, Spread};
 use ringmaster_ring::{Database, FeatureLevel, RingEpoch, Seq, ShardId, SlotRange};
@@ -33,16 +34,16 @@ fn shard() -> Engine {
     shard_at(FeatureLevel::SUPPORTED)
 }
 
-fn ask(engine: &Engine, db: Database, line: &str) -> String {
+fn run_on(engine: &Engine, db: Database, line: &str) -> String {
     run_in_database(engine, db, line, NOW)
 }
 
 fn fill(engine: &Engine, db: Database, keys: usize) {
-    (0..keys).for_each(|n| assert_eq!(ask(engine, db, &format!("SET k{n} {n:0100}")), "OK"));
+    (0..keys).for_each(|n| assert_eq!(run_on(engine, db, &format!("SET k{n} {n:0100}")), "OK"));
 }
 
 fn restore(source: &Engine, slots: Vec<SlotRange>, buckets: &[(u8, u8)], target: &Engine) {
-    let (mut cut, mut seq) = (Cut::new(slots, buckets.iter().copied().collect()), Seq(0));
+    let (mut cut, mut seq) = (PieceBuilder::new(slots, buckets.iter().copied().collect()), Seq(0));
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
         cut.add_records(&batch).unwrap();
         seq = batch.last;
@@ -53,19 +54,20 @@ fn restore(source: &Engine, slots: Vec<SlotRange>, buckets: &[(u8, u8)], target:
 /// Migrates all slots, and calls `meanwhile` after each chunk with data. Returns the length of the longest chunk.
 fn migrate(source: &Engine, target: &Engine, mut meanwhile: impl FnMut()) -> usize {
     let ([slots], ring) = (ALL_SLOTS, RingEpoch(1));
-    let import = Import { slots, begun: ring, from: ShardId(0), position: source.log().end(), whole: 0, ring };
+    let import =
+        Import { slots, started_in: ring, from: ShardId(0), position: source.log().end(), slots_done: 0, ring };
     let (mut cursor, mut sent, mut longest) = (Cursor::start(), import.position.seq, 0);
     target.begin_import(&import, &always).unwrap();
     while !cursor.is_end() {
         let mut chunk = Vec::new();
-        let walked = source.walk_slots(&slots, &cursor, sent, 1_000, &mut chunk).unwrap();
-        while let Some(batch) = source.log().read_through(sent, walked.at.seq, 1_000).unwrap() {
+        let scanned = source.scan_slots(&slots, &cursor, sent, 1_000, &mut chunk).unwrap();
+        while let Some(batch) = source.log().read_through(sent, scanned.at.seq, 1_000).unwrap() {
             target.import_log(&import, &source.filter_slots(&slots, &batch, &mut cursor).unwrap(), &always).unwrap();
             sent = batch.last;
         }
-        target.import_walk(&import, &chunk, &always).unwrap();
-        (cursor, longest) = (walked.next, longest.max(chunk.len()));
-        if walked.entries > 0 && !cursor.is_end() {
+        target.import_chunk(&import, &chunk, &always).unwrap();
+        (cursor, longest) = (scanned.next, longest.max(chunk.len()));
+        if scanned.entries > 0 && !cursor.is_end() {
             meanwhile();
         }
     }
@@ -86,11 +88,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn each_bucket_answers_like_a_server_of_its_own(steps in prop::collection::vec((2..6_usize, line()), 0..150)) {
+    fn each_bucket_replies_like_a_separate_server(steps in prop::collection::vec((2..6_usize, line()), 0..150)) {
         let (shared, servers) = (shard(), [engine(), engine()]);
         for (at, line) in &steps {
             let expected = run_in(&servers[at / 2 - 1], USED[*at].number(), line, NOW);
-            prop_assert_eq!(ask(&shared, USED[*at], line), expected, "{}", line);
+            prop_assert_eq!(run_on(&shared, USED[*at], line), expected, "{}", line);
         }
         prop_assert_eq!([16, 17].map(|bucket| shared.bucket_use(bucket).keys), servers.map(|it| it.key_count()));
         [16, 17].into_iter().for_each(|bucket| shared.empty_bucket(bucket, NOW, &always));
@@ -102,11 +104,11 @@ proptest! {
         steps in prop::collection::vec((0..6_usize, line()), 50..150),
     ) {
         let (source, copies) = (shard(), [2, 3, 4, 5].map(engine_seeded));
-        let mut steps = steps.iter().map(|(at, line)| ask(&source, USED[*at], line));
+        let mut steps = steps.iter().map(|(at, line)| run_on(&source, USED[*at], line));
         steps.by_ref().take(50).for_each(drop);
         migrate(&source, &copies[0], || steps.by_ref().take(3).for_each(drop));
         replicate(&source, &copies[1]);
-        walk_into(&source, &copies[2]);
+        full_sync_into(&source, &copies[2]);
         restore(&source, ALL_SLOTS.to_vec(), &[(16, 16), (17, 17)], &copies[3]);
         let state = |engine: &Engine| {
             let slots = ["t", "k0", "k1", "k2"].map(|key| [SHOP, JOBS].map(|db| db.slot_of(key.as_bytes())));
@@ -123,14 +125,14 @@ fn a_bucket_on_one_shard_scans_sorts_and_migrates_in_one_slot() {
     assert_eq!(engine.count_keys_in_slot(JOBS, JOBS.slot().unwrap()), Ok(1_000));
     let (mut cursor, mut found) = ("0".to_owned(), 0);
     while found == 0 || cursor != "0" {
-        let reply = ask(&engine, JOBS, &format!("SCAN {cursor} COUNT 300"));
+        let reply = run_on(&engine, JOBS, &format!("SCAN {cursor} COUNT 300"));
         assert!((1..400).contains(&reply.matches('k').count()), "{reply}");
         (cursor, found) = (reply.split('"').nth(1).unwrap().to_owned(), found + reply.matches('k').count());
     }
     assert_eq!(found, 1_000);
-    assert!(ask(&engine, JOBS, "RANDOMKEY").starts_with("\"k"));
-    ask(&engine, JOBS, "RPUSH ids 7 3 5");
-    assert_eq!(ask(&engine, JOBS, "SORT ids BY k*"), r#"["3" "5" "7"]"#);
+    assert!(run_on(&engine, JOBS, "RANDOMKEY").starts_with("\"k"));
+    run_on(&engine, JOBS, "RPUSH ids 7 3 5");
+    assert_eq!(run_on(&engine, JOBS, "SORT ids BY k*"), r#"["3" "5" "7"]"#);
     assert!(migrate(&engine, &target, || {}) < 1_200);
     assert_eq!(target.dbsize(JOBS), 1_001);
 }
@@ -138,9 +140,9 @@ fn a_bucket_on_one_shard_scans_sorts_and_migrates_in_one_slot() {
 #[test]
 fn a_restored_bucket_moves_to_the_slot_of_its_new_number_and_no_other_snapshot_flushes_it() {
     let (source, other, target, renumbered) = (shard(), shard(), shard(), JOBS.with_bucket(18).with_number(1));
-    ask(&source, JOBS.with_number(1), "SET flushed 1");
-    ask(&source, Database::ZERO, "FLUSHALL");
-    ask(&source, JOBS.with_number(1), "SET kept 1");
+    run_on(&source, JOBS.with_number(1), "SET flushed 1");
+    run_on(&source, Database::ZERO, "FLUSHALL");
+    run_on(&source, JOBS.with_number(1), "SET kept 1");
     restore(&source, Vec::new(), &[(17, 18)], &target);
     ["SET a 1", "FLUSHALL"].iter().for_each(|line| drop(run(&other, line)));
     restore(&other, ALL_SLOTS.to_vec(), &[], &target);
@@ -173,9 +175,9 @@ fn a_bucket_that_rejects_writes_loses_no_key() {
     fill(&engine, JOBS, 100);
     set_limits(&engine, BucketLimits { rejects_when_full: true, ..quota(10_000) });
     assert_eq!(engine.evict_in_buckets(NOW, usize::MAX, &always), 0);
-    assert_eq!(ask(&engine, JOBS, "RPUSH queue job"), "(error) OOM the bucket is full");
-    (0..100).for_each(|n| assert_eq!(ask(&engine, JOBS, &format!("DEL k{n}")), "1"));
-    assert_eq!(ask(&engine, JOBS, "RPUSH queue job"), "1");
+    assert_eq!(run_on(&engine, JOBS, "RPUSH queue job"), "(error) OOM the bucket is full");
+    (0..100).for_each(|n| assert_eq!(run_on(&engine, JOBS, &format!("DEL k{n}")), "1"));
+    assert_eq!(run_on(&engine, JOBS, "RPUSH queue job"), "1");
 }
 
 #[test]
@@ -184,23 +186,23 @@ fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
     set_limits(&engine, BucketLimits { rejects_when_full: true, ..quota(100_000) });
     // A lowered quota takes effect only in the housekeeper's eviction cycle.
     engine.evict_in_buckets(NOW, 0, &always);
-    (0..2).for_each(|_| assert_eq!(ask(&engine, JOBS, &format!("SET k {value}")), "OK"));
+    (0..2).for_each(|_| assert_eq!(run_on(&engine, JOBS, &format!("SET k {value}")), "OK"));
     for line in [format!("SET other {value}"), format!("RPUSH other {value}"), "COPY k other".into()] {
-        assert_eq!(ask(&engine, JOBS, &line), "(error) OOM the bucket is full");
+        assert_eq!(run_on(&engine, JOBS, &line), "(error) OOM the bucket is full");
     }
-    let push = Queued { spec: lookup(b"rpush").unwrap(), args: &[b"rpush", b"other", &[0; 1_000]] };
+    let push = TxnCommand { spec: lookup(b"rpush").unwrap(), args: &[b"rpush", b"other", &[0; 1_000]] };
     let ctx = Ctx { now: NOW, db: JOBS, touches: true, permit: &always, fetches: None };
     for count in [60, 20] {
         engine.execute_transaction(&vec![push; count], &[], &ctx, &mut |_, _| None, &mut ReplyBuf::default());
     }
-    assert_eq!(ask(&engine, JOBS, "LLEN other"), "20");
+    assert_eq!(run_on(&engine, JOBS, "LLEN other"), "20");
 }
 
 #[test]
 fn a_bucket_on_another_shard_shrinks_no_quota_here() {
     let engine = shard();
-    engine.limit_memory(100_000);
-    let elsewhere = BucketLimits { placement: OneShard, is_elsewhere: true, ..quota(80_000) };
+    engine.set_memory_limit(100_000);
+    let elsewhere = BucketLimits { placement: OneShard, is_on_other_shard: true, ..quota(80_000) };
     engine.set_buckets(&[(16, quota(80_000)), (17, elsewhere)].into());
     assert_eq!([SHOP, JOBS].map(|db| engine.bucket_bytes_max(db)), [80_000; 2]);
 }
@@ -209,23 +211,23 @@ fn a_bucket_on_another_shard_shrinks_no_quota_here() {
 fn steady_expiry_in_one_database_does_not_starve_the_next() {
     let engine = shard();
     for n in 0..1_000 {
-        ask(&engine, JOBS, &format!("SET k{n} v PX {}", n + 1));
-        ask(&engine, JOBS.with_number(1), &format!("SET k{n} v PX 1"));
+        run_on(&engine, JOBS, &format!("SET k{n} v PX {}", n + 1));
+        run_on(&engine, JOBS.with_number(1), &format!("SET k{n} v PX 1"));
     }
     (1..30).for_each(|ms| _ = engine.expire_cycle(UnixMs(NOW.0 + ms), 100, &always));
     assert_eq!(engine.dbsize(JOBS.with_number(1)), 0);
 }
 
 #[test]
-fn below_its_level_no_record_names_a_new_database() {
+fn records_use_no_new_database_below_the_required_feature_level() {
     let engine = shard_at(FeatureLevel(10));
     for db in [Database::ZERO, SHOP] {
-        ask(&engine, db, "SET k v");
+        run_on(&engine, db, "SET k v");
         for line in ["MOVE k 1", "COPY k k DB 1"] {
-            assert!(ask(&engine, db, line).ends_with("an upgrade is under way"), "{line}");
+            assert!(run_on(&engine, db, line).ends_with("an upgrade is under way"), "{line}");
         }
     }
     let before = engine.log().end().seq;
-    ask(&engine, SHOP, "FLUSHALL");
+    run_on(&engine, SHOP, "FLUSHALL");
     assert_eq!(engine.log().read_after(before, 1_000).unwrap().unwrap().bytes[..], [3, 1, 16, 16]);
 }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use ringmaster_engine::{BucketLimits, DefragPass, Engine, Page, SparsePages};
 
-use crate::common::tier::cool_all;
+use crate::common::tier::make_all_cold;
 use crate::common::writes::command;
 use crate::common::{NOW, digests, engine, run, run_in};
 
@@ -45,7 +45,7 @@ proptest! {
 }
 
 #[test]
-fn every_element_of_a_large_collection_moves_in_small_steps_also_in_a_bucket() {
+fn every_element_of_a_large_collection_moves_in_small_steps_even_in_a_bucket() {
     const COUNT: u64 = 5_000;
     let long = "v".repeat(1_500);
     let fills = [
@@ -78,7 +78,7 @@ fn every_element_of_a_large_collection_moves_in_small_steps_also_in_a_bucket() {
 fn pending_entries_and_cold_values_survive_and_nothing_moves_without_sparse_pages() {
     let engine = engine();
     run(&engine, &format!("SET cold {}", "v".repeat(2_000)));
-    let _segment = cool_all(&engine);
+    let _segment = make_all_cold(&engine);
     (1..500).for_each(|number| drop(run(&engine, &format!("XADD s {number}-1 f v"))));
     for group in ["a", "b"] {
         run(&engine, &format!("XGROUP CREATE s {group} 0"));

@@ -19,7 +19,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn a_value_survives_its_dump(writes in prop::collection::vec(command(), 0..120)) {
+    fn a_value_survives_dump_and_restore(writes in prop::collection::vec(command(), 0..120)) {
         let (from, to) = (engine(), engine_seeded(99));
         for line in &writes {
             // Dumps use Valkey's format, which cannot store tags.
@@ -27,9 +27,9 @@ proptest! {
             execute(&from, &words(line), NOW, Protocol::Resp2);
         }
         for key in Slot::all().flat_map(|slot| from.keys_in_slot(Database::ZERO, slot, usize::MAX).unwrap()) {
-            let ask = |name: &str| execute_raw(&from, &[name.as_bytes().to_vec(), key.clone()], NOW, Protocol::Resp2).1;
-            let payload = bulk(&ask("DUMP"));
-            let expires_at = String::from_utf8(ask("PEXPIRETIME")).unwrap();
+            let query = |name: &str| execute_raw(&from, &[name.as_bytes().to_vec(), key.clone()], NOW, Protocol::Resp2).1;
+            let payload = bulk(&query("DUMP"));
+            let expires_at = String::from_utf8(query("PEXPIRETIME")).unwrap();
             let expires_at = expires_at.trim_start_matches(':').trim_end().replace("-1", "0");
             let restore = [b"RESTORE".to_vec(), key, expires_at.into_bytes(), payload, b"ABSTTL".to_vec()];
             prop_assert_eq!(execute(&to, &restore, NOW, Protocol::Resp2).1, "OK");

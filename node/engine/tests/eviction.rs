@@ -41,7 +41,7 @@ impl Cache {
         (0..count).for_each(|n| self.set(&format!("{prefix}{n}"), 200, options));
     }
 
-    fn kept(&mut self, prefix: &str, count: usize) -> usize {
+    fn count_present(&mut self, prefix: &str, count: usize) -> usize {
         (0..count).filter(|n| self.run(&format!("EXISTS {prefix}{n}")) == "1").count()
     }
 }
@@ -62,7 +62,7 @@ fn new_keys_with_one_hash_tag_displace_the_old_keys_of_all_slots() {
         cache.set_all("{app}:", 1_000, "");
         // After their first second, LFU ranks all unread keys equally, so it evicts some of the new ones too.
         let (kept, kept_min) =
-            (cache.kept("{app}:", 1_000), if eviction == Eviction::AllKeysLfu { 870 } else { 1_000 });
+            (cache.count_present("{app}:", 1_000), if eviction == Eviction::AllKeysLfu { 870 } else { 1_000 });
         assert!(kept >= kept_min, "{kept} with {eviction} in {bucket:?}");
     }
 }
@@ -88,7 +88,7 @@ fn new_keys_of_all_slots_and_databases_displace_old_keys_with_one_hash_tag() {
         cache.set_all("{app}:", 10_000, "");
         cache.db = cache.db.with_number(3);
         cache.set_all("new:", 1_000, "");
-        assert_eq!(cache.kept("new:", 1_000), 1_000, "{bucket:?}");
+        assert_eq!(cache.count_present("new:", 1_000), 1_000, "{bucket:?}");
     }
 }
 
@@ -104,12 +104,12 @@ fn lru_misses_as_rarely_as_exact_lru_whatever_the_tags() {
                 cache.set(&name, 200, "");
             }
         }
-        let (mut exact, mut exact_misses, room) = (VecDeque::new(), 0, cache.engine.key_count() as usize);
+        let (mut exact, mut exact_misses, capacity) = (VecDeque::new(), 0, cache.engine.key_count() as usize);
         for key in skewed_keys(30_000, REQUESTS) {
-            let found = exact.iter().position(|held| *held == key).and_then(|at| exact.remove(at));
+            let found = exact.iter().position(|cached| *cached == key).and_then(|at| exact.remove(at));
             exact_misses += u64::from(found.is_none());
             exact.push_front(key);
-            exact.truncate(room);
+            exact.truncate(capacity);
         }
         assert!(
             misses.abs_diff(exact_misses) < REQUESTS / 200,
@@ -132,7 +132,10 @@ fn volatile_policies_choose_among_the_few_keys_with_a_ttl() {
             cache.set(&format!("{tag}page:{page}"), 2_000, "EX 3600");
             cache.run(&format!("GET {tag}session:{}", page % 20));
         }
-        let kept = [cache.kept(&format!("{tag}session:"), 20), cache.kept(&format!("{tag}permanent:"), permanent)];
+        let kept = [
+            cache.count_present(&format!("{tag}session:"), 20),
+            cache.count_present(&format!("{tag}permanent:"), permanent),
+        ];
         assert_eq!(kept, [20, permanent], "{eviction} {tag}");
     }
 }
@@ -142,16 +145,16 @@ fn volatile_ttl_evicts_the_keys_that_expire_first() {
     let mut cache = Cache::new(Eviction::VolatileTtl, 1 << 20, None);
     cache.set_all("{a}long:", 2_000, "EX 9000");
     cache.set_all("short:", 5_000, "EX 1000");
-    assert_eq!(cache.kept("{a}long:", 2_000), 2_000);
+    assert_eq!(cache.count_present("{a}long:", 2_000), 2_000);
 }
 
 #[test]
-fn expired_keys_go_before_live_ones() {
+fn expired_keys_are_removed_before_live_ones_are_evicted() {
     for eviction in [&BY_USAGE[..], &[Eviction::AllKeysRandom, Eviction::VolatileRandom]].concat() {
         let mut cache = Cache::new(eviction, 0, None);
         cache.set_all("live:", 5_000, "EX 9000");
         cache.set_all("brief:", 500, "EX 100");
-        cache.engine.limit_memory(cache.engine.used_bytes());
+        cache.engine.set_memory_limit(cache.engine.used_bytes());
         cache.now.0 += 100_000;
         cache.set_all("later:", 450, "EX 9000");
         assert_eq!(cache.engine.evicted_keys(), 0, "{eviction}");
@@ -163,7 +166,7 @@ fn expired_keys_go_before_live_ones() {
 }
 
 #[test]
-fn a_key_that_is_used_after_it_was_chosen_stays() {
+fn an_eviction_candidate_that_is_used_again_is_not_evicted() {
     let engine = engine();
     (0..1_000).for_each(|n| _ = run_at(&engine, &format!("SET k{n} v"), UnixMs(NOW.0 - 1_000_000 + n * 1_000)));
     engine.set_maxmemory(1, Eviction::AllKeysLru);
@@ -220,11 +223,11 @@ fn a_bucket_does_not_inherit_the_sample_of_a_deleted_one() {
 }
 
 #[test]
-fn while_the_lane_of_most_keys_is_busy_writes_evict_elsewhere_once_they_must() {
+fn writes_evict_from_other_lanes_while_the_lane_with_most_keys_is_locked() {
     let mut cache = Cache::new(Eviction::AllKeysLru, 0, None);
     (0..30_000).for_each(|n| cache.set(&format!("{{app}}{n}"), 1, ""));
     cache.set("first", 30_000, "");
-    cache.engine.limit_memory(cache.engine.used_bytes() - 1);
+    cache.engine.set_memory_limit(cache.engine.used_bytes() - 1);
     cache.set("second", 1, "");
     // The gate is called with the lane locked, so it can simulate a slow command.
     let write_meanwhile = |_| {

@@ -28,26 +28,26 @@ fn expired_fields_are_hidden_at_once_and_deleted_by_a_record() {
 }
 
 #[test]
-fn a_cycle_keeps_to_its_budget_and_gets_to_the_end() {
+fn expiry_cycles_respect_their_budget_and_remove_every_field() {
     let engine = engine();
     for key in 0..3 {
         let fields: Vec<String> = (0..500).map(|field| format!("f{field} v")).collect();
         run(&engine, &format!("HSETEX {{one}}{key} PX 100 FIELDS 500 {}", fields.join(" ")));
     }
     run(&engine, "HSET {one}0 stays v");
-    let (mut gone, mut cycles) = (0, 0);
-    while gone < 1_500 {
-        let now = engine.expire_cycle(later(100), 70, &always);
-        assert!(now <= 70, "{now} of a budget of 70");
-        gone += now;
+    let (mut removed, mut cycles) = (0, 0);
+    while removed < 1_500 {
+        let in_cycle = engine.expire_cycle(later(100), 70, &always);
+        assert!(in_cycle <= 70, "{in_cycle} of a budget of 70");
+        removed += in_cycle;
         cycles += 1;
-        assert!(cycles < 100, "{gone} after {cycles} cycles");
+        assert!(cycles < 100, "{removed} after {cycles} cycles");
     }
     assert_eq!(engine.key_count(), 1);
 }
 
 #[test]
-fn only_hashes_with_such_fields_take_memory_for_them() {
+fn only_hashes_with_expiring_fields_use_extra_memory() {
     for fields in [3, 100, 1_000] {
         let engine = engine();
         let pairs: Vec<String> = (0..fields).map(|field| format!("field-{field} value")).collect();
@@ -69,7 +69,7 @@ fn only_hashes_with_such_fields_take_memory_for_them() {
 }
 
 #[test]
-fn a_hash_keeps_its_expiries_wherever_it_goes() {
+fn field_expiries_survive_copy_rename_and_full_sync() {
     let (engine, synced) = (engine(), engine());
     run(&engine, "HSET h a 1 b 2");
     run(&engine, "HPEXPIRE h 5000 FIELDS 1 a");
@@ -78,8 +78,8 @@ fn a_hash_keeps_its_expiries_wherever_it_goes() {
     let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         chunk.clear();
-        cursor = engine.walk(&cursor, Seq(0), 10, &mut chunk).unwrap().next;
-        synced.apply_walk(&chunk).unwrap();
+        cursor = engine.scan_chunk(&cursor, Seq(0), 10, &mut chunk).unwrap().next;
+        synced.apply_chunk(&chunk).unwrap();
     }
     for side in [&engine, &synced] {
         for key in ["h", "{h}renamed"] {

@@ -5,7 +5,7 @@ use ringmaster_engine::export::{ExportError, ExportHost, ExportRequest, RdbFile,
 use ringmaster_engine::{Engine, Pieces, RdbReader, UnixMs};
 use ringmaster_ring::{RingEpoch, ShardId, Slot, SlotRange};
 
-use crate::common::tier::cool_all;
+use crate::common::tier::make_all_cold;
 use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, run, run_at};
 
 /// For each type, a command that adds element number `#` with content `@`, and one that changes the key in another way.
@@ -106,9 +106,9 @@ fn a_large_key_that_keeps_changing_is_exported_as_of_one_instant() {
 fn a_large_key_may_be_replaced_while_it_is_copied() {
     for lines in [&["DEL k"][..], &["FLUSHALL"], &["FLUSHDB", "SADD k new"], &["SET k small"], &["DEL k", "RPUSH k a"]]
     {
-        let (engine, mut left) = (filled("SADD k @#"), lines.iter());
+        let (engine, mut remaining) = (filled("SADD k @#"), lines.iter());
         let (loaded, _) =
-            export(&engine, usize::MAX, || left.by_ref().for_each(|line| write(&engine, line, 0))).unwrap();
+            export(&engine, usize::MAX, || remaining.by_ref().for_each(|line| write(&engine, line, 0))).unwrap();
         assert_eq!(loaded.slot_digest(slot()), engine.slot_digest(slot()), "{lines:?}");
     }
 }
@@ -140,7 +140,7 @@ fn cold_values_are_exported_and_stay_cold() {
     for line in ["HSET {k}hash a @ b @", "SADD {k}set @ b", "ZADD {k}zset 1 @ 2 b", "BF.ADD {k}filter a"] {
         write(&engine, line, 0);
     }
-    cool_all(&engine);
+    make_all_cold(&engine);
     let (loaded, summary) = export(&engine, 0, || {}).unwrap();
     assert_eq!(loaded.slot_digest(slot()), engine.slot_digest(slot()));
     assert_eq!(engine.tier_counts().unwrap().values, summary.keys);
@@ -151,7 +151,7 @@ fn cold_values_are_exported_and_stay_cold() {
 }
 
 #[test]
-fn what_has_expired_or_was_flushed_by_its_tag_is_left_out() {
+fn expired_and_tag_flushed_keys_are_not_exported() {
     let engine = engine();
     for line in ["SET {k}a v PX 5", "HSETEX {k}b PX 5 FIELDS 1 f v", "SET {k}c v TAGS 1 t", "SET k stays"] {
         run_at(&engine, line, UnixMs(NOW.0 - 10));
@@ -162,7 +162,7 @@ fn what_has_expired_or_was_flushed_by_its_tag_is_left_out() {
 }
 
 #[test]
-fn a_slot_that_leaves_while_it_is_read_fails_the_export() {
+fn a_slot_that_migrates_while_it_is_read_fails_the_export() {
     for add in ["SET {k}# @", "SADD k @#"] {
         let engine = filled(add);
         let exported = export(&engine, usize::MAX, || _ = engine.slots().set(RingEpoch(1), &[], &[]));

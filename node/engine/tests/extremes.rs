@@ -4,7 +4,7 @@
 use ringmaster_engine::{Arity, Flags, Handler, Keys, commands};
 use ringmaster_ring::Slot;
 
-use crate::common::{engine, engine_seeded, replicate, run, walk_into};
+use crate::common::{engine, engine_seeded, full_sync_into, replicate, run};
 
 const NUMBERS: [&str; 7] =
     ["0", "-1", "4294967296", "9223372036854775807", "-9223372036854775808", "18446744073709551615", "1e308"];
@@ -26,11 +26,11 @@ const VALUES: [&[&str]; 6] = [
 
 /// Requests with `words_min` to `words_max` words. The arguments are all 1 except for one extreme number, or all that
 /// number.
-fn requests(name: &str, least: usize, most: usize) -> Vec<String> {
+fn requests(name: &str, words_min: usize, words_max: usize) -> Vec<String> {
     let mut all = Vec::new();
-    for (count, number) in (least.max(3)..=most).flat_map(|count| NUMBERS.map(|number| (count - 2, number))) {
-        for place in 0..=count {
-            let words = (0..count).map(|at| if at == place || place == count { number } else { "1" });
+    for (count, number) in (words_min.max(3)..=words_max).flat_map(|count| NUMBERS.map(|number| (count - 2, number))) {
+        for position in 0..=count {
+            let words = (0..count).map(|at| if at == position || position == count { number } else { "1" });
             all.push(format!("{name} k {}", words.collect::<Vec<_>>().join(" ")));
         }
     }
@@ -38,16 +38,18 @@ fn requests(name: &str, least: usize, most: usize) -> Vec<String> {
 }
 
 #[test]
-fn no_number_in_a_write_ends_the_primary_or_a_replica() {
+fn no_number_in_a_write_crashes_the_primary_or_a_replica() {
     let (primary, replica, mut accepted) = (engine(), engine_seeded(2), 0);
     primary.set_string_bytes_max(1 << 20);
     let writes = commands().filter(|spec| spec.flags.has(Flags::WRITE) && spec.keys != Keys::None);
     for spec in writes.filter(|spec| matches!(spec.handler, Handler::Data(_))) {
-        let (least, most) = match spec.arity {
+        let (words_min, words_max) = match spec.arity {
             Arity::Exactly(count) => (count, count),
             Arity::AtLeast(count) => (count, count + 2),
         };
-        for (request, value) in requests(spec.name, least, most).iter().flat_map(|it| VALUES.map(|value| (it, value))) {
+        for (request, value) in
+            requests(spec.name, words_min, words_max).iter().flat_map(|it| VALUES.map(|value| (it, value)))
+        {
             run(&primary, "DEL k");
             value.iter().for_each(|line| assert!(!run(&primary, line).starts_with("(error)"), "{line}"));
             accepted += usize::from(!run(&primary, request).starts_with("(error)"));
@@ -57,5 +59,5 @@ fn no_number_in_a_write_ends_the_primary_or_a_replica() {
         }
     }
     assert!(accepted > 1_000, "only {accepted} requests were accepted");
-    walk_into(&primary, &engine_seeded(3));
+    full_sync_into(&primary, &engine_seeded(3));
 }

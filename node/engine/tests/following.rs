@@ -6,13 +6,14 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use ringmaster_engine::{
-    Cursor, Cut, Engine, EngineConfig, FollowError, FollowPiece, FollowSteps, SourcePosition, SourceState, UnixMs,
+    Cursor, Engine, EngineConfig, FollowError, FollowPiece, FollowSteps, PieceBuilder, SourcePosition, SourceState,
+    UnixMs,
 };
 use ringmaster_ring::{Database, FeatureLevel, Seq, SlotRange};
 
 use crate::common::*;
 
-fn at(offset: u64) -> SourcePosition {
+fn position_at(offset: u64) -> SourcePosition {
     SourcePosition { slots: ALL_SLOTS.into(), state: SourceState::Following, offset, ..SourcePosition::default() }
 }
 
@@ -22,7 +23,7 @@ fn piece(number: u64, lines: &[&str]) -> bytes::Bytes {
     for line in lines {
         steps.push_command(Database::ZERO, &words(line).iter().map(Vec::as_slice).collect::<Vec<_>>());
     }
-    steps.into_piece(number.checked_sub(1).map(at).as_ref(), &at(number))
+    steps.into_piece(number.checked_sub(1).map(position_at).as_ref(), &position_at(number))
 }
 
 fn follow(engine: &Engine, piece: &[u8]) -> Result<Option<Seq>, FollowError> {
@@ -44,15 +45,15 @@ fn full_sync(primary: &Engine, mut meanwhile: impl FnMut()) -> Engine {
     while !cursor.is_end() {
         meanwhile();
         let mut chunk = Vec::new();
-        let walked = primary.walk(&cursor, sent.seq, 300, &mut chunk).unwrap();
-        while let Some(batch) = primary.log().read_through(sent.seq, walked.at.seq, 1_000).unwrap() {
+        let scanned = primary.scan_chunk(&cursor, sent.seq, 300, &mut chunk).unwrap();
+        while let Some(batch) = primary.log().read_through(sent.seq, scanned.at.seq, 1_000).unwrap() {
             copy.apply(&primary.filter(&batch, &mut cursor).unwrap()).unwrap();
             sent = batch.end();
         }
-        copy.apply_walk(&chunk).unwrap();
-        cursor = walked.next;
+        copy.apply_chunk(&chunk).unwrap();
+        cursor = scanned.next;
     }
-    copy.finish_walk(sent);
+    copy.finish_scan(sent);
     copy
 }
 
@@ -65,9 +66,9 @@ fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
     for number in 1..200 {
         let lines = draw(runner, prop::collection::vec(writes::command(), 0..6));
         let lines = lines.iter().map(String::as_str).chain(["INCR count"]);
-        let done: Vec<&str> =
+        let executed: Vec<&str> =
             lines.filter(|line| !is_rewritten(line) && !run(&source, line).starts_with("(error)")).collect();
-        pieces.push(piece(number, &done));
+        pieces.push(piece(number, &executed));
     }
     let mut primary = engine();
     follow(&primary, &pieces[0]).unwrap();
@@ -75,10 +76,10 @@ fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
         let (next, stray) = ((positions(primary)[0].offset as usize + 1).min(199), draw(runner, 1..200_usize));
         assert_eq!(follow(primary, &pieces[next]).unwrap(), follow(primary, &pieces[next]).unwrap());
         if !(next..=next + 1).contains(&stray) {
-            assert_eq!(follow(primary, &pieces[stray]), Err(FollowError::OtherPosition));
+            assert_eq!(follow(primary, &pieces[stray]), Err(FollowError::PositionMismatch));
         }
     };
-    while positions(&primary) != [at(199)] {
+    while positions(&primary) != [position_at(199)] {
         let percent = draw(runner, prop::sample::select(vec![0_u8, 5]));
         let replica = full_sync(&primary, || {
             if draw(runner, 0..100_u8) < percent {
@@ -89,7 +90,7 @@ fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
         // The failover loses this piece.
         send_next(&primary, runner);
         primary = replica;
-        tier::cool_all(&primary);
+        tier::make_all_cold(&primary);
     }
     assert_eq!(run(&primary, "GET count"), "\"199\"");
     assert!(digests(&primary) == digests(&source));
@@ -109,32 +110,32 @@ fn nothing_expires_or_is_evicted_and_streams_keep_their_times() {
 }
 
 #[test]
-fn after_a_failed_command_no_copy_takes_that_piece_again_or_the_next() {
+fn after_a_failed_command_every_copy_rejects_that_piece_and_the_next() {
     for failing in ["LPUSH n x", "NOSUCH n", "SET n"] {
         let (primary, replica, broken) = (engine(), engine(), piece(1, &["INCR n", failing, "INCR n"]));
         follow(&primary, &piece(0, &[])).unwrap();
         assert!(matches!(follow(&primary, &broken), Err(FollowError::Command { is_temporary: false, .. })));
         replicate(&primary, &replica);
         for copy in [primary, replica] {
-            assert_eq!(follow(&copy, &broken), Err(FollowError::OtherPosition));
-            assert_eq!(follow(&copy, &piece(2, &["INCR n"])), Err(FollowError::OtherPosition));
+            assert_eq!(follow(&copy, &broken), Err(FollowError::PositionMismatch));
+            assert_eq!(follow(&copy, &piece(2, &["INCR n"])), Err(FollowError::PositionMismatch));
             assert_eq!(run(&copy, "GET n"), "\"1\"");
         }
     }
 }
 
 #[test]
-fn a_position_covers_only_its_slots_and_ends_with_its_data() {
+fn a_position_covers_only_its_slots_and_is_discarded_with_its_data() {
     let (target, restored, halves) = (engine(), engine(), SlotRange::split(2));
     let first = piece(0, &["SET a 1", "SET b 1"]);
     assert_eq!(target.follow(&FollowPiece::decode(&first).unwrap(), NOW, &|_| false), Ok(None));
     follow(&target, &first).unwrap();
-    let (mut steps, moved) = (FollowSteps::default(), at(7).narrowed(&halves[..1]).unwrap());
+    let (mut steps, moved) = (FollowSteps::default(), position_at(7).narrowed(&halves[..1]).unwrap());
     steps.push_flush(None, &moved.slots);
     follow(&target, &steps.into_piece(None, &moved)).unwrap();
-    assert_eq!(positions(&target), [at(0).narrowed(&halves[1..]).unwrap(), moved]);
+    assert_eq!(positions(&target), [position_at(0).narrowed(&halves[1..]).unwrap(), moved]);
 
-    let mut backup = Cut::new(ALL_SLOTS.into(), BTreeMap::new());
+    let mut backup = PieceBuilder::new(ALL_SLOTS.into(), BTreeMap::new());
     backup.add_records(&target.log().read_after(Seq(0), 1_000).unwrap().unwrap()).unwrap();
     restored.restore(&backup.take_piece(), &always).unwrap();
     assert_eq!((run(&restored, "KEYS *"), positions(&restored)), ("[\"a\"]".into(), vec![]));
@@ -146,9 +147,9 @@ fn a_position_covers_only_its_slots_and_ends_with_its_data() {
 }
 
 #[test]
-fn a_position_is_these_bytes_in_a_record() {
+fn a_position_has_a_stable_encoding_in_a_record() {
     let (target, [history, server, empty_server]) = (engine(), ["h", "s", "e"].map(String::from));
-    let to = SourcePosition { written: 4, db: 5, filter: 6, history, server, empty_server, ..at(300) };
+    let to = SourcePosition { written: 4, db: 5, filter: 6, history, server, empty_server, ..position_at(300) };
     follow(&target, &FollowSteps::default().into_piece(None, &to)).unwrap();
     let record = target.log().read_after(Seq(0), 100).unwrap().unwrap().bytes;
     assert_eq!(&record[..], b"\x13\x01\x55\x10\x01\0\xff\x7f\x02\xac\x02\x04\x05\x06\x01h\x01s\x01e");
@@ -161,7 +162,7 @@ fn a_damaged_piece_leaves_the_primary_equal_to_its_replica() {
         let mut steps = FollowSteps::default();
         steps.push_command(Database::ZERO, &[b"RPUSH", b"l", b"x"]);
         steps.push_effects(b"\x01\x01\0\x01k\x01v\x0b\0\x01j\x01m");
-        let mut bytes = steps.into_piece(None, &at(offset)).to_vec();
+        let mut bytes = steps.into_piece(None, &position_at(offset)).to_vec();
         let index = draw(runner, 0..bytes.len());
         bytes[index] ^= 1_u8 << draw(runner, 0..8_u8);
         drop(FollowPiece::decode(&bytes).map(|piece| primary.follow(&piece, NOW, &always)));

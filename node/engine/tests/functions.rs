@@ -1,7 +1,7 @@
 //! The engine's storage of function libraries: replication, dumps and the memory limit.
 use crate::common::{NOW, always, engine, replicate};
 use ringmaster_engine::{
-    Ctx, Cursor, Engine, EngineConfig, Executed, Function, Library, LibraryChange, ReplyBuf, dump_libraries,
+    Ctx, Cursor, Engine, EngineConfig, ExecOutcome, Function, Library, LibraryChange, ReplyBuf, dump_libraries,
     read_libraries,
 };
 use ringmaster_ring::{Database, Seq};
@@ -14,7 +14,7 @@ fn library(name: &str, function: &str) -> Library {
 fn change(engine: &Engine, change: &LibraryChange) -> String {
     let mut reply = ReplyBuf::default();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
-    assert!(matches!(engine.change_libraries(change, &ctx, &mut reply), Executed::Replied { .. }));
+    assert!(matches!(engine.change_libraries(change, &ctx, &mut reply), ExecOutcome::Replied { .. }));
     String::from_utf8(reply.take()).unwrap()
 }
 
@@ -23,7 +23,7 @@ fn load(engine: &Engine, library: Library) -> String {
 }
 
 #[test]
-fn libraries_travel_in_records_and_in_walks() {
+fn libraries_are_replicated_by_records_and_by_full_syncs() {
     let (primary, copy, synced) = (engine(), engine(), engine());
     assert_eq!(load(&primary, library("a", "f")), "");
     assert_eq!(load(&primary, library("b", "g")), "");
@@ -32,8 +32,8 @@ fn libraries_travel_in_records_and_in_walks() {
     let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         chunk.clear();
-        cursor = primary.walk(&cursor, Seq(0), 1_000, &mut chunk).unwrap().next;
-        synced.apply_walk(&chunk).unwrap();
+        cursor = primary.scan_chunk(&cursor, Seq(0), 1_000, &mut chunk).unwrap().next;
+        synced.apply_chunk(&chunk).unwrap();
     }
     for side in [&primary, &copy, &synced] {
         assert_eq!(side.libraries().len(), 2);
@@ -57,7 +57,7 @@ fn members_of_an_older_version_are_sent_no_library() {
 }
 
 #[test]
-fn a_dump_of_libraries_is_read_again() {
+fn a_dump_of_libraries_round_trips() {
     let codes: [&[u8]; 2] = [b"#!lua name=a\n", &[b'x'; 20_000]];
     let payload = dump_libraries(codes);
     assert_eq!(read_libraries(&payload, 1 << 20).unwrap(), codes);
@@ -68,7 +68,7 @@ fn a_dump_of_libraries_is_read_again() {
 #[test]
 fn libraries_take_a_quarter_of_the_memory_at_most() {
     let engine = engine();
-    engine.limit_memory(1 << 20);
+    engine.set_memory_limit(1 << 20);
     let large = |n: usize| Library { code: vec![b'x'; 100_000].into(), ..library(&format!("l{n}"), &format!("f{n}")) };
     assert_eq!([0, 1].map(|n| load(&engine, large(n))), ["", ""]);
     assert!(load(&engine, large(2)).starts_with("-OOM"));

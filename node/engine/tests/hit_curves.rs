@@ -3,7 +3,7 @@
 use ringmaster_engine::{Eviction, Lookups, UnixMs};
 use ringmaster_ring::{BucketPlacement, HitCurve};
 
-use crate::common::{engine_seeded, walk_into};
+use crate::common::{engine_seeded, full_sync_into};
 use crate::eviction::{Cache, skewed_keys};
 
 const BYTES: u64 = 300_000;
@@ -32,13 +32,13 @@ fn assert_estimates(bucket: Option<BucketPlacement>, options: &str, between: fn(
         let mut cache = Cache::new(Eviction::AllKeysLru, (BYTES as f64 * factor) as u64, bucket);
         replay(&mut cache, 25_000, options, between)
     };
-    let (present, real) = (curve(1.0), HitCurve::MEMORY_FACTORS.map(|factor| curve(factor).hit_ratio));
-    let estimates = present.estimates.unwrap();
+    let (current, real) = (curve(1.0), HitCurve::MEMORY_FACTORS.map(|factor| curve(factor).hit_ratio));
+    let estimates = current.estimates.unwrap();
     assert!(
         estimates.iter().zip(real).all(|(estimate, real)| (estimate - real).abs() < 0.02),
         "{estimates:?}, {real:?}"
     );
-    real[2] - present.hit_ratio
+    real[2] - current.hit_ratio
 }
 
 #[test]
@@ -71,19 +71,19 @@ fn little_traffic_gives_no_estimate() {
 }
 
 #[test]
-fn a_new_primary_gives_no_estimate_until_it_has_met_its_data() {
+fn a_new_primary_gives_no_estimate_until_it_has_warmed_up() {
     let mut cache = Cache::new(Eviction::AllKeysLru, 10 * BYTES, None);
     (0..10_000).for_each(|key| cache.set(&format!("k{key}"), 200, ""));
     let spare = engine_seeded(2);
     spare.set_maxmemory(10 * BYTES, Eviction::AllKeysLru);
-    walk_into(&cache.engine, &spare);
+    full_sync_into(&cache.engine, &spare);
     cache.engine = spare;
     assert_eq!(replay(&mut cache, 3_000, "", |_, _, _| {}).estimates, None);
     assert!(replay(&mut cache, 40_000, "", |_, _, _| {}).estimates.is_some());
 }
 
 #[test]
-fn a_reset_of_the_counters_starts_a_new_measurement_with_warm_miniatures() {
+fn a_counter_reset_starts_a_new_measurement_with_warm_miniature_caches() {
     let mut cache = Cache::new(Eviction::AllKeysLru, BYTES, None);
     let first = replay(&mut cache, 20_000, "", |_, _, _| {});
     let second = replay(&mut cache, 20_000, "", |_, _, _| {});

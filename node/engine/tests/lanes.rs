@@ -1,7 +1,7 @@
 //! A shard's adjacent slots are spread over the lanes, and this is not observable outside the process.
 
 use ringmaster_engine::{
-    BucketLimits, Ctx, Cursor, Engine, Eviction, Executed, Import, Protocol, ReplyBuf, UnixMs, WalkError, lookup,
+    BucketLimits, Ctx, Cursor, Engine, Eviction, ExecOutcome, Import, Protocol, ReplyBuf, ScanError, UnixMs, lookup,
 };
 use ringmaster_ring::{BucketPlacement, Database, RingEpoch, ShardId, Slot, SlotRange};
 
@@ -34,8 +34,9 @@ fn at_a_hundred_shards_a_command_locks_only_its_own_slot() {
     let (engine, shard) = (engine(), SlotRange::split(100)[1]);
     let is_locked = |slot: &u16| {
         let slots = range(*slot, *slot);
-        let walked = engine.walk_slots(&slots, &Cursor::behind(0, &slots), engine.log().end().seq, 1, &mut Vec::new());
-        walked == Err(WalkError::Busy)
+        let scanned =
+            engine.scan_slots(&slots, &Cursor::after_slots(0, &slots), engine.log().end().seq, 1, &mut Vec::new());
+        scanned == Err(ScanError::Busy)
     };
     while_locked(&engine, &key_in(200), || {
         assert_eq!(Vec::from_iter((shard.first.number()..=shard.last.number()).filter(is_locked)), [200]);
@@ -47,8 +48,8 @@ fn a_chunk_spans_lanes_and_ends_before_a_locked_one() {
     let (engine, keys) = (engine(), [1, 2, 3].map(key_in));
     keys.iter().for_each(|key| drop(run(&engine, &format!("SET {key} 1"))));
     let first_chunk = || {
-        let walked = engine.walk(&Cursor::start(), engine.log().end().seq, 1 << 20, &mut Vec::new()).unwrap();
-        (walked.entries, walked.next.slot.number())
+        let scanned = engine.scan_chunk(&Cursor::start(), engine.log().end().seq, 1 << 20, &mut Vec::new()).unwrap();
+        (scanned.entries, scanned.next.slot.number())
     };
     assert_eq!(first_chunk(), (3, 64));
     while_locked(&engine, &keys[2], || assert_eq!(first_chunk(), (2, 3)));
@@ -59,7 +60,8 @@ fn a_read_does_not_wait_for_an_import_into_its_lane() {
     let (source, target, slots, ring) = (engine(), engine(), range(256, 256), RingEpoch(1));
     assert_eq!(lane_of(slots.first), lane_of(Slot::new(1).unwrap()));
     target.slots().set(ring, &[range(0, 255)], &[]);
-    let import = Import { slots, begun: ring, from: ShardId(0), position: source.log().end(), whole: 1, ring };
+    let import =
+        Import { slots, started_in: ring, from: ShardId(0), position: source.log().end(), slots_done: 1, ring };
     target.begin_import(&import, &always).unwrap();
     run(&target, &format!("SET {} 1", key_in(1)));
     let written = target.log().end().seq;
@@ -68,7 +70,7 @@ fn a_read_does_not_wait_for_an_import_into_its_lane() {
     let batch = source.log().read_after(import.position.seq, 1_000).unwrap().unwrap();
     assert_eq!(target.import_log(&import, &batch, &always), Ok(Some(written.next())));
     let read = execute_raw(&target, &words(&format!("GET {}", key_in(1))), NOW, Protocol::Resp2).0;
-    assert_eq!(read, Executed::Replied { after: written, wrote: false });
+    assert_eq!(read, ExecOutcome::Replied { after: written, wrote: false });
 }
 
 #[test]
@@ -86,7 +88,7 @@ fn scan_cursors_advance_in_slot_order() {
 }
 
 #[test]
-fn a_flush_beside_foreign_keys_logs_whole_ranges() {
+fn a_flush_logs_whole_ranges_and_spares_keys_of_unowned_slots() {
     let (primary, replica) = (engine(), engine());
     // `a` is in slot 15,495, and `b` in 3,300.
     run(&primary, "MSET a 1 b 1");
@@ -116,7 +118,7 @@ fn a_bucket_keeps_its_new_keys_where_lanes_have_unequal_shares() {
         ttl_default_ms: None,
         ttl_max_ms: None,
         placement: BucketPlacement::Spread,
-        is_elsewhere: false,
+        is_on_other_shard: false,
         rejects_when_full: false,
     };
     engine.set_maxmemory(0, Eviction::AllKeysLru);

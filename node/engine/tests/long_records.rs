@@ -6,7 +6,7 @@
 mod common;
 
 use common::{NOW, digests, execute, replicate};
-use ringmaster_engine::{Engine, EngineConfig, Executed, HeldThrough, Protocol};
+use ringmaster_engine::{Engine, EngineConfig, ExecOutcome, HeldThrough, Protocol};
 
 const MEMORY_MAX: usize = 64 << 20;
 const LOG_BYTES_MAX: usize = 8 << 20;
@@ -25,12 +25,12 @@ fn long_records_reach_a_replica_and_take_no_more_memory_than_a_member_has() {
     let run = |words: &[&[u8]]| {
         let args: Vec<Vec<u8>> = words.iter().map(|word| word.to_vec()).collect();
         let (executed, reply) = execute(&primary, &args, NOW, Protocol::Resp2);
-        assert!(matches!(executed, Executed::Replied { .. }) && !reply.contains("error"), "{:?}: {reply}", args[0]);
+        assert!(matches!(executed, ExecOutcome::Replied { .. }) && !reply.contains("error"), "{:?}: {reply}", args[0]);
         replicate(&primary, &replica);
         let held = replica.log().end().seq;
-        primary.log().note_held(HeldThrough { in_sync: held, all: held });
+        primary.log().set_held(HeldThrough { in_sync: held, all: held });
         // Frees the dropped values, as the housekeeper does.
-        drop((primary.take_dropped(), replica.take_dropped()));
+        drop((primary.take_garbage(), replica.take_garbage()));
     };
     for number in 0..ELEMENTS {
         let (name, value) = (format!("element-{number}"), [b'v'; 250]);

@@ -17,7 +17,7 @@ fn filled(add: &[&str]) -> (Engine, Engine) {
     }
     replicate(&primary, &replica);
     let held = replica.log().end().seq;
-    primary.log().note_held(HeldThrough { in_sync: held, all: held });
+    primary.log().set_held(HeldThrough { in_sync: held, all: held });
     (primary, replica)
 }
 
@@ -29,7 +29,7 @@ fn assert_refused(primary: &Engine, line: &str) {
 }
 
 #[test]
-fn most_of_a_sorted_set_goes_in_parts_and_all_of_it_at_once() {
+fn most_of_a_sorted_set_must_be_removed_in_parts_but_all_of_it_need_not() {
     let (primary, replica) = filled(&["ZADD", "k", "1"]);
     for line in ["ZREMRANGEBYRANK k 1 -1", "ZPOPMIN k 999", "ZMPOP 1 k MAX COUNT 999"] {
         assert_refused(&primary, line);
@@ -48,7 +48,7 @@ fn most_of_a_sorted_set_goes_in_parts_and_all_of_it_at_once() {
 }
 
 #[test]
-fn most_of_a_set_goes_in_parts() {
+fn most_of_a_set_must_be_removed_in_parts() {
     let (primary, replica) = filled(&["SADD", "k"]);
     assert_refused(&primary, "SPOP k 999");
     run(&primary, "SPOP k 100");

@@ -54,7 +54,7 @@ fn frames(wire: &[u8], step: usize) -> Vec<Arrival<'_>> {
                 found.push(frame);
                 start += len;
             }
-            last @ (Arrival::Malformed(_) | Arrival::Endless) => return found.into_iter().chain([last]).collect(),
+            last @ (Arrival::Malformed(_) | Arrival::LineTooLong) => return found.into_iter().chain([last]).collect(),
         }
     }
 }
@@ -65,8 +65,8 @@ proptest! {
     #[test]
     fn each_valid_packet_becomes_a_command_that_the_engine_accepts(samples in samples(), step in 1usize..90) {
         let wire: Vec<u8> = samples.iter().flat_map(|sample| sample.wire.clone()).collect();
-        let likely = LikelyKeys { keys: Words(b""), requests: &wire };
-        prop_assert!(likely.eq(samples.iter().map(|sample| sample.key.as_slice())));
+        let likely_keys = LikelyKeys { keys: Words(b""), requests: &wire };
+        prop_assert!(likely_keys.eq(samples.iter().map(|sample| sample.key.as_slice())));
         let (engine, frames) = (engine(), frames(&wire, step));
         prop_assert_eq!(frames.len(), samples.len());
         for (frame, sample) in frames.iter().zip(&samples) {
@@ -85,7 +85,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_header_means_the_same_however_it_arrives(
+    fn a_damaged_header_parses_the_same_however_it_is_split(
         mut samples in samples(),
         (victim, offset, byte) in (any::<Index>(), 0usize..12, any::<u8>()),
         step in 1usize..90,

@@ -79,7 +79,7 @@ enum SetStep {
     Add(String),
     Rem(String),
     Pop(u8),
-    Is(String),
+    IsMember(String),
     Check(u16),
 }
 
@@ -110,8 +110,8 @@ proptest! {
                     prop_assert_eq!(call(&engine, &["HSET", "h", &field, &value]), u8::from(is_new).to_string());
                 }
                 HashStep::Del(field) => {
-                    let was = model.remove(&field).is_some();
-                    prop_assert_eq!(call(&engine, &["HDEL", "h", &field]), u8::from(was).to_string());
+                    let was_present = model.remove(&field).is_some();
+                    prop_assert_eq!(call(&engine, &["HDEL", "h", &field]), u8::from(was_present).to_string());
                 }
                 HashStep::Get(field) => {
                     let expected = model.get(&field).map_or("(nil)".to_owned(), |v| format!("\"{v}\""));
@@ -171,8 +171,8 @@ proptest! {
                     prop_assert_eq!(reply, u8::from(is_new).to_string());
                 }
                 ZStep::Rem(member) => {
-                    let was = scores.remove(&member).is_some();
-                    prop_assert_eq!(call(&engine, &["ZREM", "z", &member]), u8::from(was).to_string());
+                    let was_present = scores.remove(&member).is_some();
+                    prop_assert_eq!(call(&engine, &["ZREM", "z", &member]), u8::from(was_present).to_string());
                 }
                 ZStep::Rank(member) => {
                     let rank = sorted.iter().position(|(_, m)| *m == member);
@@ -195,8 +195,8 @@ proptest! {
                 ZStep::ByScore(low, high, open) => {
                     let within = |s: i16| if open { low < s && s < high } else { low <= s && s <= high };
                     let members: Vec<&str> = sorted.iter().filter(|(s, _)| within(*s)).map(|(_, m)| m.as_str()).collect();
-                    let mark = if open { "(" } else { "" };
-                    let (low, high) = (format!("{mark}{low}"), format!("{mark}{high}"));
+                    let prefix = if open { "(" } else { "" };
+                    let (low, high) = (format!("{prefix}{low}"), format!("{prefix}{high}"));
                     prop_assert_eq!(call(&engine, &["ZCOUNT", "z", &low, &high]), members.len().to_string());
                     prop_assert_eq!(call(&engine, &["ZRANGEBYSCORE", "z", &low, &high]), array(members.iter().copied()));
                     let backwards = call(&engine, &["ZREVRANGEBYSCORE", "z", &high, &low]);
@@ -213,10 +213,10 @@ proptest! {
                     scores.retain(|member, _| part.iter().all(|(_, m)| m != member));
                 }
                 ZStep::RemByRank(start, end) => {
-                    let doomed = &sorted[bounds(start, end, sorted.len())];
+                    let removed = &sorted[bounds(start, end, sorted.len())];
                     let reply = call(&engine, &["ZREMRANGEBYRANK", "z", &start.to_string(), &end.to_string()]);
-                    prop_assert_eq!(reply, doomed.len().to_string());
-                    scores.retain(|member, _| doomed.iter().all(|(_, m)| m != member));
+                    prop_assert_eq!(reply, removed.len().to_string());
+                    scores.retain(|member, _| removed.iter().all(|(_, m)| m != member));
                 }
                 ZStep::RemByScore(low, high) => {
                     let before = scores.len();
@@ -276,14 +276,14 @@ proptest! {
                     prop_assert_eq!(reply, array(part.iter().map(String::as_str)));
                 }
                 ListStep::Index(at) => {
-                    let place = if at < 0 { (model.len() as i64 + i64::from(at)).try_into().ok() } else { Some(at as usize) };
-                    let expected = place.and_then(|p: usize| model.get(p)).map_or("(nil)".into(), |v| format!("\"{v}\""));
+                    let index = if at < 0 { (model.len() as i64 + i64::from(at)).try_into().ok() } else { Some(at as usize) };
+                    let expected = index.and_then(|p: usize| model.get(p)).map_or("(nil)".into(), |v| format!("\"{v}\""));
                     prop_assert_eq!(call(&engine, &["LINDEX", "l", &at.to_string()]), expected);
                 }
                 ListStep::Set(at, value) => {
-                    let place = if at < 0 { (model.len() as i64 + i64::from(at)).try_into().ok() } else { Some(at as usize) };
+                    let index = if at < 0 { (model.len() as i64 + i64::from(at)).try_into().ok() } else { Some(at as usize) };
                     let is_absent = model.is_empty();
-                    let expected = match place.and_then(|p: usize| model.get_mut(p)) {
+                    let expected = match index.and_then(|p: usize| model.get_mut(p)) {
                         Some(old) => { *old = value.clone(); "OK" }
                         None if is_absent => "(error) ERR no such key",
                         None => "(error) ERR index out of range",
@@ -292,21 +292,21 @@ proptest! {
                 }
                 ListStep::Rem(count, value) => {
                     let limit = if count == 0 { usize::MAX } else { count.unsigned_abs().into() };
-                    let mut places: Vec<usize> = (0..model.len()).filter(|&at| model[at] == value).collect();
+                    let mut indexes: Vec<usize> = (0..model.len()).filter(|&at| model[at] == value).collect();
                     if count < 0 {
-                        places.reverse();
+                        indexes.reverse();
                     }
-                    places.truncate(limit);
-                    places.sort_unstable();
-                    places.iter().rev().for_each(|&at| drop(model.remove(at)));
-                    prop_assert_eq!(call(&engine, &["LREM", "l", &count.to_string(), &value]), places.len().to_string());
+                    indexes.truncate(limit);
+                    indexes.sort_unstable();
+                    indexes.iter().rev().for_each(|&at| drop(model.remove(at)));
+                    prop_assert_eq!(call(&engine, &["LREM", "l", &count.to_string(), &value]), indexes.len().to_string());
                 }
                 ListStep::Trim(start, end) => {
                     model = model[bounds(start, end, model.len())].to_vec();
                     prop_assert_eq!(call(&engine, &["LTRIM", "l", &start.to_string(), &end.to_string()]), "OK");
                 }
                 ListStep::Insert(pivot, value, after) => {
-                    let place = if after { "AFTER" } else { "BEFORE" };
+                    let side = if after { "AFTER" } else { "BEFORE" };
                     let expected = match model.iter().position(|v| *v == pivot) {
                         _ if model.is_empty() => "0".to_owned(),
                         None => "-1".to_owned(),
@@ -315,7 +315,7 @@ proptest! {
                             model.len().to_string()
                         }
                     };
-                    prop_assert_eq!(call(&engine, &["LINSERT", "l", place, &pivot, &value]), expected);
+                    prop_assert_eq!(call(&engine, &["LINSERT", "l", side, &pivot, &value]), expected);
                 }
             }
             prop_assert_eq!(call(&engine, &["LLEN", "l"]), model.len().to_string());
@@ -330,7 +330,7 @@ proptest! {
         10 => element().prop_map(SetStep::Add),
         4 => element().prop_map(SetStep::Rem),
         1 => (0u8..9).prop_map(SetStep::Pop),
-        2 => element().prop_map(SetStep::Is),
+        2 => element().prop_map(SetStep::IsMember),
         1 => (1u16..40).prop_map(SetStep::Check),
     ], 0..900)) {
         let (engine, copy) = (engine(), engine());
@@ -342,8 +342,8 @@ proptest! {
                     prop_assert_eq!(call(&engine, &["SADD", "s", &member]), u8::from(is_new).to_string());
                 }
                 SetStep::Rem(member) => {
-                    let was = model.remove(&member);
-                    prop_assert_eq!(call(&engine, &["SREM", "s", &member]), u8::from(was).to_string());
+                    let was_present = model.remove(&member);
+                    prop_assert_eq!(call(&engine, &["SREM", "s", &member]), u8::from(was_present).to_string());
                 }
                 SetStep::Pop(count) => {
                     let popped = strings(&call(&engine, &["SPOP", "s", &count.to_string()]));
@@ -352,7 +352,7 @@ proptest! {
                         prop_assert!(model.remove(&member), "{member} was there, once");
                     }
                 }
-                SetStep::Is(member) => {
+                SetStep::IsMember(member) => {
                     let expected = u8::from(model.contains(&member)).to_string();
                     prop_assert_eq!(call(&engine, &["SISMEMBER", "s", &member]), expected);
                 }
@@ -436,8 +436,8 @@ proptest! {
                 }
                 8 => now = UnixMs(now.0 + u64::from(ms)),
                 9 => {
-                    let got = call(&["SET", &key, &text, "XX", "KEEPTTL", "GET"]);
-                    prop_assert_eq!(got == "(nil)", entry.is_none());
+                    let previous = call(&["SET", &key, &text, "XX", "KEEPTTL", "GET"]);
+                    prop_assert_eq!(previous == "(nil)", entry.is_none());
                     if let Some((_, at)) = entry {
                         model.insert(key, (text.into_bytes(), at));
                     }
@@ -471,13 +471,13 @@ proptest! {
                     }
                 }
                 3 => {
-                    let was = model.remove(&(ms, seq)).is_some();
-                    prop_assert_eq!(call(&engine, &["XDEL", "x", &id]), u8::from(was).to_string());
+                    let was_present = model.remove(&(ms, seq)).is_some();
+                    prop_assert_eq!(call(&engine, &["XDEL", "x", &id]), u8::from(was_present).to_string());
                 }
                 4 => {
-                    let gone = model.len().saturating_sub(count);
-                    prop_assert_eq!(call(&engine, &["XTRIM", "x", "MAXLEN", &count.to_string()]), gone.to_string());
-                    (0..gone).for_each(|_| assert!(model.pop_first().is_some()));
+                    let trimmed = model.len().saturating_sub(count);
+                    prop_assert_eq!(call(&engine, &["XTRIM", "x", "MAXLEN", &count.to_string()]), trimmed.to_string());
+                    (0..trimmed).for_each(|_| assert!(model.pop_first().is_some()));
                 }
                 _ => {
                     let entry = |(&(ms, seq), n): (&(u64, u64), &usize)| format!("[\"{ms}-{seq}\" [\"n\" \"{n}\"]]");

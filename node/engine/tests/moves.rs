@@ -7,14 +7,14 @@ use crate::common::writes::command;
 use crate::common::{NOW, always, digests, engine, engine_seeded, execute_raw, lane_of, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
-    Access, Batch, CacheChange, Ctx, Cursor, Engine, Eviction, Executed, Import, Library, LibraryChange, Protocol,
-    Queued, ReplyBuf, ScriptCall, ScriptTxn, SlotState, UnixMs, WalkError, Watch, lookup, script_id,
+    Access, Batch, CacheChange, Ctx, Cursor, Engine, Eviction, ExecOutcome, Import, Library, LibraryChange, Protocol,
+    ReplyBuf, ScanError, ScriptCall, ScriptTxn, SlotState, TxnCommand, UnixMs, Watch, lookup, script_id,
 };
 use ringmaster_ring::{Database, Position, RingEpoch, Seq, ShardEpoch, ShardId, Slot, SlotRange};
 
 /// The ring epochs in which the migration starts and finishes.
-const BEGUN: RingEpoch = RingEpoch(3);
-const TAKEN: RingEpoch = RingEpoch(4);
+const STARTED: RingEpoch = RingEpoch(3);
+const FINISHED: RingEpoch = RingEpoch(4);
 
 fn range(first: u16, last: u16) -> SlotRange {
     SlotRange { first: Slot::new(first).unwrap(), last: Slot::new(last).unwrap() }
@@ -26,7 +26,7 @@ fn slot_of(key: &str) -> SlotRange {
 }
 
 /// All slots outside `slots`.
-fn others(slots: &SlotRange) -> Vec<SlotRange> {
+fn other_slots(slots: &SlotRange) -> Vec<SlotRange> {
     let (first, last) = (slots.first.number(), slots.last.number());
     let before = first.checked_sub(1).map(|last| range(0, last));
     before.into_iter().chain((last < 16_383).then(|| range(last + 1, 16_383))).collect()
@@ -36,9 +36,9 @@ fn others(slots: &SlotRange) -> Vec<SlotRange> {
 fn moved_slots() -> impl Strategy<Value = SlotRange> {
     let mut slots: Vec<u16> = ["t", "k0", "k1", "k2"].map(|key| Slot::of_key(key.as_bytes()).number()).to_vec();
     slots.sort_unstable();
-    (0usize..4, 0usize..4, 0u16..130, 0u16..130).prop_map(move |(one, other, before, behind)| {
+    (0usize..4, 0usize..4, 0u16..130, 0u16..130).prop_map(move |(one, other, before, after)| {
         let (first, last) = (slots[one.min(other)], slots[one.max(other)]);
-        range(first.saturating_sub(before), (last + behind).min(16_383))
+        range(first.saturating_sub(before), (last + after).min(16_383))
     })
 }
 
@@ -52,11 +52,11 @@ enum Step {
     FlushTagAtTarget(u8),
     /// The source and the target's replica free tag-flushed entries before the other copies do.
     SweepTags,
-    Time(u32),
+    AdvanceClock(u32),
     Expire,
     Evict,
     /// Moves all eligible values to the disk tier, on one of the four copies.
-    Cool(usize),
+    MakeCold(usize),
     /// Advances the import by one chunk of about this many bytes.
     Chunk(usize),
     ConnectionBreaks,
@@ -76,10 +76,10 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (0u8..3).prop_map(Step::FlushTagAtSource),
         3 => (0u8..3).prop_map(Step::FlushTagAtTarget),
         1 => Just(Step::SweepTags),
-        2 => (0u32..3000).prop_map(Step::Time),
+        2 => (0u32..3000).prop_map(Step::AdvanceClock),
         2 => Just(Step::Expire),
         1 => Just(Step::Evict),
-        4 => (0usize..4).prop_map(Step::Cool),
+        4 => (0usize..4).prop_map(Step::MakeCold),
         14 => (0usize..2000).prop_map(Step::Chunk),
         2 => Just(Step::ConnectionBreaks),
         1 => Just(Step::SourceFails),
@@ -90,34 +90,34 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// A full sync of a new replica.
-struct Joining {
+struct JoiningReplica {
     engine: Engine,
     cursor: Cursor,
     sent: Seq,
 }
 
 /// A slot migration between two shards with two copies each. Every engine has its own hash seed.
-struct Move {
+struct Migration {
     slots: SlotRange,
     source: Engine,
     source_replica: Engine,
     target: Engine,
     target_replica: Engine,
-    joining: Option<Joining>,
+    joining: Option<JoiningReplica>,
     /// Executes the same commands as the target, but imports nothing.
     control: Engine,
     cursor: Cursor,
     sent: Seq,
     now: UnixMs,
-    engines: u64,
+    engine_count: u64,
 }
 
-impl Move {
+impl Migration {
     fn new(slots: SlotRange) -> Self {
         let [source, source_replica, target, target_replica, control] = [1, 2, 3, 4, 5].map(engine_seeded);
-        target.slots().set(BEGUN, &others(&slots), &[]);
-        target_replica.slots().set(BEGUN, &others(&slots), &[]);
-        let (cursor, sent, now) = (Cursor::behind(0, &slots), Seq(0), NOW);
+        target.slots().set(STARTED, &other_slots(&slots), &[]);
+        target_replica.slots().set(STARTED, &other_slots(&slots), &[]);
+        let (cursor, sent, now) = (Cursor::after_slots(0, &slots), Seq(0), NOW);
         Self {
             slots,
             source,
@@ -129,18 +129,25 @@ impl Move {
             cursor,
             sent,
             now,
-            engines: 5,
+            engine_count: 5,
         }
     }
 
     fn import(&self, position: Position, cursor: &Cursor) -> Import {
         let Self { slots, .. } = *self;
-        Import { slots, begun: BEGUN, from: ShardId(0), position, whole: cursor.whole(&slots), ring: BEGUN }
+        Import {
+            slots,
+            started_in: STARTED,
+            from: ShardId(0),
+            position,
+            slots_done: cursor.slots_done(&slots),
+            ring: STARTED,
+        }
     }
 
     fn begin(&mut self) {
         let position = self.source.log().end();
-        (self.cursor, self.sent) = (Cursor::behind(0, &self.slots), position.seq);
+        (self.cursor, self.sent) = (Cursor::after_slots(0, &self.slots), position.seq);
         self.target.begin_import(&self.import(position, &self.cursor), &always).unwrap();
     }
 
@@ -148,7 +155,7 @@ impl Move {
     fn resume(&mut self) {
         let imports = self.target.imports();
         let [import] = imports[..] else { panic!("{imports:?}") };
-        (self.cursor, self.sent) = (Cursor::behind(import.whole, &self.slots), import.position.seq);
+        (self.cursor, self.sent) = (Cursor::after_slots(import.slots_done, &self.slots), import.position.seq);
         self.target.begin_import(&import, &always).unwrap();
     }
 
@@ -163,24 +170,24 @@ impl Move {
     }
 
     /// Imports chunks until one is not empty or the range ends.
-    fn chunk(&mut self, bytes_max: usize) {
+    fn import_chunk(&mut self, bytes_max: usize) {
         let mut entries = 0;
         while entries == 0 && !self.cursor.is_end() {
             let mut chunk = Vec::new();
-            let walked = loop {
-                match self.source.walk_slots(&self.slots, &self.cursor, self.sent, bytes_max, &mut chunk) {
-                    Err(WalkError::Busy) => std::thread::yield_now(),
-                    walked => break walked.unwrap(),
+            let scanned = loop {
+                match self.source.scan_slots(&self.slots, &self.cursor, self.sent, bytes_max, &mut chunk) {
+                    Err(ScanError::Busy) => std::thread::yield_now(),
+                    scanned => break scanned.unwrap(),
                 }
             };
-            self.import_log(walked.at.seq);
-            self.target.import_walk(&self.import(walked.at, &walked.next), &chunk, &always).unwrap().unwrap();
-            (self.cursor, entries) = (walked.next, walked.entries);
+            self.import_log(scanned.at.seq);
+            self.target.import_chunk(&self.import(scanned.at, &scanned.next), &chunk, &always).unwrap().unwrap();
+            (self.cursor, entries) = (scanned.next, scanned.entries);
         }
     }
 
     fn perform(&mut self, step: &Step) {
-        let Self { now, engines, .. } = *self;
+        let Self { now, engine_count, .. } = *self;
         match step {
             Step::AtSource(line) => drop(run_at(&self.source, line, now)),
             Step::AtTarget(line) => {
@@ -201,29 +208,29 @@ impl Move {
             }
             Step::FlushTagAtTarget(tag) => {
                 for engine in [&self.target, &self.control] {
-                    assert!(crate::common::flush_tag(engine, 0, &others(&self.slots), &format!("t{tag}")));
+                    assert!(crate::common::flush_tag(engine, 0, &other_slots(&self.slots), &format!("t{tag}")));
                 }
             }
             Step::SweepTags => [&self.source, &self.target_replica].into_iter().for_each(crate::common::sweep_tags),
-            Step::Time(ms) => self.now.0 += u64::from(*ms),
+            Step::AdvanceClock(ms) => self.now.0 += u64::from(*ms),
             Step::Expire => {
                 self.source.expire_cycle(now, 1000, &always);
                 [&self.target, &self.control].into_iter().for_each(crate::common::sweep_tags);
-                let [gone, expected] =
+                let [expired, expected] =
                     [&self.target, &self.control].map(|engine| engine.expire_cycle(now, 10_000, &always));
-                assert_eq!(gone, expected);
+                assert_eq!(expired, expected);
             }
             Step::Evict => {
                 self.source.set_maxmemory(1, Eviction::AllKeysRandom);
                 self.source.evict_cycle(now, 1, &always);
                 self.source.set_maxmemory(0, Eviction::NoEviction);
             }
-            Step::Cool(copy) => {
-                crate::common::tier::cool_all(
+            Step::MakeCold(copy) => {
+                crate::common::tier::make_all_cold(
                     [&self.source, &self.source_replica, &self.target, &self.target_replica][*copy],
                 );
             }
-            Step::Chunk(bytes_max) => self.chunk(*bytes_max),
+            Step::Chunk(bytes_max) => self.import_chunk(*bytes_max),
             Step::ConnectionBreaks => self.resume(),
             Step::SourceFails => {
                 replicate(&self.source, &self.source_replica);
@@ -239,11 +246,11 @@ impl Move {
                 self.resume();
             }
             Step::Join => {
-                self.engines += 1;
-                let (engine, end) = (engine_seeded(engines + 1), self.target.log().end());
+                self.engine_count += 1;
+                let (engine, end) = (engine_seeded(engine_count + 1), self.target.log().end());
                 engine.log().reset(end);
-                engine.slots().set(BEGUN, &others(&self.slots), &[]);
-                self.joining = Some(Joining { engine, cursor: Cursor::start(), sent: end.seq });
+                engine.slots().set(STARTED, &other_slots(&self.slots), &[]);
+                self.joining = Some(JoiningReplica { engine, cursor: Cursor::start(), sent: end.seq });
             }
             Step::Sync(bytes_max) => self.sync(*bytes_max),
         }
@@ -252,17 +259,17 @@ impl Move {
     /// Sends the next non-empty chunk to the joining replica, which replaces the target's replica once its full sync is
     /// complete.
     fn sync(&mut self, bytes_max: usize) {
-        let Some(Joining { engine, cursor, sent }) = &mut self.joining else { return };
+        let Some(JoiningReplica { engine, cursor, sent }) = &mut self.joining else { return };
         let mut entries = 0;
         while entries == 0 && !cursor.is_end() {
             let mut chunk = Vec::new();
-            let walked = self.target.walk(cursor, *sent, bytes_max, &mut chunk).unwrap();
-            while let Some(batch) = self.target.log().read_through(*sent, walked.at.seq, 500).unwrap() {
+            let scanned = self.target.scan_chunk(cursor, *sent, bytes_max, &mut chunk).unwrap();
+            while let Some(batch) = self.target.log().read_through(*sent, scanned.at.seq, 500).unwrap() {
                 engine.apply(&self.target.filter(&batch, cursor).unwrap()).unwrap();
                 *sent = batch.last;
             }
-            engine.apply_walk(&chunk).unwrap();
-            (*cursor, entries) = (walked.next, walked.entries);
+            engine.apply_chunk(&chunk).unwrap();
+            (*cursor, entries) = (scanned.next, scanned.entries);
         }
         if cursor.is_end()
             && let Some(joining) = self.joining.take()
@@ -274,9 +281,9 @@ impl Move {
     /// Imports the remaining chunks, parks the slots at the source, and imports the rest of its log.
     fn finish(&mut self) {
         while !self.cursor.is_end() {
-            self.chunk(300);
+            self.import_chunk(300);
         }
-        self.source.slots().set(BEGUN, &others(&self.slots), &[self.slots]);
+        self.source.slots().set(STARTED, &other_slots(&self.slots), &[self.slots]);
         let end = self.source.barrier().unwrap();
         self.import_log(end.seq);
     }
@@ -293,17 +300,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn moved_slots_arrive_as_they_are_whatever_happens_meanwhile(
+    fn migrated_slots_arrive_intact_whatever_happens_meanwhile(
         slots in moved_slots(),
         before in prop::collection::vec(step(), 0..40),
         meanwhile in prop::collection::vec(step(), 0..120),
     ) {
-        let mut world = Move::new(slots);
-        let is_of_clients = |step: &&Step| matches!(
+        let mut world = Migration::new(slots);
+        let is_client_step = |step: &&Step| matches!(
             step,
-            Step::AtSource(_) | Step::AtTarget(_) | Step::Time(_) | Step::Expire
+            Step::AtSource(_) | Step::AtTarget(_) | Step::AdvanceClock(_) | Step::Expire
         );
-        before.iter().filter(is_of_clients).for_each(|step| world.perform(step));
+        before.iter().filter(is_client_step).for_each(|step| world.perform(step));
         world.begin();
         for step in &meanwhile {
             world.perform(step);
@@ -314,7 +321,7 @@ proptest! {
         }
         replicate(&world.source, &world.source_replica);
         replicate(&world.target, &world.target_replica);
-        let Move { source, source_replica, target, target_replica, control, now, .. } = &world;
+        let Migration { source, source_replica, target, target_replica, control, now, .. } = &world;
         [source, target, control].into_iter().for_each(crate::common::sweep_tags);
 
         // Clients cannot see the imported keys yet.
@@ -331,20 +338,20 @@ proptest! {
         prop_assert!(target.imports()[0].missing().is_none());
 
         // The target takes over the slots, and the source empties them.
-        target.slots().set(TAKEN, &[range(0, 16_383)], &[]);
-        source.slots().set(TAKEN, &others(&slots), &[]);
+        target.slots().set(FINISHED, &[range(0, 16_383)], &[]);
+        source.slots().set(FINISHED, &other_slots(&slots), &[]);
         let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.key_count());
-        let emptied = source.empty_slots(&[slots], TAKEN, &always);
+        let emptied = source.empty_slots(&[slots], FINISHED, &always);
         prop_assert_eq!(emptied.is_some(), moved > 0);
         prop_assert_eq!(source.key_count(), held - moved);
         prop_assert_eq!(source.dbsize(Database::ZERO), held - moved);
         replicate(source, source_replica);
         prop_assert_eq!(digests(source_replica), digests(source));
-        prop_assert_eq!(source.empty_slots(&[slots], TAKEN, &always), None);
+        prop_assert_eq!(source.empty_slots(&[slots], FINISHED, &always), None);
 
         // Once all slots are emptied, every counter is back at zero.
         for engine in [source, target] {
-            engine.empty_slots(&[range(0, 99), range(100, 16_383)], TAKEN, &always);
+            engine.empty_slots(&[range(0, 99), range(100, 16_383)], FINISHED, &always);
             prop_assert_eq!((engine.key_count(), engine.dbsize(Database::ZERO), engine.volatile_key_count()), (0, 0, 0));
             prop_assert_eq!((engine.used_bytes(), engine.imports()), (0, vec![]));
         }
@@ -359,46 +366,47 @@ fn target_with_import() -> (Engine, Import) {
     let (source, target, slots) = (engine(), engine_seeded(9), slot_of("moved"));
     run(&source, "SET {moved}a 1");
     run(&source, "SET {moved}b 2 PX 5");
-    target.slots().set(BEGUN, &others(&slots), &[]);
+    target.slots().set(STARTED, &other_slots(&slots), &[]);
     run(&target, "SET own 1");
-    let (mut chunk, cursor) = (Vec::new(), Cursor::behind(0, &slots));
-    let walked = source.walk_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
-    assert!(walked.next.is_end());
-    let import = Import { slots, begun: BEGUN, from: ShardId(0), position: walked.at, whole: 1, ring: BEGUN };
-    target.begin_import(&Import { whole: 0, ..import }, &always).unwrap();
-    target.import_walk(&import, &chunk, &always).unwrap().unwrap();
+    let (mut chunk, cursor) = (Vec::new(), Cursor::after_slots(0, &slots));
+    let scanned = source.scan_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
+    assert!(scanned.next.is_end());
+    let import =
+        Import { slots, started_in: STARTED, from: ShardId(0), position: scanned.at, slots_done: 1, ring: STARTED };
+    target.begin_import(&Import { slots_done: 0, ..import }, &always).unwrap();
+    target.import_chunk(&import, &chunk, &always).unwrap().unwrap();
     assert_eq!((target.key_count(), target.imports()), (3, vec![import]));
     (target, import)
 }
 
 #[test]
-fn an_import_into_a_log_that_keeps_nothing_has_its_number_and_is_not_read_as_empty() {
+fn an_import_record_that_the_log_does_not_retain_gets_a_sequence_and_cannot_be_read() {
     let (target, import) = target_with_import();
     let source = engine();
-    let take_in = |line| {
+    let import_write = |line| {
         run(&source, line);
-        let (mut chunk, cursor) = (Vec::new(), Cursor::behind(0, &import.slots));
-        source.walk_slots(&import.slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
-        target.import_walk(&import, &chunk, &always).unwrap().unwrap()
+        let (mut chunk, cursor) = (Vec::new(), Cursor::after_slots(0, &import.slots));
+        source.scan_slots(&import.slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
+        target.import_chunk(&import, &chunk, &always).unwrap().unwrap()
     };
     let before = target.log().end().seq;
-    target.log().keep(false);
-    let unkept = take_in("SET {moved}c 3");
-    assert_eq!((unkept, target.log().end().seq, target.key_count()), (before.next(), unkept, 4));
-    target.log().keep(true);
+    target.log().set_retaining(false);
+    let unretained = import_write("SET {moved}c 3");
+    assert_eq!((unretained, target.log().end().seq, target.key_count()), (before.next(), unretained, 4));
+    target.log().set_retaining(true);
     assert!(target.log().read_after(before, 1000).is_err(), "a replica needs a full sync");
-    let kept = take_in("SET {moved}d 4");
-    let batch = target.log().read_after(unkept, 1000).unwrap().unwrap();
-    assert_eq!(batch.last, kept);
+    let retained = import_write("SET {moved}d 4");
+    let batch = target.log().read_after(unretained, 1000).unwrap().unwrap();
+    assert_eq!(batch.last, retained);
     assert!(batch.bytes.windows(8).any(|bytes| bytes == b"{moved}d"));
 }
 
-fn attempt(engine: &Engine, line: &str) -> Executed {
+fn attempt(engine: &Engine, line: &str) -> ExecOutcome {
     execute_raw(engine, &words(line), NOW, Protocol::Resp2).0
 }
 
 #[test]
-fn an_import_is_seen_by_nobody_and_neither_expires_nor_is_evicted() {
+fn imported_keys_are_invisible_and_neither_expire_nor_are_evicted() {
     let (target, import) = target_with_import();
     assert_eq!(run(&target, "DBSIZE"), "1");
     assert_eq!(run(&target, "KEYS *"), "[\"own\"]");
@@ -414,13 +422,13 @@ fn an_import_is_seen_by_nobody_and_neither_expires_nor_is_evicted() {
         assert_eq!(target.evict_cycle(NOW, 10, &always), expected, "{eviction}");
         target.set_maxmemory(0, eviction);
     }
-    target.slots().set(TAKEN, &[range(0, 16_383)], &[]);
+    target.slots().set(FINISHED, &[range(0, 16_383)], &[]);
     assert_eq!(run(&target, "GET {moved}a"), "\"1\"");
     assert_eq!(target.expire_cycle(UnixMs(NOW.0 + 100), 1000, &always), 1);
 }
 
 #[test]
-fn a_flush_leaves_an_import_alone_also_at_replicas() {
+fn a_flush_spares_an_import_on_the_primary_and_its_replicas() {
     let (target, import) = target_with_import();
     let replica = engine();
     for line in ["FLUSHALL", "FLUSHDB"] {
@@ -437,28 +445,29 @@ fn a_flush_leaves_an_import_alone_also_at_replicas() {
 }
 
 #[test]
-fn whoever_may_touch_any_key_waits_while_slots_are_parked() {
+fn keyspace_wide_commands_wait_while_slots_are_parked() {
     let engine = engine();
     run(&engine, "SET stays 1");
     run(&engine, "SET {moved}a 1");
     let slots = slot_of("moved");
-    engine.slots().set(BEGUN, &others(&slots), &[slots]);
+    engine.slots().set(STARTED, &other_slots(&slots), &[slots]);
     assert_eq!(engine.slots().of(slots.first), SlotState::Parked);
     for line in ["FLUSHALL", "FLUSHDB", "DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY"] {
-        assert_eq!(attempt(&engine, line), Executed::NotPermitted, "{line}");
+        assert_eq!(attempt(&engine, line), ExecOutcome::NotPermitted, "{line}");
     }
-    assert_eq!(transact(&engine, &["SET stays 2", "DBSIZE"], &[]).0, Executed::NotPermitted);
+    assert_eq!(transact(&engine, &["SET stays 2", "DBSIZE"], &[]).0, ExecOutcome::NotPermitted);
     assert_eq!(run(&engine, "GET stays"), "\"1\"");
     assert_eq!(engine.dbsize(Database::ZERO), 2, "they are still this shard's");
     assert_eq!(transact(&engine, &["SET stays 2"], &[]).1, "[OK]");
-    engine.slots().set(BEGUN, &[range(0, 16_383)], &[]);
+    engine.slots().set(STARTED, &[range(0, 16_383)], &[]);
     assert_eq!(run(&engine, "DBSIZE"), "2");
 }
 
-fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (Executed, String) {
+fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (ExecOutcome, String) {
     let lines: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
-    let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+    let queued: Vec<TxnCommand<'_>> =
+        args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let (ctx, mut reply) = (
         Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
         ReplyBuf::new(Protocol::Resp2),
@@ -469,20 +478,20 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (Executed, St
 }
 
 #[test]
-fn a_transaction_is_void_if_a_key_that_it_watches_went_to_another_shard() {
+fn a_transaction_aborts_if_a_watched_key_migrated_to_another_shard() {
     let engine = engine();
     let slots = slot_of("moved");
     for key in [&b"{moved}there"[..], b"{moved}absent"] {
         run(&engine, "SET {moved}there 1");
-        engine.slots().set(BEGUN, &[range(0, 16_383)], &[]);
+        engine.slots().set(STARTED, &[range(0, 16_383)], &[]);
         let watch = engine.watch(Database::ZERO, key, NOW).unwrap();
-        engine.slots().set(BEGUN, &others(&slots), &[slots]);
+        engine.slots().set(STARTED, &other_slots(&slots), &[slots]);
         let outcome = || transact(&engine, &["SET stays 1"], std::slice::from_ref(&watch));
-        assert_eq!(outcome().0, Executed::NotPermitted, "it is not known yet");
-        engine.slots().set(TAKEN, &others(&slots), &[]);
+        assert_eq!(outcome().0, ExecOutcome::NotPermitted, "it is not known yet");
+        engine.slots().set(FINISHED, &other_slots(&slots), &[]);
         assert_eq!(outcome().1, "(nil)");
         // The slot is emptied, and later migrates back to this shard.
-        engine.empty_slots(&[slots], TAKEN, &always);
+        engine.empty_slots(&[slots], FINISHED, &always);
         engine.slots().set(RingEpoch(5), &[range(0, 16_383)], &[]);
         assert_eq!(outcome().1, "(nil)", "somebody may have changed it there");
     }
@@ -493,9 +502,9 @@ fn an_import_that_is_not_permitted_does_nothing() {
     let (target, import) = target_with_import();
     let (before, end) = (digests(&target), target.log().end());
     let never = |_: Access| false;
-    assert_eq!(target.begin_import(&Import { whole: 0, ..import }, &never), None);
-    assert_eq!(target.import_walk(&import, &[], &never), Ok(None));
-    assert_eq!(target.empty_slots(&[import.slots], TAKEN, &never), None);
+    assert_eq!(target.begin_import(&Import { slots_done: 0, ..import }, &never), None);
+    assert_eq!(target.import_chunk(&import, &[], &never), Ok(None));
+    assert_eq!(target.empty_slots(&[import.slots], FINISHED, &never), None);
     assert_eq!((digests(&target), target.log().end(), target.imports()), (before, end, vec![import]));
 }
 
@@ -507,7 +516,7 @@ fn record(line: &str) -> Batch {
 }
 
 #[test]
-fn what_does_not_fit_an_import_is_refused_and_leaves_replicas_equal() {
+fn an_invalid_import_record_is_refused_and_leaves_replicas_equal() {
     for line in ["SET own 2", "FLUSHALL"] {
         let (target, import) = target_with_import();
         let (before, end) = (digests(&target), target.log().end());
@@ -526,27 +535,27 @@ fn what_does_not_fit_an_import_is_refused_and_leaves_replicas_equal() {
 }
 
 #[test]
-fn scripts_and_functions_come_along_and_those_of_the_target_stay() {
-    assert_eq!(libraries_after_a_move(&others(&slot_of("moved"))), ["a", "b", "c"]);
+fn scripts_and_functions_migrate_and_the_target_keeps_its_own() {
+    assert_eq!(libraries_after_migration(&other_slots(&slot_of("moved"))), ["a", "b", "c"]);
 }
 
 /// Clients do not know a shard without slots, so they cannot delete its functions. The import must delete them.
 #[test]
-fn a_shard_without_slots_has_no_functions_but_those_of_the_source() {
-    assert_eq!(libraries_after_a_move(&[]), ["c"]);
+fn a_shard_without_slots_gets_only_the_functions_of_the_source() {
+    assert_eq!(libraries_after_migration(&[]), ["c"]);
 }
 
 /// The source has the library `a`, and the target has `b`. During the migration, the source flushes its libraries and
 /// loads `c`.
-fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
+fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
     let (source, target, slots) = (engine(), engine(), slot_of("moved"));
     let names = |engine: &Engine| engine.libraries().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
-    source.change_script_cache(None, CacheChange::Insert { body: b"return 1", stays: true }, &ctx);
-    target.change_script_cache(None, CacheChange::Insert { body: b"return 2", stays: true }, &ctx);
+    source.change_script_cache(None, CacheChange::Insert { body: b"return 1", is_pinned: true }, &ctx);
+    target.change_script_cache(None, CacheChange::Insert { body: b"return 2", is_pinned: true }, &ctx);
     let change = |engine: &Engine, change| {
         let executed = engine.change_libraries(&change, &ctx, &mut ReplyBuf::default());
-        assert!(matches!(executed, Executed::Replied { .. }));
+        assert!(matches!(executed, ExecOutcome::Replied { .. }));
     };
     let load = |engine: &Engine, name: &str| {
         let library = Library { name: name.to_owned(), code: name.as_bytes().into(), functions: Vec::new() };
@@ -554,18 +563,19 @@ fn libraries_after_a_move(of_target: &[SlotRange]) -> Vec<String> {
     };
     load(&source, "a");
     load(&target, "b");
-    target.slots().set(BEGUN, of_target, &[]);
-    let (mut chunk, mut cursor) = (Vec::new(), Cursor::behind(0, &slots));
-    let walked = source.walk_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
-    let import = Import { slots, begun: BEGUN, from: ShardId(0), position: walked.at, whole: 1, ring: BEGUN };
-    target.begin_import(&Import { whole: 0, ..import }, &always).unwrap();
-    target.import_walk(&import, &chunk, &always).unwrap().unwrap();
-    assert_eq!(names(&target).len(), if of_target.is_empty() { 1 } else { 2 });
+    target.slots().set(STARTED, target_slots, &[]);
+    let (mut chunk, mut cursor) = (Vec::new(), Cursor::after_slots(0, &slots));
+    let scanned = source.scan_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
+    let import =
+        Import { slots, started_in: STARTED, from: ShardId(0), position: scanned.at, slots_done: 1, ring: STARTED };
+    target.begin_import(&Import { slots_done: 0, ..import }, &always).unwrap();
+    target.import_chunk(&import, &chunk, &always).unwrap().unwrap();
+    assert_eq!(names(&target).len(), if target_slots.is_empty() { 1 } else { 2 });
     source.change_script_cache(None, CacheChange::Flush, &ctx);
-    source.change_script_cache(None, CacheChange::Insert { body: b"return 3", stays: true }, &ctx);
+    source.change_script_cache(None, CacheChange::Insert { body: b"return 3", is_pinned: true }, &ctx);
     change(&source, LibraryChange::Flush);
     load(&source, "c");
-    let batch = source.log().read_after(walked.at.seq, 1000).unwrap().unwrap();
+    let batch = source.log().read_after(scanned.at.seq, 1000).unwrap().unwrap();
     let filtered = source.filter_slots(&slots, &batch, &mut cursor).unwrap();
     target.import_log(&import, &filtered, &always).unwrap().unwrap();
     let replica = engine();
@@ -591,20 +601,20 @@ fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
         new_body: None,
         bucket: None,
         access: Access::Read,
-        uses_declared_keys_alone: false,
+        uses_only_declared_keys: false,
         one_slot: false,
     };
     let read = |key: &str| {
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-            let _replied_once_it_has_its_lane = txn.call(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], reply);
+            let _outcome = txn.call(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], reply);
         };
         let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
         source.execute_script(&call, &ctx, &mut script, &mut ReplyBuf::default())
     };
-    assert!(matches!(read(&other), Executed::Replied { .. }));
-    source.slots().set(BEGUN, &others(&slot_of(&other)), &[slot_of(&other)]);
-    assert!(matches!(read(&other), Executed::NotPermitted));
-    assert!(matches!(read("declared"), Executed::Replied { .. }));
+    assert!(matches!(read(&other), ExecOutcome::Replied { .. }));
+    source.slots().set(STARTED, &other_slots(&slot_of(&other)), &[slot_of(&other)]);
+    assert!(matches!(read(&other), ExecOutcome::NotPermitted));
+    assert!(matches!(read("declared"), ExecOutcome::Replied { .. }));
 }
 
 #[test]
@@ -615,11 +625,11 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
         new_body: None,
         bucket: None,
         access: Access::Write,
-        uses_declared_keys_alone: false,
+        uses_only_declared_keys: false,
         one_slot: false,
     };
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-        let _replied_once_it_has_its_lane = txn.call(lookup(b"del").unwrap(), &[b"del", b"{moved}a"], reply);
+        let _outcome = txn.call(lookup(b"del").unwrap(), &[b"del", b"{moved}a"], reply);
     };
     let (ctx, mut reply) = (
         Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
@@ -635,7 +645,7 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
 fn a_position_carries_the_epoch_of_the_source() {
     let (target, import) = target_with_import();
     let position = Position { epoch: ShardEpoch(7), seq: Seq(9) };
-    target.import_walk(&Import { position, ..import }, &[], &always).unwrap().unwrap();
+    target.import_chunk(&Import { position, ..import }, &[], &always).unwrap().unwrap();
     let replica = engine();
     replicate(&target, &replica);
     assert_eq!(replica.imports(), [Import { position, ..import }]);

@@ -1,8 +1,8 @@
 //! A member that may only read changes neither its data nor its log.
 
 use ringmaster_engine::{
-    Access, BadRecord, BucketLimits, CacheChange, Ctx, Engine, Eviction, Executed, Handler, Parts, Queued,
-    QueuedScript, ReplyBuf, ScriptCall, ScriptTxn, UnixMs, commands, lookup, tag_of,
+    Access, BadRecord, BucketLimits, CacheChange, Ctx, Engine, Eviction, ExecOutcome, Handler, QueuedScript, ReplyBuf,
+    ScriptCall, ScriptTxn, TransactionHooks, TxnCommand, UnixMs, commands, lookup, tag_of,
 };
 use ringmaster_ring::{Database, RingEpoch, Seq};
 
@@ -52,21 +52,23 @@ fn a_read_only_script_evicts_nothing_at_a_replica_or_a_primary() {
         new_body: Some(b"body"),
         bucket: None,
         access: Access::Read,
-        uses_declared_keys_alone: true,
+        uses_only_declared_keys: true,
         one_slot: false,
     };
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         txn.call(lookup(b"llen").unwrap(), &[b"llen", b"{k}list"], reply);
     };
-    assert_changes_nothing(|engine, at_replica| {
-        for ctx in [at_replica, &Ctx { permit: &always, ..*at_replica }] {
+    assert_changes_nothing(|engine, replica_ctx| {
+        for ctx in [replica_ctx, &Ctx { permit: &always, ..*replica_ctx }] {
             let mut reply = ReplyBuf::default();
             engine.execute_script(&call, ctx, &mut script, &mut reply);
-            let queued = Queued { spec: lookup(b"eval_ro").unwrap(), args: &[b"eval_ro", b"body", b"1", b"{k}list"] };
-            let mut run = |queued: QueuedScript<'_, '_>, _: &Queued<'_>, reply: &mut ReplyBuf| {
+            let queued =
+                TxnCommand { spec: lookup(b"eval_ro").unwrap(), args: &[b"eval_ro", b"body", b"1", b"{k}list"] };
+            let mut run = |queued: QueuedScript<'_, '_>, _: &TxnCommand<'_>, reply: &mut ReplyBuf| {
                 queued.run(&call, &mut script, reply);
             };
-            let mut parts = Parts { session: &mut |_, _| None, script: Some(&mut run), rest: None, ended: None };
+            let mut parts =
+                TransactionHooks { session: &mut |_, _| None, script: Some(&mut run), suspend: None, on_reply: None };
             engine.execute_transaction_with(&[queued], &[], ctx, &mut parts, &mut reply);
             assert_eq!(reply.as_bytes(), b":2\r\n*1\r\n:2\r\n");
         }
@@ -102,7 +104,7 @@ fn no_command_changes_a_replica_alone_or_in_a_transaction() {
             let (spec, reply) = (lookup(args[0]).unwrap(), &mut ReplyBuf::default());
             if spec.accepts(args.len()) && spec.check_subcommand(&args).is_ok() {
                 engine.execute(spec, &args, ctx, reply);
-                engine.execute_transaction(&[Queued { spec, args: &args }], &[], ctx, &mut |_, _| None, reply);
+                engine.execute_transaction(&[TxnCommand { spec, args: &args }], &[], ctx, &mut |_, _| None, reply);
             }
         }
     });
@@ -116,14 +118,14 @@ fn no_background_work_changes_a_replica() {
         engine.evict_in_buckets(LATER, 1_000, ctx.permit);
         engine.empty_bucket(BUCKET, LATER, ctx.permit);
         assert_eq!(engine.empty_slots(&ALL_SLOTS, RingEpoch(1), ctx.permit), None);
-        assert_eq!(engine.flush_tag(&ALL_SLOTS, tag_of(b"tag"), ctx), Executed::NotPermitted);
-        assert_eq!(engine.flush_slots(&ALL_SLOTS, None, ctx), Executed::NotPermitted);
-        assert_eq!(engine.change_script_cache(None, CacheChange::Flush, ctx), Executed::NotPermitted);
+        assert_eq!(engine.flush_tag(&ALL_SLOTS, tag_of(b"tag"), ctx), ExecOutcome::NotPermitted);
+        assert_eq!(engine.flush_slots(&ALL_SLOTS, None, ctx), ExecOutcome::NotPermitted);
+        assert_eq!(engine.change_script_cache(None, CacheChange::Flush, ctx), ExecOutcome::NotPermitted);
     });
 }
 
 #[test]
-fn a_replica_with_a_record_of_its_own_refuses_the_next_batch() {
+fn a_replica_that_wrote_its_own_record_refuses_the_next_batch() {
     let (primary, replica) = (engine(), engine());
     run(&primary, "SET a 1");
     replicate(&primary, &replica);

@@ -7,14 +7,14 @@ use crate::common::{NOW, always, engine, run, show, words};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use ringmaster_engine::{
-    Attempt, Ctx, Engine, EngineConfig, Eviction, Import, Protocol, ReplyBuf, UnixMs, Waiter, lookup,
+    BlockingOutcome, Ctx, Engine, EngineConfig, Eviction, Import, Protocol, ReplyBuf, UnixMs, Waiter, lookup,
 };
 use ringmaster_ring::{BootId, Database, Position, RingEpoch, ShardEpoch, ShardId, Slot, SlotRange};
 
 /// Key `n` of the model is `NAMES[n % 2]` in database `n / 2`. The two names share a lane, but not a slot.
 const NAMES: [&str; 2] = ["b", "k716"];
 const KEYS: usize = 4;
-const LIFE_S: u64 = 6;
+const TTL_S: u64 = 6;
 
 const DELETIONS: [&str; 8] = [
     "DEL $",
@@ -28,7 +28,7 @@ const DELETIONS: [&str; 8] = [
 ];
 /// Writes whose conditions fail. They still invalidate tokens, because the writer has changed the backing database
 /// anyway.
-const FAILURES: [&str; 5] = [
+const FAILED_WRITES: [&str; 5] = [
     "DELIFEQ $ other",
     "DELEX $ IFEQ other",
     "SET $ x IFDEQ 0123456789abcdef",
@@ -39,7 +39,7 @@ const READS: [&str; 4] = ["GET $", "GETEX $", "TOUCH $", "TTL $"];
 
 #[derive(Clone, Debug)]
 enum Step {
-    Ask {
+    GetOrFill {
         hold_s: u64,
         below_s: u64,
         waits: bool,
@@ -48,38 +48,38 @@ enum Step {
     /// `other_key`.
     Refill {
         back: usize,
-        strays: bool,
+        other_key: bool,
     },
     Set,
     SetIfPresent,
-    Shorten,
+    ShortenTtl,
     Delete(&'static str),
-    Fail(&'static str),
+    FailedWrite(&'static str),
     Read(&'static str),
     Rename,
     Flush,
     Swap,
     Evict,
-    Pass {
+    AdvanceClock {
         seconds: u64,
-        expires: bool,
+        runs_expiry: bool,
     },
     NewTenure,
     SlotLeaves,
-    SlotComesBack,
+    SlotReturns,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     use Step::*;
     use proptest::sample::select;
     prop_oneof![
-        12 => (0..4u64, 0..LIFE_S, any::<bool>()).prop_map(|(hold_s, below_s, waits)| Ask { hold_s, below_s, waits }),
-        8 => (0..4usize, prop::bool::weighted(0.2)).prop_map(|(back, strays)| Refill { back, strays }),
-        3 => (1..4u64, any::<bool>()).prop_map(|(seconds, expires)| Pass { seconds, expires }),
+        12 => (0..4u64, 0..TTL_S, any::<bool>()).prop_map(|(hold_s, below_s, waits)| GetOrFill { hold_s, below_s, waits }),
+        8 => (0..4usize, prop::bool::weighted(0.2)).prop_map(|(back, other_key)| Refill { back, other_key }),
+        3 => (1..4u64, any::<bool>()).prop_map(|(seconds, runs_expiry)| AdvanceClock { seconds, runs_expiry }),
         2 => select(&DELETIONS[..]).prop_map(Delete),
-        1 => select(&FAILURES[..]).prop_map(Fail),
+        1 => select(&FAILED_WRITES[..]).prop_map(FailedWrite),
         1 => select(&READS[..]).prop_map(Read),
-        6 => select(vec![Set, SetIfPresent, Shorten, Rename, Flush, Swap, Evict, NewTenure, SlotLeaves, SlotComesBack]),
+        6 => select(vec![Set, SetIfPresent, ShortenTtl, Rename, Flush, Swap, Evict, NewTenure, SlotLeaves, SlotReturns]),
     ]
 }
 
@@ -87,7 +87,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct ModelKey {
     /// The value, and the second at which it expires.
     value: Option<(usize, u64)>,
-    valid: BTreeSet<String>,
+    valid_tokens: BTreeSet<String>,
     held_until_s: u64,
     /// The blocked requests, each with its FILL and BELOW arguments.
     waiting: Vec<(Arc<Waiter>, u64, u64)>,
@@ -97,7 +97,7 @@ struct World {
     engine: Engine,
     now_s: u64,
     keys: [ModelKey; KEYS],
-    given: Vec<(usize, String)>,
+    issued: Vec<(usize, String)>,
 }
 
 impl World {
@@ -105,7 +105,7 @@ impl World {
         UnixMs(NOW.0 + self.now_s * 1_000)
     }
 
-    fn ask(&self, key: usize, line: &str) -> Result<String, Arc<Waiter>> {
+    fn attempt(&self, key: usize, line: &str) -> Result<String, Arc<Waiter>> {
         let owned = words(&line.replace('$', NAMES[key % 2]));
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
         let (spec, db, mut reply) =
@@ -113,13 +113,13 @@ impl World {
         let waiter = Waiter::new(spec, &args, db, Protocol::Resp2, || {});
         let ctx = Ctx { now: self.now(), db, touches: true, permit: &always, fetches: None };
         match self.engine.execute_or_wait(spec, &args, &ctx, &mut reply, |_| Arc::clone(&waiter)) {
-            Attempt::Done(_) => Ok(show(reply.as_bytes())),
-            Attempt::Waiting { .. } => Err(waiter),
+            BlockingOutcome::Done(_) => Ok(show(reply.as_bytes())),
+            BlockingOutcome::Waiting { .. } => Err(waiter),
         }
     }
 
     fn run(&self, key: usize, line: &str) -> String {
-        let reply = self.ask(key, line).unwrap();
+        let reply = self.attempt(key, line).unwrap();
         assert!(!reply.contains("error"), "{line}: {reply}");
         reply
     }
@@ -146,27 +146,27 @@ impl World {
         assert_eq!(value, model.value.map_or("(nil)".into(), |(value, _)| format!("\"{value}\"")));
         assert_eq!(token != "(nil)", is_due);
         if is_due {
-            assert!(self.given.iter().all(|(_, other)| other != token), "{token} twice");
-            model.valid.insert(token.into());
+            assert!(self.issued.iter().all(|(_, other)| other != token), "{token} twice");
+            model.valid_tokens.insert(token.into());
             model.held_until_s = now_s + hold_s;
-            self.given.push((key, token.into()));
+            self.issued.push((key, token.into()));
         }
     }
 
-    fn take(&mut self, number: usize, key: usize, step: &Step) {
-        let (before, new) = (self.keys.each_ref().map(|key| key.value), Some((number, self.now_s + LIFE_S)));
-        let set = format!("SET $ {number} EX {LIFE_S}");
+    fn perform(&mut self, number: usize, key: usize, step: &Step) {
+        let (before, new) = (self.keys.each_ref().map(|key| key.value), Some((number, self.now_s + TTL_S)));
+        let set = format!("SET $ {number} EX {TTL_S}");
         match *step {
-            Step::Ask { hold_s, below_s, waits } => {
+            Step::GetOrFill { hold_s, below_s, waits } => {
                 let line = format!("GETEX $ FILL {hold_s} BELOW {below_s}{}", if waits { " WAIT 0" } else { "" });
                 let end = self.engine.log().end();
-                self.check(key, self.ask(key, &line), hold_s, below_s, waits);
+                self.check(key, self.attempt(key, &line), hold_s, below_s, waits);
                 assert_eq!(self.engine.log().end(), end, "a token needs no record");
             }
-            Step::Refill { back, strays } => {
-                let Some((own, token)) = self.given.iter().nth_back(back) else { return };
-                let key = if strays { key } else { *own };
-                let is_valid = self.keys[key].valid.contains(token);
+            Step::Refill { back, other_key } => {
+                let Some((own, token)) = self.issued.iter().nth_back(back) else { return };
+                let key = if other_key { key } else { *own };
+                let is_valid = self.keys[key].valid_tokens.contains(token);
                 assert_eq!(self.run(key, &format!("{set} IFTOKEN {token}")), if is_valid { "OK" } else { "(nil)" });
                 if is_valid {
                     self.change(key, new);
@@ -174,9 +174,9 @@ impl World {
             }
             Step::Set => self.write(key, &set, new),
             Step::SetIfPresent => self.write(key, &format!("{set} XX"), before[key].and(new)),
-            Step::Shorten => self.write(key, "EXPIRE $ 2", before[key].map(|(value, _)| (value, self.now_s + 2))),
+            Step::ShortenTtl => self.write(key, "EXPIRE $ 2", before[key].map(|(value, _)| (value, self.now_s + 2))),
             Step::Delete(line) => self.write(key, line, None),
-            Step::Fail(line) => self.write(key, line, before[key]),
+            Step::FailedWrite(line) => self.write(key, line, before[key]),
             Step::Read(line) => drop(self.run(key, line)),
             Step::Rename if before[key].is_none() => {}
             Step::Rename => {
@@ -192,31 +192,37 @@ impl World {
                 (0..KEYS).for_each(|key| self.change(key, before[key ^ 2]));
             }
             Step::Evict => {
-                self.engine.limit_memory(1);
+                self.engine.set_memory_limit(1);
                 while self.engine.key_count() > 0 {
                     self.engine.evict_cycle(self.now(), KEYS, &always);
                 }
-                self.engine.limit_memory(0);
+                self.engine.set_memory_limit(0);
                 self.keys.iter_mut().for_each(|key| key.value = None);
             }
-            Step::Pass { seconds, expires } => {
+            Step::AdvanceClock { seconds, runs_expiry } => {
                 self.now_s += seconds;
-                self.engine.expire_cycle(self.now(), if expires { 1_000 } else { 0 }, &always);
+                self.engine.expire_cycle(self.now(), if runs_expiry { 1_000 } else { 0 }, &always);
                 self.keys.iter_mut().for_each(|key| key.value = key.value.filter(|(_, end_s)| *end_s > self.now_s));
             }
             Step::NewTenure => {
                 self.engine.begin_tenure(BootId(1), ShardEpoch(number as u64));
                 (0..KEYS).for_each(|key| self.change(key, before[key]));
             }
-            Step::SlotLeaves | Step::SlotComesBack => {
+            Step::SlotLeaves | Step::SlotReturns => {
                 let (slot, ring) = (Slot::of_key(NAMES[key % 2].as_bytes()), RingEpoch(0));
                 if matches!(step, Step::SlotLeaves) {
                     self.engine.empty_slots(&[SlotRange { first: slot, last: slot }], ring, &always);
                 } else {
                     // An import skips lanes without keys, except the lane in which it starts.
                     let slots = SlotRange { first: if key.is_multiple_of(2) { Slot::FIRST } else { slot }, last: slot };
-                    let import =
-                        Import { slots, begun: ring, from: ShardId(1), position: Position::default(), whole: 0, ring };
+                    let import = Import {
+                        slots,
+                        started_in: ring,
+                        from: ShardId(1),
+                        position: Position::default(),
+                        slots_done: 0,
+                        ring,
+                    };
                     self.engine.begin_import(&import, &always).unwrap();
                 }
                 self.change(key, None);
@@ -224,7 +230,10 @@ impl World {
             }
         }
         // Waiters need a refill cycle only after these steps. Every other step serves them immediately.
-        if matches!(step, Step::Pass { .. } | Step::Swap | Step::NewTenure | Step::SlotLeaves | Step::SlotComesBack) {
+        if matches!(
+            step,
+            Step::AdvanceClock { .. } | Step::Swap | Step::NewTenure | Step::SlotLeaves | Step::SlotReturns
+        ) {
             self.engine.refill_cycle(self.now(), &always);
         }
         for key in 0..KEYS {
@@ -235,19 +244,19 @@ impl World {
         }
         assert_eq!(
             self.engine.refill_counts().keys,
-            self.keys.iter().filter(|key| !key.valid.is_empty()).count() as u64
+            self.keys.iter().filter(|key| !key.valid_tokens.is_empty()).count() as u64
         );
     }
 }
 
 #[test]
-fn tokens_are_given_and_accepted_exactly_as_the_model_says() {
+fn tokens_are_issued_and_accepted_exactly_as_in_the_model() {
     let config = Config { failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &[24; 32]));
     let outcome = runner.run(&prop::collection::vec((0..KEYS, step()), 1..150), |steps| {
         let config = EngineConfig { cluster_mode: false, eviction: Eviction::AllKeysRandom, ..EngineConfig::default() };
-        let mut world = World { engine: Engine::new(config), now_s: 0, keys: Default::default(), given: Vec::new() };
-        steps.iter().enumerate().for_each(|(number, (key, step))| world.take(number, *key, step));
+        let mut world = World { engine: Engine::new(config), now_s: 0, keys: Default::default(), issued: Vec::new() };
+        steps.iter().enumerate().for_each(|(number, (key, step))| world.perform(number, *key, step));
         Ok(())
     });
     outcome.unwrap();
@@ -257,7 +266,7 @@ fn token(engine: &Engine, key: &str) -> String {
     run(engine, &format!("GETEX {key} FILL 10")).split('"').nth(1).unwrap().into()
 }
 
-fn refills(engine: &Engine, key: &str, token: &str) -> bool {
+fn try_refill(engine: &Engine, key: &str, token: &str) -> bool {
     run(engine, &format!("SET {key} v IFTOKEN {token}")) == "OK"
 }
 
@@ -269,20 +278,20 @@ fn the_first_tokens_of_two_primaries_in_equal_epochs_differ() {
         let token = token(&engine, "k");
         (engine, token)
     });
-    assert!(!refills(&second, "k", &foreign));
-    assert!(refills(&second, "k", &own));
+    assert!(!try_refill(&second, "k", &foreign));
+    assert!(try_refill(&second, "k", &own));
 }
 
 #[test]
-fn tokens_keep_within_their_memory_and_the_oldest_go_first() {
+fn tokens_stay_within_their_memory_limit_and_the_oldest_are_evicted_first() {
     const KEYS_MAX: u64 = 2_048;
     let engine = engine();
-    engine.limit_memory(KEYS_MAX * 160 * 64);
+    engine.set_memory_limit(KEYS_MAX * 160 * 64);
     let tagged: Vec<String> = (0..3_000).map(|number| token(&engine, &format!("{{a}}{number}"))).collect();
     let others = ["{b}1", "{b}2"].map(|key| (key, token(&engine, key)));
-    assert!(others.iter().all(|(key, token)| refills(&engine, key, token)), "a full lane starves no other");
-    assert!(!refills(&engine, "{a}1900", &tagged[1_900]));
-    assert!(refills(&engine, "{a}2000", &tagged[2_000]), "one lane may take half of the room");
+    assert!(others.iter().all(|(key, token)| try_refill(&engine, key, token)), "a full lane starves no other");
+    assert!(!try_refill(&engine, "{a}1900", &tagged[1_900]));
+    assert!(try_refill(&engine, "{a}2000", &tagged[2_000]), "one lane may take half of the room");
     for number in 0..10_000 {
         token(&engine, &format!("k{number}"));
         assert!(engine.refill_counts().keys <= KEYS_MAX);
@@ -294,7 +303,7 @@ fn tokens_keep_within_their_memory_and_the_oldest_go_first() {
 }
 
 #[test]
-fn wrong_requests_neither_give_nor_void_a_token() {
+fn invalid_requests_neither_issue_nor_invalidate_a_token() {
     let engine = engine();
     let token = token(&engine, "k");
     run(&engine, "RPUSH list a");
@@ -317,6 +326,6 @@ fn wrong_requests_neither_give_nor_void_a_token() {
         let reply = run(&engine, &line.replace('$', &token));
         assert!(reply.starts_with("(error)") && reply.contains(error), "{line}: {reply}");
     }
-    assert_eq!(engine.refill_counts().given, 1);
-    assert!(refills(&engine, "k", &token));
+    assert_eq!(engine.refill_counts().issued, 1);
+    assert!(try_refill(&engine, "k", &token));
 }

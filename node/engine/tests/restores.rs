@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use crate::common::*;
 use proptest::prelude::*;
-use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Cut, Engine, EngineConfig};
+use ringmaster_engine::{BadPiece, BadRecord, BucketLimits, Cursor, Engine, EngineConfig, PieceBuilder};
 use ringmaster_ring::{Seq, Slot, SlotRange};
 
 /// Returns the whole log of `source`, restricted to `slots`, as one piece.
 fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Bytes {
-    let (mut cut, mut seq) = (Cut::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
+    let (mut cut, mut seq) = (PieceBuilder::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
         cut.add_records(&batch).unwrap();
         seq = batch.last;
@@ -21,29 +21,29 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn shards_of_another_seed_and_their_replicas_get_the_data_as_of_the_end_of_the_walk(
+    fn shards_with_other_seeds_and_their_replicas_get_the_data_as_of_the_end_of_the_scan(
         before in prop::collection::vec(writes::command(), 0..20),
         meanwhile in prop::collection::vec(writes::command(), 0..60),
     ) {
         let (source, thirds) = (engine(), SlotRange::split(3));
         let targets = [2, 3, 4].map(engine_seeded);
-        let mut cuts: Vec<Cut> = thirds.iter().map(|slots| Cut::new(vec![*slots], BTreeMap::new())).collect();
+        let mut cuts: Vec<PieceBuilder> = thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
         before.iter().for_each(|line| drop(run(&source, line)));
         let (mut cursor, mut sent, mut meanwhile) = (Cursor::start(), source.log().end().seq, meanwhile.iter());
         while !cursor.is_end() {
             let mut chunk = Vec::new();
-            let walked = source.walk(&cursor, sent, 300, &mut chunk).unwrap();
-            while let Some(batch) = source.log().read_through(sent, walked.at.seq, 1_000).unwrap() {
+            let scanned = source.scan_chunk(&cursor, sent, 300, &mut chunk).unwrap();
+            while let Some(batch) = source.log().read_through(sent, scanned.at.seq, 1_000).unwrap() {
                 let filtered = source.filter(&batch, &mut cursor).unwrap();
                 cuts.iter_mut().for_each(|cut| cut.add_records(&filtered).unwrap());
                 sent = batch.last;
             }
-            cursor = walked.next;
+            cursor = scanned.next;
             for (cut, target) in cuts.iter_mut().zip(&targets) {
-                cut.add_walk(&chunk).unwrap();
+                cut.add_chunk(&chunk).unwrap();
                 target.restore(&cut.take_piece(), &always).unwrap().unwrap();
             }
-            if walked.entries > 0 && !cursor.is_end() {
+            if scanned.entries > 0 && !cursor.is_end() {
                 meanwhile.by_ref().take(2).for_each(|line| drop(run(&source, line)));
             }
         }
@@ -57,7 +57,7 @@ proptest! {
 }
 
 #[test]
-fn a_flush_concerns_only_the_slots_of_its_shard_and_a_bucket_gets_its_new_database() {
+fn a_flush_affects_only_the_slots_of_its_shard_and_a_bucket_is_renumbered() {
     let (other, source, target, halves) = (engine(), engine(), engine(), SlotRange::split(2));
     let limits = BucketLimits { bytes_max: 1 << 20, ..BucketLimits::default() };
     source.set_buckets(&[(16, limits), (17, limits)].into());
@@ -71,9 +71,9 @@ fn a_flush_concerns_only_the_slots_of_its_shard_and_a_bucket_gets_its_new_databa
     assert!(flush_tag(&source, 16, &ALL_SLOTS, "t"));
     target.restore(&log_of(&other, halves[1], &[]), &always).unwrap();
     target.restore(&log_of(&source, halves[0], &[(16, 20)]), &always).unwrap();
-    let found = [(0, "GET a"), (0, "GET b"), (20, "GET b"), (20, "GET c"), (16, "GET c"), (17, "GET b")];
+    let reads = [(0, "GET a"), (0, "GET b"), (20, "GET b"), (20, "GET c"), (16, "GET c"), (17, "GET b")];
     assert_eq!(
-        found.map(|(db, line)| run_in(&target, db, line, NOW)),
+        reads.map(|(db, line)| run_in(&target, db, line, NOW)),
         ["\"kept\"", "(nil)", "(nil)", "\"2\"", "(nil)", "(nil)"]
     );
     target.begin_restore(&always).unwrap();
@@ -88,7 +88,7 @@ fn keys_that_no_client_could_reach_are_refused() {
 }
 
 #[test]
-fn a_piece_that_does_not_fit_leaves_the_primary_with_what_its_replicas_have() {
+fn a_conflicting_piece_leaves_the_primary_equal_to_its_replicas() {
     let (list, text, target, replica) = (engine(), engine(), engine(), engine());
     run(&text, "SET a text");
     ["SET b 1", "RPUSH a element"].iter().for_each(|line| drop(run(&list, line)));
@@ -99,10 +99,10 @@ fn a_piece_that_does_not_fit_leaves_the_primary_with_what_its_replicas_have() {
 }
 
 #[test]
-fn a_write_beyond_the_longest_string_is_refused() {
-    let (mut cut, target) = (Cut::new(SlotRange::split(1), BTreeMap::new()), engine());
+fn a_write_beyond_the_maximum_string_length_is_refused() {
+    let (mut cut, target) = (PieceBuilder::new(SlotRange::split(1), BTreeMap::new()), engine());
     // A chunk that writes one byte at an offset of 2^54.
-    cut.add_walk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
+    cut.add_chunk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
     assert_eq!(target.restore(&cut.take_piece(), &always), Err(BadRecord::Diverged.into()));
     assert_eq!(target.key_count(), 0);
 }

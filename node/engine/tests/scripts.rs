@@ -1,7 +1,7 @@
 //! The engine's support for scripts: the replicated script cache, lanes and memory limits.
 use crate::common::{NOW, always, engine, replicate, run};
 use ringmaster_engine::{
-    Access, CacheChange, Called, Ctx, Cursor, Engine, Eviction, Executed, Handler, Keys, ReplyBuf, ScriptCall,
+    Access, CacheChange, CallOutcome, Ctx, Cursor, Engine, Eviction, ExecOutcome, Handler, Keys, ReplyBuf, ScriptCall,
     ScriptTxn, commands, lookup, script_id,
 };
 use ringmaster_ring::{Database, Seq};
@@ -14,7 +14,7 @@ const CALL: ScriptCall<'_> = ScriptCall {
     new_body: None,
     bucket: None,
     access: Access::Write,
-    uses_declared_keys_alone: true,
+    uses_only_declared_keys: true,
     one_slot: false,
 };
 
@@ -23,44 +23,44 @@ fn ctx() -> Ctx<'static> {
 }
 
 #[test]
-fn bodies_travel_in_records_and_in_walks() {
+fn bodies_are_replicated_by_records_and_by_full_syncs() {
     let (primary, copy, synced) = (engine(), engine(), engine());
     assert_eq!(
-        primary.change_script_cache(None, CacheChange::Insert { body: BODY, stays: true }, &ctx()),
-        Executed::Replied { after: Seq(1), wrote: true }
+        primary.change_script_cache(None, CacheChange::Insert { body: BODY, is_pinned: true }, &ctx()),
+        ExecOutcome::Replied { after: Seq(1), wrote: true }
     );
     replicate(&primary, &copy);
     assert_eq!(copy.script(None, &script_id(BODY)).as_deref(), Some(BODY));
     let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         chunk.clear();
-        cursor = primary.walk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
-        synced.apply_walk(&chunk).unwrap();
+        cursor = primary.scan_chunk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
+        synced.apply_chunk(&chunk).unwrap();
     }
     assert_eq!(synced.script(None, &script_id(BODY)).as_deref(), Some(BODY));
     primary.change_script_cache(None, CacheChange::Flush, &ctx());
     replicate(&primary, &copy);
-    assert_eq!((copy.script(None, &script_id(BODY)), copy.scripts_kept()), (None, (0, 0)));
+    assert_eq!((copy.script(None, &script_id(BODY)), copy.script_cache_size()), (None, (0, 0)));
 }
 
 #[test]
-fn a_new_body_is_a_part_of_its_first_execution_and_old_ones_make_room() {
+fn a_new_body_is_logged_with_its_first_execution_and_evicts_old_ones() {
     let (primary, copy) = (engine(), engine());
     let evaluate = |engine: &Engine, body: &[u8]| {
         let call = ScriptCall { keys: &[b"k"], new_body: Some(body), access: Access::Write, ..CALL };
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-            assert_eq!(txn.call(lookup(b"incr").unwrap(), &[b"incr", b"k"], reply), Called::Replied);
+            assert_eq!(txn.call(lookup(b"incr").unwrap(), &[b"incr", b"k"], reply), CallOutcome::Replied);
         };
         engine.execute_script(&call, &ctx(), &mut script, &mut ReplyBuf::default())
     };
-    primary.change_script_cache(None, CacheChange::Insert { body: BODY, stays: true }, &ctx());
+    primary.change_script_cache(None, CacheChange::Insert { body: BODY, is_pinned: true }, &ctx());
     for number in 0..600 {
         let body = format!("return {number}");
-        assert_eq!(evaluate(&primary, body.as_bytes()), Executed::Replied { after: Seq(number + 2), wrote: true });
+        assert_eq!(evaluate(&primary, body.as_bytes()), ExecOutcome::Replied { after: Seq(number + 2), wrote: true });
     }
     replicate(&primary, &copy);
-    assert_eq!(primary.scripts_kept(), copy.scripts_kept());
-    assert_eq!(copy.scripts_kept().0, 501, "the 500 newest and the one that was loaded");
+    assert_eq!(primary.script_cache_size(), copy.script_cache_size());
+    assert_eq!(copy.script_cache_size().0, 501, "the 500 newest and the one that was loaded");
     assert!(copy.script(None, &script_id(BODY)).is_some());
     assert!(
         copy.script(None, &script_id(b"return 0")).is_none() && copy.script(None, &script_id(b"return 599")).is_some()
@@ -68,7 +68,7 @@ fn a_new_body_is_a_part_of_its_first_execution_and_old_ones_make_room() {
 }
 
 #[test]
-fn bodies_count_as_memory_and_those_of_eval_have_a_limit_together() {
+fn bodies_count_as_used_memory_and_eval_bodies_share_a_limit() {
     let engine = engine();
     let empty_bytes = engine.used_bytes();
     for number in 0..40 {
@@ -76,7 +76,7 @@ fn bodies_count_as_memory_and_those_of_eval_have_a_limit_together() {
         let call = ScriptCall { keys: &[b"k"], new_body: Some(&body), access: Access::Read, ..CALL };
         engine.execute_script(&call, &ctx(), &mut |_, _| {}, &mut ReplyBuf::default());
     }
-    let (count, _) = engine.scripts_kept();
+    let (count, _) = engine.script_cache_size();
     assert_eq!(count, 15, "as many as fit into 16 MiB");
     assert!((15 << 20..16 << 20).contains(&(engine.used_bytes() - empty_bytes)));
     engine.change_script_cache(None, CacheChange::Flush, &ctx());
@@ -84,33 +84,33 @@ fn bodies_count_as_memory_and_those_of_eval_have_a_limit_together() {
 }
 
 #[test]
-fn scripts_in_use_stay_when_others_make_room_here_and_at_copies() {
+fn scripts_in_use_survive_eviction_on_the_primary_and_its_replicas() {
     let (primary, copy) = (engine(), engine());
     let evaluate = |number: u64| {
         let body = format!("return {number}").into_bytes();
         let call = ScriptCall { keys: &[b"k"], new_body: Some(&body), access: Access::Write, ..CALL };
-        let mut nothing = |_: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| reply.ok();
-        primary.execute_script(&call, &ctx(), &mut nothing, &mut ReplyBuf::default());
+        let mut noop = |_: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| reply.ok();
+        primary.execute_script(&call, &ctx(), &mut noop, &mut ReplyBuf::default());
     };
     (0..500).for_each(evaluate);
     let used = script_id(b"return 1");
     for number in 500..1_700 {
-        primary.note_script_use(None, &used);
+        primary.record_script_use(None, &used);
         let before = primary.scripts_generation();
         evaluate(number);
-        let gone = primary.scripts_gone_since(before).unwrap();
-        assert!(gone.len() == 1 && !gone.contains(&used), "{number}");
+        let evicted = primary.scripts_removed_since(before).unwrap();
+        assert!(evicted.len() == 1 && !evicted.contains(&used), "{number}");
     }
-    assert_eq!(primary.scripts_gone_since(0), None, "too many to be known by name");
+    assert_eq!(primary.scripts_removed_since(0), None, "too many to be known by name");
     replicate(&primary, &copy);
     for engine in [&primary, &copy] {
-        assert_eq!(engine.scripts_kept().0, 500);
+        assert_eq!(engine.script_cache_size().0, 500);
         assert!(engine.script(None, &used).is_some() && engine.script(None, &script_id(b"return 2")).is_none());
     }
 }
 
 #[test]
-fn a_script_that_looks_at_all_keys_holds_all_lanes() {
+fn a_script_that_reads_all_keys_holds_all_lanes() {
     let engine = engine();
     let mut called = Vec::new();
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
@@ -118,21 +118,21 @@ fn a_script_that_looks_at_all_keys_holds_all_lanes() {
     };
     let call = ScriptCall { keys: &[b"k"], new_body: None, access: Access::Write, ..CALL };
     engine.execute_script(&call, &ctx(), &mut script, &mut ReplyBuf::default());
-    assert_eq!(called, [Called::NeedsLanes, Called::Replied]);
+    assert_eq!(called, [CallOutcome::NeedsLanes, CallOutcome::Replied]);
 }
 
 #[test]
-fn a_script_that_asks_for_another_lane_begins_again_with_all_before_it_writes() {
+fn a_script_that_needs_another_lane_restarts_with_all_lanes_before_it_writes() {
     let engine = engine();
     let mut runs = 0;
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         runs += 1;
-        let _ends = txn.call(lookup(b"incr").unwrap(), &[b"incr", b"k"], reply);
+        let _outcome = txn.call(lookup(b"incr").unwrap(), &[b"incr", b"k"], reply);
     };
     let call = ScriptCall { keys: &[], new_body: Some(BODY), access: Access::Write, ..CALL };
     let mut reply = ReplyBuf::default();
     let executed = engine.execute_script(&call, &ctx(), &mut script, &mut reply);
-    assert_eq!(executed, Executed::Replied { after: Seq(1), wrote: true });
+    assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
     assert_eq!((runs, reply.as_bytes()), (2, &b":1\r\n"[..]));
 }
 
@@ -142,21 +142,21 @@ fn a_script_that_may_use_any_key_finds_all_of_them_after_it_has_written() {
     let engine = engine();
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         for key in [&b"a"[..], b"b", b"c"] {
-            assert_eq!(txn.call(lookup(b"incr").unwrap(), &[b"incr", key], reply), Called::Replied);
+            assert_eq!(txn.call(lookup(b"incr").unwrap(), &[b"incr", key], reply), CallOutcome::Replied);
         }
-        assert_eq!(txn.call(lookup(b"dbsize").unwrap(), &[b"dbsize"], reply), Called::Replied);
+        assert_eq!(txn.call(lookup(b"dbsize").unwrap(), &[b"dbsize"], reply), CallOutcome::Replied);
     };
     let mut reply = ReplyBuf::default();
-    engine.execute_script(&ScriptCall { uses_declared_keys_alone: false, ..CALL }, &ctx(), &mut script, &mut reply);
+    engine.execute_script(&ScriptCall { uses_only_declared_keys: false, ..CALL }, &ctx(), &mut script, &mut reply);
     assert_eq!(reply.take(), b":1\r\n:1\r\n:1\r\n:3\r\n");
-    let one_slot = ScriptCall { uses_declared_keys_alone: false, one_slot: true, ..CALL };
+    let one_slot = ScriptCall { uses_only_declared_keys: false, one_slot: true, ..CALL };
     engine.execute_script(&one_slot, &ctx(), &mut script, &mut reply);
     assert!(reply.as_bytes().starts_with(b":2\r\n-ERR Script attempted to access keys that do not hash"));
 }
 
 /// A script cannot lock more lanes after it has written, so such a command must fail before it touches a key.
 #[test]
-fn a_command_whose_keys_cannot_be_found_says_what_is_wrong_with_it() {
+fn a_command_whose_keys_cannot_be_parsed_returns_its_own_error() {
     const WORDS: [&[u8]; 13] =
         [b"k", b"0", b"1", b"2", b"-1", b"nan", b"99", b"STREAMS", b"COUNT", b"GROUP", b"WITHSCORES", b"MIN", b"LIMIT"];
     let engine = engine();
@@ -176,7 +176,7 @@ fn a_command_whose_keys_cannot_be_found_says_what_is_wrong_with_it() {
             }
             let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
                 let _wrote = txn.call(lookup(b"incr").unwrap(), &[b"incr", b"n"], &mut ReplyBuf::default());
-                assert_eq!(txn.call(spec, &args, reply), Called::Replied, "{args:?}");
+                assert_eq!(txn.call(spec, &args, reply), CallOutcome::Replied, "{args:?}");
             };
             let (call, mut reply) =
                 (ScriptCall { keys: &[b"n"], new_body: None, access: Access::Write, ..CALL }, ReplyBuf::default());
@@ -194,7 +194,7 @@ fn a_command_whose_keys_cannot_be_found_says_what_is_wrong_with_it() {
 }
 
 #[test]
-fn a_script_that_has_written_is_not_stopped_for_want_of_memory() {
+fn a_script_that_has_written_gets_no_oom_error() {
     let engine = engine();
     run(&engine, "SET {k}a 1");
     run(&engine, "SET {k}b 1");
@@ -204,7 +204,7 @@ fn a_script_that_has_written_is_not_stopped_for_want_of_memory() {
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             for line in lines {
                 let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-                assert_eq!(txn.call(lookup(args[0]).unwrap(), &args, reply), Called::Replied);
+                assert_eq!(txn.call(lookup(args[0]).unwrap(), &args, reply), CallOutcome::Replied);
             }
         };
         let mut reply = ReplyBuf::default();

@@ -7,17 +7,17 @@ use std::sync::mpsc::sync_channel;
 use crate::common::writes::command;
 use crate::common::{NOW, always, digests, engine, engine_seeded, execute, replicate, run, run_at, words};
 use proptest::prelude::*;
-use ringmaster_engine::{Batch, Ctx, Cursor, Engine, Protocol, ReplyBuf, UnixMs, WalkError, lookup};
+use ringmaster_engine::{Batch, Ctx, Cursor, Engine, Protocol, ReplyBuf, ScanError, UnixMs, lookup};
 use ringmaster_ring::{Database, Position, Seq, ShardEpoch, Slot};
 
 #[derive(Clone, Debug)]
 enum Step {
     Command(String),
     Flush,
-    Time(u32),
+    AdvanceClock(u32),
     Expire,
     /// Moves all eligible values to the disk tier.
-    Cool,
+    MakeCold,
     /// Advances the scan by one chunk of about this many bytes.
     Chunk(usize),
 }
@@ -26,15 +26,15 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         20 => command().prop_map(Step::Command),
         1 => Just(Step::Flush),
-        2 => (0u32..3000).prop_map(Step::Time),
+        2 => (0u32..3000).prop_map(Step::AdvanceClock),
         2 => Just(Step::Expire),
-        2 => Just(Step::Cool),
+        2 => Just(Step::MakeCold),
         12 => (0usize..2000).prop_map(Step::Chunk),
     ]
 }
 
 /// Commands on the list `l`. Some of them replace it with another type.
-fn change_of_list() -> impl Strategy<Value = String> {
+fn list_change() -> impl Strategy<Value = String> {
     let element = || (0u8..12).prop_map(|n| format!("e{n}"));
     prop_oneof![
         3 => element().prop_map(|e| format!("LPUSH l {e} more")),
@@ -61,7 +61,7 @@ fn change_of_list() -> impl Strategy<Value = String> {
 }
 
 /// Commands on the stream `s`. Some of them replace it.
-fn change_of_stream() -> impl Strategy<Value = String> {
+fn stream_change() -> impl Strategy<Value = String> {
     (0u8..4, 0u8..4, 1u8..12).prop_flat_map(|(g, c, id)| {
         let changes = vec![
             "XADD s 0-* f v".into(),
@@ -82,40 +82,41 @@ fn change_of_stream() -> impl Strategy<Value = String> {
 }
 
 /// Both sides of a full sync, following the protocol of the engine's keyspace scan.
-struct Stream {
+struct FullSync {
     cursor: Cursor,
     sent: Seq,
 }
 
-impl Stream {
+impl FullSync {
     fn start(primary: &Engine, copy: &Engine) -> Self {
         let end = primary.log().end();
         copy.log().reset(end);
         Self { cursor: Cursor::start(), sent: end.seq }
     }
 
-    fn chunk(&mut self, primary: &Engine, copy: &Engine, bytes_max: usize) {
+    fn send_chunk(&mut self, primary: &Engine, copy: &Engine, bytes_max: usize) {
         let mut chunk = Vec::new();
-        let walked = loop {
-            match primary.walk(&self.cursor, self.sent, bytes_max, &mut chunk) {
-                Err(WalkError::Busy) => std::thread::yield_now(),
-                walked => break walked.unwrap(),
+        let scanned = loop {
+            match primary.scan_chunk(&self.cursor, self.sent, bytes_max, &mut chunk) {
+                Err(ScanError::Busy) => std::thread::yield_now(),
+                scanned => break scanned.unwrap(),
             }
         };
-        while let Some(batch) = primary.log().read_through(self.sent, walked.at.seq, 500).unwrap() {
+        while let Some(batch) = primary.log().read_through(self.sent, scanned.at.seq, 500).unwrap() {
             let filtered = primary.filter(&batch, &mut self.cursor).unwrap();
             assert_eq!((filtered.first, filtered.last), (batch.first, batch.last));
             copy.apply(&filtered).unwrap();
             self.sent = batch.last;
         }
-        assert_eq!(self.sent, walked.at.seq);
-        copy.apply_walk(&chunk).unwrap();
+        assert_eq!(self.sent, scanned.at.seq);
+        copy.apply_chunk(&chunk).unwrap();
         // A value of another type that replaced the key is sent from its start.
-        let place = |cursor: &Cursor| (cursor.slot, cursor.position);
+        let key_position = |cursor: &Cursor| (cursor.slot, cursor.position);
         let kind = |cursor: &Cursor| (cursor.index > 0, cursor.stream.is_some());
-        let is_anew = kind(&walked.next) != kind(&self.cursor) && place(&walked.next) == place(&self.cursor);
-        assert!(walked.next > self.cursor || is_anew, "a walk gets on");
-        self.cursor = walked.next;
+        let is_restarted =
+            kind(&scanned.next) != kind(&self.cursor) && key_position(&scanned.next) == key_position(&self.cursor);
+        assert!(scanned.next > self.cursor || is_restarted, "a walk gets on");
+        self.cursor = scanned.next;
     }
 
     /// Advances the scan past slots without keys.
@@ -124,7 +125,7 @@ impl Stream {
             && self.cursor.position == 0
             && primary.keys_in_slot(Database::ZERO, self.cursor.slot, 1).unwrap().is_empty()
         {
-            self.chunk(primary, copy, 0);
+            self.send_chunk(primary, copy, 0);
         }
     }
 }
@@ -133,9 +134,9 @@ fn perform(primary: &Engine, step: &Step, now: &mut UnixMs) {
     match step {
         Step::Command(line) => drop(execute(primary, &words(line), *now, Protocol::Resp2)),
         Step::Flush => drop(run_at(primary, "FLUSHALL", *now)),
-        Step::Time(ms) => now.0 += u64::from(*ms),
+        Step::AdvanceClock(ms) => now.0 += u64::from(*ms),
         Step::Expire => drop(primary.expire_cycle(*now, 1000, &always)),
-        Step::Cool => drop(crate::common::tier::cool_all(primary)),
+        Step::MakeCold => drop(crate::common::tier::make_all_cold(primary)),
         Step::Chunk(_) => {}
     }
 }
@@ -144,7 +145,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn a_walk_beside_any_writes_makes_an_identical_copy(
+    fn a_full_sync_with_concurrent_writes_makes_an_identical_copy(
         before in prop::collection::vec(step(), 0..40),
         meanwhile in prop::collection::vec(step(), 0..120),
     ) {
@@ -152,19 +153,19 @@ proptest! {
         let (primary, copy) = (engine(), engine_seeded(99));
         let mut now = NOW;
         before.iter().for_each(|step| perform(&primary, step, &mut now));
-        let mut stream = Stream::start(&primary, &copy);
+        let mut stream = FullSync::start(&primary, &copy);
         for step in &meanwhile {
             match step {
                 Step::Chunk(bytes_max) if !stream.cursor.is_end() => {
-                    stream.chunk(&primary, &copy, *bytes_max);
+                    stream.send_chunk(&primary, &copy, *bytes_max);
                     stream.skip_empty(&primary, &copy);
                 }
-                Step::Cool => [&primary, &copy].into_iter().for_each(|engine| perform(engine, step, &mut now)),
+                Step::MakeCold => [&primary, &copy].into_iter().for_each(|engine| perform(engine, step, &mut now)),
                 step => perform(&primary, step, &mut now),
             }
         }
         while !stream.cursor.is_end() {
-            stream.chunk(&primary, &copy, 300);
+            stream.send_chunk(&primary, &copy, 300);
         }
         replicate(&primary, &copy);
         prop_assert_eq!(digests(&copy), digests(&primary));
@@ -172,40 +173,40 @@ proptest! {
     }
 
     #[test]
-    fn a_list_that_changes_between_its_pieces_arrives_as_it_is(
+    fn a_list_that_changes_between_its_chunks_arrives_intact(
         len in 1usize..60,
-        steps in prop::collection::vec((prop::collection::vec(change_of_list(), 0..4), 0usize..80), 1..60),
+        steps in prop::collection::vec((prop::collection::vec(list_change(), 0..4), 0usize..80), 1..60),
     ) {
         let (primary, copy) = (engine(), engine_seeded(99));
         let elements: Vec<String> = (0..len).map(|n| format!("e{}", n % 9)).collect();
         run(&primary, &format!("RPUSH l {}", elements.join(" ")));
         run(&primary, "PEXPIRE l 100000");
-        let mut stream = Stream::start(&primary, &copy);
+        let mut stream = FullSync::start(&primary, &copy);
         stream.skip_empty(&primary, &copy);
         // The cursor is now inside `l`, or past it if it has only one element. Later it may be inside `{l}other`.
-        let here = stream.cursor.position;
+        let list_position = stream.cursor.position;
         for (changes, bytes_max) in &steps {
             changes.iter().for_each(|line| drop(run(&primary, line)));
             if !stream.cursor.is_end() {
-                stream.chunk(&primary, &copy, *bytes_max);
+                stream.send_chunk(&primary, &copy, *bytes_max);
             }
             if let Some(last) = stream.cursor.index.checked_sub(1)
-                && stream.cursor.position == here
+                && stream.cursor.position == list_position
             {
-                let begun = run(&primary, &format!("LRANGE l 0 {last}"));
-                prop_assert_eq!(run(&copy, "LRANGE l 0 -1"), begun, "after {:?}", changes);
+                let sent_prefix = run(&primary, &format!("LRANGE l 0 {last}"));
+                prop_assert_eq!(run(&copy, "LRANGE l 0 -1"), sent_prefix, "after {:?}", changes);
             }
         }
         while !stream.cursor.is_end() {
-            stream.chunk(&primary, &copy, 30);
+            stream.send_chunk(&primary, &copy, 30);
         }
         replicate(&primary, &copy);
         prop_assert_eq!(digests(&copy), digests(&primary));
     }
 
     #[test]
-    fn a_stream_that_changes_between_its_pieces_arrives_as_it_is(
-        steps in prop::collection::vec((prop::collection::vec(change_of_stream(), 0..3), 0usize..60), 1..60),
+    fn a_stream_that_changes_between_its_chunks_arrives_intact(
+        steps in prop::collection::vec((prop::collection::vec(stream_change(), 0..3), 0usize..60), 1..60),
     ) {
         let (primary, copy) = (engine(), engine_seeded(99));
         (0..8).for_each(|_| drop(run(&primary, "XADD s 0-* f v")));
@@ -215,13 +216,13 @@ proptest! {
         }
         run(&primary, "PEXPIRE s 100000");
         run(&primary, "COPY s {s}2");
-        let (mut stream, slot) = (Stream::start(&primary, &copy), Slot::of_key(b"s"));
+        let (mut stream, slot) = (FullSync::start(&primary, &copy), Slot::of_key(b"s"));
         stream.cursor.slot = slot;
         let mut steps = steps.into_iter();
         while stream.cursor.slot == slot {
             let (changes, bytes_max) = steps.next().unwrap_or_default();
             changes.iter().for_each(|line| drop(run(&primary, line)));
-            stream.chunk(&primary, &copy, bytes_max);
+            stream.send_chunk(&primary, &copy, bytes_max);
         }
         prop_assert_eq!(copy.slot_digest(slot), primary.slot_digest(slot));
     }
@@ -240,16 +241,16 @@ proptest! {
 }
 
 #[test]
-fn a_large_hash_travels_in_pieces() {
+fn a_large_hash_is_sent_in_chunks() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for n in 0..1000 {
         run(&primary, &format!("HSET big field-{n} value-{n}"));
     }
     run(&primary, "PEXPIRE big 100000");
-    let mut stream = Stream::start(&primary, &copy);
+    let mut stream = FullSync::start(&primary, &copy);
     let (mut pieces, mut n) = (0, 0);
     while !stream.cursor.is_end() {
-        stream.chunk(&primary, &copy, 1000);
+        stream.send_chunk(&primary, &copy, 1000);
         if stream.cursor.element > 0 {
             pieces += 1;
             run(&primary, &format!("HSET big field-{n} changed"));
@@ -263,7 +264,7 @@ fn a_large_hash_travels_in_pieces() {
 }
 
 #[test]
-fn a_large_stream_travels_in_pieces_while_it_is_consumed() {
+fn a_large_stream_is_sent_in_chunks_while_it_is_consumed() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for ms in 1..1000 {
         run(&primary, &format!("XADD big {ms}-1 field value-{ms}"));
@@ -271,10 +272,10 @@ fn a_large_stream_travels_in_pieces_while_it_is_consumed() {
     run(&primary, "XGROUP CREATE big g 0");
     run(&primary, "XREADGROUP GROUP g c COUNT 300 STREAMS big >");
     run(&primary, "PEXPIRE big 100000");
-    let mut stream = Stream::start(&primary, &copy);
+    let mut stream = FullSync::start(&primary, &copy);
     let (mut pieces, mut ms) = (0, 1);
     while !stream.cursor.is_end() {
-        stream.chunk(&primary, &copy, 1000);
+        stream.send_chunk(&primary, &copy, 1000);
         if stream.cursor.stream.is_some() {
             pieces += 1;
             run(&primary, &format!("XDEL big {ms}-1 {}-1", ms + 500));
@@ -290,7 +291,7 @@ fn a_large_stream_travels_in_pieces_while_it_is_consumed() {
 }
 
 #[test]
-fn entries_of_one_millisecond_groups_consumers_and_pending_entries_travel_in_bounded_pieces() {
+fn same_millisecond_entries_groups_consumers_and_pending_entries_are_sent_in_bounded_chunks() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for n in 1..500 {
         run(&primary, &format!("XADD big 0-{n} field value"));
@@ -300,9 +301,9 @@ fn entries_of_one_millisecond_groups_consumers_and_pending_entries_travel_in_bou
     let mut cursor = Cursor::start();
     while !cursor.is_end() {
         let mut chunk = Vec::new();
-        cursor = primary.walk(&cursor, primary.log().end().seq, 1_000, &mut chunk).unwrap().next;
+        cursor = primary.scan_chunk(&cursor, primary.log().end().seq, 1_000, &mut chunk).unwrap().next;
         assert!(chunk.len() < 1_100, "{} bytes before {cursor:?}", chunk.len());
-        copy.apply_walk(&chunk).unwrap();
+        copy.apply_chunk(&chunk).unwrap();
     }
     assert_eq!(digests(&copy), digests(&primary));
 }
@@ -314,28 +315,28 @@ fn an_empty_stream_that_replaces_a_partly_sent_one_arrives() {
         for line in ["XADD s 1 f v", "XADD s 2 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >"] {
             run(&primary, line);
         }
-        let (mut stream, slot) = (Stream::start(&primary, &copy), Slot::of_key(b"s"));
+        let (mut stream, slot) = (FullSync::start(&primary, &copy), Slot::of_key(b"s"));
         stream.cursor.slot = slot;
-        (0..chunks).for_each(|_| stream.chunk(&primary, &copy, 0));
+        (0..chunks).for_each(|_| stream.send_chunk(&primary, &copy, 0));
         for line in ["DEL s", "XGROUP CREATE s z $ MKSTREAM", "XGROUP DESTROY s z", expiry] {
             run(&primary, line);
         }
-        stream.chunk(&primary, &copy, 1_000);
+        stream.send_chunk(&primary, &copy, 1_000);
         assert_eq!(copy.slot_digest(slot), primary.slot_digest(slot), "{expiry} after {chunks} chunks");
     }
 }
 
 #[test]
-fn a_large_list_travels_in_pieces_while_its_head_is_taken() {
+fn a_large_list_is_sent_in_chunks_while_its_head_is_popped() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for n in 0..1000 {
         run(&primary, &format!("RPUSH big element-{n}"));
     }
     run(&primary, "PEXPIRE big 100000");
-    let mut stream = Stream::start(&primary, &copy);
+    let mut stream = FullSync::start(&primary, &copy);
     let mut pieces = 0;
     while !stream.cursor.is_end() {
-        stream.chunk(&primary, &copy, 1000);
+        stream.send_chunk(&primary, &copy, 1000);
         if stream.cursor.index > 0 {
             pieces += 1;
             run(&primary, "LPOP big 3");
@@ -350,7 +351,7 @@ fn a_large_list_travels_in_pieces_while_its_head_is_taken() {
 }
 
 #[test]
-fn a_queue_in_use_arrives_as_it_is() {
+fn a_queue_in_use_arrives_intact() {
     let (primary, copy) = (engine(), engine_seeded(5));
     for n in 0..20_000 {
         run(&primary, &format!("RPUSH queue job-{n}"));
@@ -360,7 +361,7 @@ fn a_queue_in_use_arrives_as_it_is() {
         // prevent that, each chunk waits for a round of writes, and the writer stays at most a few rounds ahead.
         let (round_ended, ended_rounds) = sync_channel(16);
         let primary = &primary;
-        let user = scope.spawn(move || {
+        let writer = scope.spawn(move || {
             // The bound is reached only if the scan never finishes.
             for n in 0..50_000 {
                 run(primary, &format!("LPUSH queue urgent-{n} urgent"));
@@ -373,9 +374,9 @@ fn a_queue_in_use_arrives_as_it_is() {
             }
             panic!("the walk did not end");
         });
-        let (mut stream, mut pieces) = (Stream::start(primary, &copy), 0);
+        let (mut stream, mut pieces) = (FullSync::start(primary, &copy), 0);
         while !stream.cursor.is_end() {
-            stream.chunk(primary, &copy, 4000);
+            stream.send_chunk(primary, &copy, 4000);
             if stream.cursor.index > 0 {
                 pieces += 1;
                 ended_rounds.recv().unwrap();
@@ -383,7 +384,7 @@ fn a_queue_in_use_arrives_as_it_is() {
             }
         }
         drop(ended_rounds);
-        let rounds = user.join().unwrap();
+        let rounds = writer.join().unwrap();
         assert!(pieces > 10 && rounds >= pieces, "{pieces} pieces beside {rounds} rounds");
     });
     replicate(&primary, &copy);
@@ -391,25 +392,25 @@ fn a_queue_in_use_arrives_as_it_is() {
 }
 
 #[test]
-fn a_walk_does_not_wait_for_a_command_that_runs() {
+fn a_scan_does_not_wait_for_a_running_command() {
     let primary = engine();
     let at_key = Cursor { slot: Slot::of_key(b"a"), ..Cursor::start() };
-    let walk = || primary.walk(&at_key, primary.log().end().seq, 1000, &mut Vec::new());
+    let scan = || primary.scan_chunk(&at_key, primary.log().end().seq, 1000, &mut Vec::new());
     let during = Cell::new(None);
     // The engine calls `permit` with the lane locked.
     let permit = |_| {
-        during.set(Some(walk()));
+        during.set(Some(scan()));
         true
     };
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     primary.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut reply);
-    assert_eq!(during.take(), Some(Err(WalkError::Busy)));
-    assert_eq!(walk().unwrap().entries, 1);
+    assert_eq!(during.take(), Some(Err(ScanError::Busy)));
+    assert_eq!(scan().unwrap().entries, 1);
 }
 
 #[test]
-fn a_chunk_that_comes_again_changes_nothing() {
+fn applying_a_chunk_twice_changes_nothing() {
     let (primary, copy) = (engine(), engine());
     for line in [
         "SET s v EX 100",
@@ -425,18 +426,18 @@ fn a_chunk_that_comes_again_changes_nothing() {
     let (mut cursor, mut chunks) = (Cursor::start(), Vec::new());
     while !cursor.is_end() {
         let mut chunk = Vec::new();
-        cursor = primary.walk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
+        cursor = primary.scan_chunk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
         chunks.push(chunk);
     }
-    chunks.iter().for_each(|chunk| copy.apply_walk(chunk).unwrap());
+    chunks.iter().for_each(|chunk| copy.apply_chunk(chunk).unwrap());
     // Simulates stale data from an interrupted attempt.
     run(&copy, "HSET h left over");
-    chunks.iter().for_each(|chunk| copy.apply_walk(chunk).unwrap());
+    chunks.iter().for_each(|chunk| copy.apply_chunk(chunk).unwrap());
     assert_eq!(digests(&copy), digests(&primary));
 }
 
 #[test]
-fn a_filtered_batch_is_not_handed_on() {
+fn a_filtered_batch_is_not_replicated_further() {
     let (primary, copy) = (engine(), engine());
     run(&primary, "SET a 1");
     let batch = primary.log().read_after(Seq(0), 1000).unwrap().unwrap();
@@ -447,13 +448,13 @@ fn a_filtered_batch_is_not_handed_on() {
 }
 
 #[test]
-fn records_that_do_not_fit_are_refused_and_the_log_stays() {
+fn invalid_records_are_refused_and_leave_the_log_unchanged() {
     let (primary, copy) = (engine(), engine());
     run(&primary, "HSET h f v");
     run(&primary, "HDEL h f");
     let batch = primary.log().read_after(Seq(0), 1000).unwrap().unwrap();
-    let without_its_end = Batch { bytes: batch.bytes.slice(..batch.bytes.len() - 1), ..batch.clone() };
-    assert!(copy.apply(&without_its_end).is_err());
+    let truncated = Batch { bytes: batch.bytes.slice(..batch.bytes.len() - 1), ..batch.clone() };
+    assert!(copy.apply(&truncated).is_err());
     let miscounted = Batch { last: Seq(3), ..batch.clone() };
     assert!(copy.apply(&miscounted).is_err());
     run(&copy, "SET h text");
@@ -463,7 +464,7 @@ fn records_that_do_not_fit_are_refused_and_the_log_stays() {
 }
 
 #[test]
-fn positions_carry_the_epoch_that_appended() {
+fn a_position_carries_the_epoch_in_which_it_was_appended() {
     let engine = engine();
     run(&engine, "SET a 1");
     engine.log().begin_epoch(ShardEpoch(7));

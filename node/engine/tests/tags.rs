@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::{
-    ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, replicate, run, run_in, sweep_tags, walk_into,
+    ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, full_sync_into, replicate, run, run_in, sweep_tags,
 };
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, Queued, ReplyBuf, lookup};
+use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, ReplyBuf, TxnCommand, lookup};
 use ringmaster_ring::{BootId, Database, FeatureLevel, RingEpoch, ShardEpoch, Slot, SlotRange};
 
 /// Key `n` of the model is `NAMES[n % 3]` in database `n / 3`.
@@ -26,7 +26,7 @@ enum Step {
     Rename(usize),
     Copy(usize),
     Move,
-    Ask,
+    GetOrFill,
     /// Uses the token that was issued this many tokens before the latest.
     Refill(usize, Tags),
     Flush(u8),
@@ -42,7 +42,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         10 => tags().prop_map(Set),
         8 => (0..3u8).prop_map(Flush),
-        6 => Just(Ask),
+        6 => Just(GetOrFill),
         6 => (0..3usize, tags()).prop_map(|(back, tags)| Refill(back, tags)),
         2 => (0..3usize).prop_map(Rename),
         2 => (0..3usize).prop_map(Copy),
@@ -52,7 +52,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-struct Given {
+struct IssuedToken {
     key: usize,
     token: String,
     /// The key has not changed since the token was issued.
@@ -65,7 +65,7 @@ struct World {
     primary: Engine,
     replica: Engine,
     keys: BTreeMap<usize, (String, Tags)>,
-    given: Vec<Given>,
+    issued: Vec<IssuedToken>,
     epoch: u64,
 }
 
@@ -75,21 +75,21 @@ fn member(seed: u64) -> Engine {
     engine
 }
 
-fn ask(engine: &Engine, key: usize, line: &str) -> String {
+fn run_on(engine: &Engine, key: usize, line: &str) -> String {
     run_in(engine, (key / 3) as u8, &line.replace('$', NAMES[key % 3]), NOW)
 }
 
-fn option(tags: &Tags) -> String {
+fn tags_option(tags: &Tags) -> String {
     tags.iter().fold(format!("TAGS {}", tags.len()), |line, tag| format!("{line} t{tag}"))
 }
 
 impl World {
-    fn void(&mut self, key: usize) {
-        self.given.iter_mut().filter(|given| given.key == key).for_each(|given| given.is_valid = false);
+    fn invalidate(&mut self, key: usize) {
+        self.issued.iter_mut().filter(|issued| issued.key == key).for_each(|issued| issued.is_valid = false);
     }
 
     fn put(&mut self, key: usize, entry: Option<(String, Tags)>) {
-        self.void(key);
+        self.invalidate(key);
         match entry {
             Some(entry) => self.keys.insert(key, entry),
             None => self.keys.remove(&key),
@@ -100,61 +100,67 @@ impl World {
         let (before, db) = (self.keys.get(&key).cloned(), key / 3);
         match step {
             Step::Set(tags) => {
-                assert_eq!(ask(&self.primary, key, &format!("SET $ 1 {}", option(tags))), "OK");
+                assert_eq!(run_on(&self.primary, key, &format!("SET $ 1 {}", tags_option(tags))), "OK");
                 self.put(key, Some(("1".to_owned(), tags.clone())));
             }
             Step::Append => {
-                ask(&self.primary, key, "APPEND $ 1");
+                run_on(&self.primary, key, "APPEND $ 1");
                 let (value, tags) = before.unwrap_or_default();
                 self.put(key, Some((value + "1", tags)));
             }
             Step::Incr => {
                 let (value, tags) = before.unwrap_or(("0".to_owned(), Tags::new()));
                 let Ok(number) = value.parse::<i32>() else { return };
-                assert_eq!(ask(&self.primary, key, "INCR $"), (number + 1).to_string());
+                assert_eq!(run_on(&self.primary, key, "INCR $"), (number + 1).to_string());
                 self.put(key, Some(((number + 1).to_string(), tags)));
             }
             Step::Del => {
-                assert_eq!(ask(&self.primary, key, "DEL $"), u8::from(before.is_some()).to_string());
+                assert_eq!(run_on(&self.primary, key, "DEL $"), u8::from(before.is_some()).to_string());
                 self.put(key, None);
             }
             // A list that replaces a flushed string must not be flushed with it.
             Step::Push if before.is_none() => {
-                assert_eq!([0, 1].map(|_| ask(&self.primary, key, "RPUSH $ x")), ["1", "2"]);
-                ask(&self.primary, key, "DEL $");
-                self.void(key);
+                assert_eq!([0, 1].map(|_| run_on(&self.primary, key, "RPUSH $ x")), ["1", "2"]);
+                run_on(&self.primary, key, "DEL $");
+                self.invalidate(key);
             }
             Step::Rename(name) | Step::Copy(name) if before.is_some() && *name != key % 3 => {
                 let is_copy = matches!(step, Step::Copy(_));
                 let line = if is_copy { "COPY $ TO REPLACE" } else { "RENAME $ TO" };
-                ask(&self.primary, key, &line.replace("TO", NAMES[*name]));
+                run_on(&self.primary, key, &line.replace("TO", NAMES[*name]));
                 self.put(db * 3 + name, before);
                 if !is_copy {
                     self.put(key, None);
                 }
             }
-            Step::Move if ask(&self.primary, key, &format!("MOVE $ {}", 1 - db)) == "1" => {
+            Step::Move if run_on(&self.primary, key, &format!("MOVE $ {}", 1 - db)) == "1" => {
                 self.put((key + 3) % KEYS, before);
                 self.put(key, None);
             }
             Step::Push | Step::Rename(_) | Step::Copy(_) | Step::Move => {}
-            Step::Ask => {
-                let reply = ask(&self.primary, key, "GETEX $ FILL 0");
+            Step::GetOrFill => {
+                let reply = run_on(&self.primary, key, "GETEX $ FILL 0");
                 assert_eq!(reply.starts_with("[(nil) \"t"), before.is_none(), "{reply}");
                 if before.is_none() {
-                    self.given.iter_mut().filter(|given| given.key == key).for_each(|given| given.is_last = false);
+                    self.issued.iter_mut().filter(|issued| issued.key == key).for_each(|issued| issued.is_last = false);
                     let token = reply.split('"').nth(1).unwrap().to_owned();
-                    self.given.push(Given { key, token, is_valid: true, is_last: true, flushed_since: Tags::new() });
+                    self.issued.push(IssuedToken {
+                        key,
+                        token,
+                        is_valid: true,
+                        is_last: true,
+                        flushed_since: Tags::new(),
+                    });
                 }
             }
             Step::Refill(back, tags) => self.refill(*back, tags),
             Step::Flush(tag) => {
                 assert!(flush_tag(&self.primary, db as u8, &ALL_SLOTS, &format!("t{tag}")));
                 self.keys.retain(|key, (_, tags)| key / 3 != db || !tags.contains(tag));
-                self.given
+                self.issued
                     .iter_mut()
-                    .filter(|given| given.key / 3 == db)
-                    .for_each(|given| _ = given.flushed_since.insert(*tag));
+                    .filter(|issued| issued.key / 3 == db)
+                    .for_each(|issued| _ = issued.flushed_since.insert(*tag));
             }
             Step::Sweep(at_primary, budget) => {
                 _ = if *at_primary { &self.primary } else { &self.replica }.tag_cycle(*budget)
@@ -163,28 +169,29 @@ impl World {
                 std::mem::swap(&mut self.primary, &mut self.replica);
                 self.epoch += 1;
                 self.primary.begin_tenure(BootId(1), ShardEpoch(self.epoch));
-                (0..KEYS).for_each(|key| self.void(key));
+                (0..KEYS).for_each(|key| self.invalidate(key));
             }
             Step::NewReplica => {
                 self.replica = member(self.epoch + 2);
-                walk_into(&self.primary, &self.replica);
+                full_sync_into(&self.primary, &self.replica);
             }
         }
     }
 
     fn refill(&mut self, back: usize, tags: &Tags) {
-        let Some(Given { key, token, is_valid, is_last, flushed_since }) = self.given.iter().rev().nth(back) else {
+        let Some(IssuedToken { key, token, is_valid, is_last, flushed_since }) = self.issued.iter().rev().nth(back)
+        else {
             return;
         };
         let (key, is_valid) = (*key, *is_valid);
-        let is_stored = ask(&self.primary, key, &format!("SET $ 2 IFTOKEN {token} {}", option(tags))) == "OK";
-        let may = is_valid && flushed_since.is_disjoint(tags);
+        let is_stored = run_on(&self.primary, key, &format!("SET $ 2 IFTOKEN {token} {}", tags_option(tags))) == "OK";
+        let is_allowed = is_valid && flushed_since.is_disjoint(tags);
         // A flush is forgotten once every key's latest token is newer than the flush. Older tokens may then be refused.
-        assert!(is_stored == may || may && !is_last && !flushed_since.is_empty(), "stored: {is_stored}");
+        assert!(is_stored == is_allowed || is_allowed && !is_last && !flushed_since.is_empty(), "stored: {is_stored}");
         if is_stored {
             self.put(key, Some(("2".to_owned(), tags.clone())));
         } else if is_valid {
-            self.void(key);
+            self.invalidate(key);
         }
     }
 
@@ -193,7 +200,7 @@ impl World {
         for key in 0..KEYS {
             let expected = self.keys.get(&key).map_or("(nil)".to_owned(), |(value, _)| format!("\"{value}\""));
             assert_eq!(
-                [&self.primary, &self.replica].map(|engine| ask(engine, key, "GET $")),
+                [&self.primary, &self.replica].map(|engine| run_on(engine, key, "GET $")),
                 [&*expected; 2],
                 "key {key}"
             );
@@ -204,12 +211,12 @@ impl World {
 }
 
 #[test]
-fn flushed_tags_end_their_keys_and_refills_and_no_others() {
+fn a_tag_flush_invalidates_exactly_the_keys_and_refills_with_that_tag() {
     let config = Config { cases: 80, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&prop::collection::vec((0..KEYS, step()), 0..80), |steps| {
         let mut world =
-            World { primary: member(0), replica: member(1), keys: BTreeMap::new(), given: Vec::new(), epoch: 0 };
+            World { primary: member(0), replica: member(1), keys: BTreeMap::new(), issued: Vec::new(), epoch: 0 };
         for (key, step) in &steps {
             world.perform(*key, step);
             world.check();
@@ -233,24 +240,24 @@ fn no_command_finds_a_flushed_key_before_it_is_freed() {
     run(&engine, &format!("SET {} v EX 100 TAGS 2 other t", "k".repeat(600)));
     assert!(flush_tag(&engine, 0, &ALL_SLOTS, "t"));
     assert_eq!(engine.key_count(), 2);
-    let asked =
+    let reads =
         ["KEYS *", "SCAN 0 COUNT 100", "RANDOMKEY", "EXISTS long", "TYPE long", "TTL long", "DUMP long", "STRLEN long"];
-    assert_eq!(asked.map(|line| run(&engine, line)), ["[]", "[\"0\" []]", "(nil)", "0", "none", "-2", "(nil)", "0"]);
+    assert_eq!(reads.map(|line| run(&engine, line)), ["[]", "[\"0\" []]", "(nil)", "0", "none", "-2", "(nil)", "0"]);
     assert!(engine.keys_in_slot(Database::ZERO, Slot::of_key(b"long"), 9).unwrap().is_empty());
     sweep_tags(&engine);
     assert_eq!((engine.key_count(), engine.used_bytes(), engine.volatile_key_count()), (0, 0, 0));
 }
 
 #[test]
-fn a_flush_is_one_short_record_however_many_keys_it_ends() {
+fn a_flush_is_one_short_record_however_many_keys_it_invalidates() {
     let engine = engine();
     (0..2_000).for_each(|n| drop(run(&engine, &format!("SET k{n} v TAGS 1 all"))));
     let before = engine.log().end().seq;
     assert!(flush_tag(&engine, 0, &ALL_SLOTS, "all"));
     while engine.flushed_tags() > 0 {
-        let held = engine.key_count();
+        let keys_before = engine.key_count();
         engine.tag_cycle(100);
-        assert!(held - engine.key_count() <= 100);
+        assert!(keys_before - engine.key_count() <= 100);
     }
     let batch = engine.log().read_after(before, 1 << 20).unwrap().unwrap();
     assert!(batch.first == batch.last && batch.bytes.len() < 20, "{batch:?}");
@@ -258,17 +265,17 @@ fn a_flush_is_one_short_record_however_many_keys_it_ends() {
 }
 
 #[test]
-fn a_flush_is_kept_for_older_tokens_until_room_is_short_and_then_refuses_them() {
+fn a_flush_is_remembered_for_older_tokens_until_memory_is_short_and_then_they_are_refused() {
     let engine = engine();
     // There is room for 8 flushes.
-    engine.limit_memory(64 << 10);
+    engine.set_memory_limit(64 << 10);
     let tokens =
         ["a", "b"].map(|key| run(&engine, &format!("GETEX {key} FILL 9")).split('"').nth(1).unwrap().to_owned());
     assert!(flush_tag(&engine, 0, &ALL_SLOTS, "first"));
     sweep_tags(&engine);
     assert_eq!(run(&engine, &format!("SET a v IFTOKEN {} TAGS 1 other", tokens[0])), "OK");
-    let noted = (0..20).take_while(|n| flush_tag(&engine, 0, &ALL_SLOTS, &format!("t{n}"))).count();
-    assert_eq!(noted, 7, "further ones wait");
+    let recorded = (0..20).take_while(|n| flush_tag(&engine, 0, &ALL_SLOTS, &format!("t{n}"))).count();
+    assert_eq!(recorded, 7, "further ones wait");
     assert!(flush_tag(&engine, 1, &ALL_SLOTS, "of another database"));
     sweep_tags(&engine);
     assert_eq!(engine.flushed_tags(), 0);
@@ -293,7 +300,7 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
         run(&engine, "SET k v TAGS 1 t");
         let watch = engine.watch(Database::ZERO, b"k", NOW).unwrap();
         flush_tag(&engine, 0, &ALL_SLOTS, tag);
-        let queued = [Queued { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
+        let queued = [TxnCommand { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
         let (ctx, mut reply) = (
             Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
             ReplyBuf::new(Protocol::Resp2),
@@ -304,20 +311,20 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
 }
 
 #[test]
-fn pieces_of_a_collection_do_not_outlive_the_flushed_string_that_took_its_place() {
+fn a_partly_sent_collection_does_not_outlive_the_flushed_string_that_replaced_it() {
     let (primary, copy) = (engine(), engine_seeded(2));
     run(&primary, "RPUSH k a b c d e f g h");
     let (mut cursor, mut sent, mut has_changed) = (Cursor::start(), primary.log().end().seq, false);
     copy.log().reset(primary.log().end());
     while !cursor.is_end() {
         let mut chunk = Vec::new();
-        let walked = primary.walk(&cursor, sent, 1, &mut chunk).unwrap();
-        while let Some(batch) = primary.log().read_through(sent, walked.at.seq, 500).unwrap() {
+        let scanned = primary.scan_chunk(&cursor, sent, 1, &mut chunk).unwrap();
+        while let Some(batch) = primary.log().read_through(sent, scanned.at.seq, 500).unwrap() {
             copy.apply(&primary.filter(&batch, &mut cursor).unwrap()).unwrap();
             sent = batch.last;
         }
-        copy.apply_walk(&chunk).unwrap();
-        cursor = walked.next;
+        copy.apply_chunk(&chunk).unwrap();
+        cursor = scanned.next;
         if cursor.index > 0 && !std::mem::replace(&mut has_changed, true) {
             run(&primary, "SET k v TAGS 1 t");
             flush_tag(&primary, 0, &ALL_SLOTS, "t");
@@ -329,7 +336,7 @@ fn pieces_of_a_collection_do_not_outlive_the_flushed_string_that_took_its_place(
 }
 
 #[test]
-fn tags_wait_for_the_level_and_are_counted() {
+fn tags_require_the_feature_level_and_a_valid_count() {
     let old = Engine::new(EngineConfig::default());
     assert!(run(&old, "SET k v TAGS 1 t").ends_with("an upgrade is under way"));
     let engine = engine();
@@ -342,7 +349,7 @@ fn tags_wait_for_the_level_and_are_counted() {
 
 /// Records are stored on disk, including the hashes of their tags, so the encoding must not change.
 #[test]
-fn records_with_tags_have_the_bytes_that_they_always_had() {
+fn records_with_tags_have_a_stable_encoding() {
     let engine = engine();
     let before = engine.log().end().seq;
     run(&engine, "SET k v PXAT 1700000000001 TAGS 1 row:7");

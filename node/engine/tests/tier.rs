@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Wake, Waker};
 
-use crate::common::tier::{Disk, cool, cool_all};
+use crate::common::tier::{Disk, make_all_cold, make_cold};
 use crate::common::writes::{command, key};
 use crate::common::{NOW, always, digests, engine, engine_seeded, replicate, run, run_at, run_in, show, words};
 use proptest::prelude::*;
@@ -17,14 +17,14 @@ const MIB: u64 = 1 << 20;
 /// A client whose requests are deferred while they wait for the disk.
 struct Client {
     fetches: Fetches,
-    wakes: Arc<Wakes>,
+    wakes: Arc<WakeCounter>,
     now: UnixMs,
 }
 
 #[derive(Default)]
-struct Wakes(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl Wake for Wakes {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -32,8 +32,8 @@ impl Wake for Wakes {
 
 impl Client {
     fn new() -> Self {
-        let wakes = Arc::<Wakes>::default();
-        Self { fetches: Fetches::waking(Arc::clone(&wakes).into()), wakes, now: NOW }
+        let wakes = Arc::<WakeCounter>::default();
+        Self { fetches: Fetches::with_waker(Arc::clone(&wakes).into()), wakes, now: NOW }
     }
 
     fn ctx(&self) -> Ctx<'_> {
@@ -44,13 +44,14 @@ impl Client {
     fn attempt(&self, engine: &Engine, lines: &[&str]) -> Option<String> {
         let owned: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
         let args: Vec<Vec<&[u8]>> = owned.iter().map(|words| words.iter().map(Vec::as_slice).collect()).collect();
-        let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+        let queued: Vec<TxnCommand<'_>> =
+            args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
         let (mut reply, end) = (ReplyBuf::default(), engine.log().end());
         let executed = match &queued[..] {
-            [Queued { spec, args }] => engine.execute(spec, args, &self.ctx(), &mut reply),
+            [TxnCommand { spec, args }] => engine.execute(spec, args, &self.ctx(), &mut reply),
             queued => engine.execute_transaction(queued, &[], &self.ctx(), &mut |_, _| None, &mut reply),
         };
-        if executed == Executed::NotPermitted {
+        if executed == ExecOutcome::NotPermitted {
             assert_eq!((reply.as_bytes(), engine.log().end()), (&b""[..], end), "{lines:?} did something");
             return None;
         }
@@ -60,13 +61,13 @@ impl Client {
 
     /// Retries `attempt` until the request executes. Checks that the client is woken before each retry, and makes all
     /// eligible values cold again.
-    fn ask(&self, engine: &Engine, disk: &Disk, lines: &[&str]) -> String {
+    fn run(&self, engine: &Engine, disk: &Disk, lines: &[&str]) -> String {
         for _ in 0..4 {
             if let Some(reply) = self.attempt(engine, lines) {
                 return reply;
             }
-            assert!(disk.answer() > 0 && self.was_woken(), "{lines:?}");
-            cool_all(engine);
+            assert!(disk.complete_reads() > 0 && self.was_woken(), "{lines:?}");
+            make_all_cold(engine);
         }
         panic!("{lines:?} is put off for ever");
     }
@@ -76,13 +77,13 @@ impl Client {
     }
 }
 
-fn with_held_disk(engine: Engine) -> (Engine, Disk, Client) {
+fn with_paused_disk(engine: Engine) -> (Engine, Disk, Client) {
     let disk = Disk::attach(&engine, u64::MAX);
-    disk.hold();
+    disk.pause();
     (engine, disk, Client::new())
 }
 
-fn without_slots() -> Engine {
+fn non_cluster_engine() -> Engine {
     let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
     engine.set_feature_level(FeatureLevel::SUPPORTED);
     engine
@@ -129,21 +130,21 @@ proptest! {
     fn an_engine_whose_values_are_all_cold_replies_and_replicates_as_one_without_a_tier(
         steps in prop::collection::vec((prop::collection::vec(prop_oneof![2 => command(), 1 => read()], 1..3), 0u64..200), 0..80),
     ) {
-        let (plain, copy) = (without_slots(), engine_seeded(99));
-        let (tiered, disk, mut client) = with_held_disk(without_slots());
+        let (plain, copy) = (non_cluster_engine(), engine_seeded(99));
+        let (tiered, disk, mut client) = with_paused_disk(non_cluster_engine());
         let mut other = Client::new();
         for (lines, ms) in &steps {
             // The members that SPOP picks depend on the set's internal order.
             let lines: Vec<&str> = lines.iter().map(String::as_str).filter(|line| !line.starts_with("SPOP")).collect();
             // In a transaction, these two commands would wait for the disk with their lanes locked.
-            let names_all_keys = |line: &&str| !["SORT", "SWAPDB"].iter().any(|name| line.starts_with(name));
-            let lines = if lines.iter().all(names_all_keys) { &lines[..] } else { &lines[..1] };
+            let declares_all_keys = |line: &&str| !["SORT", "SWAPDB"].iter().any(|name| line.starts_with(name));
+            let lines = if lines.iter().all(declares_all_keys) { &lines[..] } else { &lines[..1] };
             (client.now.0, other.now.0) = (client.now.0 + ms, other.now.0 + ms);
-            prop_assert_eq!(Some(client.ask(&tiered, &disk, lines)), other.attempt(&plain, lines), "{:?}", lines);
+            prop_assert_eq!(Some(client.run(&tiered, &disk, lines)), other.attempt(&plain, lines), "{:?}", lines);
             replicate(&tiered, &copy);
-            [&tiered, &copy].into_iter().for_each(|engine| drop(cool_all(engine)));
+            [&tiered, &copy].into_iter().for_each(|engine| drop(make_all_cold(engine)));
         }
-        prop_assert_eq!(counts(&tiered).held_reads, 0);
+        prop_assert_eq!(counts(&tiered).blocking_reads, 0);
         prop_assert_eq!(digests(&tiered), digests(&plain));
         prop_assert_eq!(digests(&copy), digests(&plain));
         run(&tiered, "FLUSHALL");
@@ -152,8 +153,8 @@ proptest! {
 }
 
 #[test]
-fn commands_that_do_not_look_at_a_value_read_nothing() {
-    let (engine, disk, client) = with_held_disk(engine());
+fn commands_that_do_not_need_the_value_do_not_read_the_disk() {
+    let (engine, disk, client) = with_paused_disk(engine());
     for (line, expected) in [
         ("EXISTS k", "1"),
         ("TYPE k", "string"),
@@ -165,10 +166,10 @@ fn commands_that_do_not_look_at_a_value_read_nothing() {
         ("DEL k", "1"),
     ] {
         run(&engine, &format!("SET k {}", text(1)));
-        cool_all(&engine);
+        make_all_cold(&engine);
         assert_eq!(client.attempt(&engine, &[line]).as_deref(), Some(expected), "{line}");
     }
-    assert_eq!(disk.answer(), 0);
+    assert_eq!(disk.complete_reads(), 0);
 }
 
 #[test]
@@ -179,16 +180,16 @@ fn a_value_that_changes_while_it_is_written_stays_in_memory() {
         .iter()
         .for_each(|line| drop(run(&engine, line)));
     let lines = ["SET text new", "HSET hash f new", "DEL gone", "PEXPIRE same 100"];
-    let segment = cool(&engine, usize::MAX, || lines.iter().for_each(|line| drop(run(&engine, line))));
+    let segment = make_cold(&engine, usize::MAX, || lines.iter().for_each(|line| drop(run(&engine, line))));
     assert_eq!((counts(&engine).values, segment.live_bytes()), (1, 3));
     let replies = ["GET text", "HGET hash f", "GET gone", "PTTL same", "GET same"].map(|line| run(&engine, line));
     assert_eq!(replies, ["\"new\"", "\"new\"", "(nil)", "100", "\"old\""]);
 }
 
 #[test]
-fn however_a_cold_key_ends_its_segment_and_the_accounts_know() {
-    type End = fn(&Engine);
-    let ends: [End; 6] = [
+fn every_removal_of_a_cold_key_updates_its_segment_and_the_counters() {
+    type Removal = fn(&Engine);
+    let removals: [Removal; 6] = [
         |engine| drop(run(engine, "DEL k")),
         |engine| drop(run(engine, "SET k short")),
         |engine| drop(run(engine, "FLUSHALL")),
@@ -200,79 +201,79 @@ fn however_a_cold_key_ends_its_segment_and_the_accounts_know() {
             crate::common::sweep_tags(engine);
         },
     ];
-    for end in ends {
+    for remove in removals {
         let engine = engine();
         run(&engine, &format!("SET k {} PX 100 TAGS 1 t", text(1)));
         let data_bytes = engine.used_bytes();
-        let segment = cool_all(&engine);
+        let segment = make_all_cold(&engine);
         assert_eq!((segment.live_bytes(), engine.data_bytes()), (1_000, data_bytes));
         assert!(engine.used_bytes() < 150, "{}", engine.used_bytes());
-        end(&engine);
+        remove(&engine);
         assert_eq!((counts(&engine).values, counts(&engine).saved_bytes), (0, 0));
-        drop(engine.take_dropped());
+        drop(engine.take_garbage());
         assert_eq!((segment.live_bytes(), Arc::strong_count(&segment)), (0, 1));
     }
 }
 
 #[test]
 fn a_value_that_cannot_be_read_is_an_error_that_changes_nothing() {
-    let (engine, disk, client) = with_held_disk(engine());
+    let (engine, disk, client) = with_paused_disk(engine());
     run(&engine, "SET {t}a cold");
-    cool_all(&engine);
+    make_all_cold(&engine);
     for lines in [&["APPEND {t}a more"][..], &["MGET {t}b {t}a"], &["SET {t}b 1", "GET {t}a"]] {
-        assert_eq!((client.attempt(&engine, lines), disk.fail()), (None, 1));
+        assert_eq!((client.attempt(&engine, lines), disk.fail_reads()), (None, 1));
         assert!(client.was_woken());
         assert!(client.attempt(&engine, lines).unwrap().contains("IOERR"), "{lines:?}");
     }
-    let begun =
+    let pending =
         engine.begin_chunk(None, &Cursor { slot: ringmaster_ring::Slot::of_key(b"t"), ..Cursor::start() }, Seq(1), 100);
-    let (begun, mut chunk) = (begun.unwrap(), Vec::new());
-    assert!(begun.poll(&Context::from_waker(Waker::noop())).is_pending());
-    disk.fail();
-    assert_eq!((begun.finish(&mut chunk), chunk.len()), (Err(WalkError::Unreadable(Unreadable)), 0));
-    assert_eq!(client.ask(&engine, &disk, &["MGET {t}b {t}a"]), r#"[(nil) "cold"]"#);
+    let (pending, mut chunk) = (pending.unwrap(), Vec::new());
+    assert!(pending.poll(&Context::from_waker(Waker::noop())).is_pending());
+    disk.fail_reads();
+    assert_eq!((pending.finish(&mut chunk), chunk.len()), (Err(ScanError::Unreadable(UnreadableValue)), 0));
+    assert_eq!(client.run(&engine, &disk, &["MGET {t}b {t}a"]), r#"[(nil) "cold"]"#);
 }
 
 #[test]
 fn a_replica_reads_ahead_and_then_applies_without_the_disk() {
-    let (primary, (copy, disk, _)) = (engine(), with_held_disk(engine()));
+    let (primary, (copy, disk, _)) = (engine(), with_paused_disk(engine()));
     ["SET text a", "HSET hash f 1", "SET other a"].iter().for_each(|line| drop(run(&primary, line)));
     replicate(&primary, &copy);
-    cool_all(&copy);
+    make_all_cold(&copy);
     ["APPEND text b", "HSET hash g 2", "SET other b"].iter().for_each(|line| drop(run(&primary, line)));
     let batch = primary.log().read_after(copy.log().end().seq, 1_000).unwrap().unwrap();
     let ahead = copy.read_ahead(&batch).unwrap();
-    assert_eq!(disk.answer(), 2);
+    assert_eq!(disk.complete_reads(), 2);
     ahead.finish();
     copy.apply(&batch).unwrap();
-    assert_eq!((digests(&copy), counts(&copy).held_reads), (digests(&primary), 0));
+    assert_eq!((digests(&copy), counts(&copy).blocking_reads), (digests(&primary), 0));
 }
 
 #[test]
-fn a_batch_of_short_records_has_no_more_than_16_mib_read_ahead() {
-    let (primary, (copy, disk, _)) = (engine(), with_held_disk(engine()));
+fn a_batch_of_short_records_reads_at_most_16_mib_ahead() {
+    let (primary, (copy, disk, _)) = (engine(), with_paused_disk(engine()));
     for number in 0..6 {
         run(&primary, &format!("SETRANGE k{number} {} end", 5 * MIB));
         replicate(&primary, &copy);
     }
-    cool_all(&copy);
+    make_all_cold(&copy);
     (0..6).for_each(|number| drop(run(&primary, &format!("APPEND k{number} more"))));
     let batch = primary.log().read_after(copy.log().end().seq, 10_000).unwrap().unwrap();
     let _ahead = copy.read_ahead(&batch).unwrap();
-    assert_eq!((counts(&copy).values, disk.answer()), (6, 3));
+    assert_eq!((counts(&copy).values, disk.complete_reads()), (6, 3));
 }
 
 #[test]
-fn a_script_waits_for_its_declared_keys_beforehand_and_for_others_with_its_lanes() {
+fn a_script_fetches_declared_keys_first_and_other_keys_with_its_lanes_locked() {
     let (engine, client) = (engine(), Client::new());
     run(&engine, "MSET {t}declared a {t}other b");
-    cool_all(&engine);
+    make_all_cold(&engine);
     let call = ScriptCall {
         keys: &[b"{t}declared"],
         new_body: None,
         bucket: None,
         access: Access::Write,
-        uses_declared_keys_alone: false,
+        uses_only_declared_keys: false,
         one_slot: false,
     };
     let (mut runs, mut reply) = (0, ReplyBuf::default());
@@ -280,26 +281,26 @@ fn a_script_waits_for_its_declared_keys_beforehand_and_for_others_with_its_lanes
         runs += 1;
         txn.call(lookup(b"mget").unwrap(), &[b"mget", b"{t}declared", b"{t}other"], reply);
     };
-    assert_eq!(engine.execute_script(&call, &client.ctx(), &mut script, &mut reply), Executed::NotPermitted);
-    assert_ne!(engine.execute_script(&call, &client.ctx(), &mut script, &mut reply), Executed::NotPermitted);
-    assert_eq!((show(reply.as_bytes()), runs, counts(&engine).held_reads), (r#"["a" "b"]"#.to_owned(), 1, 1));
+    assert_eq!(engine.execute_script(&call, &client.ctx(), &mut script, &mut reply), ExecOutcome::NotPermitted);
+    assert_ne!(engine.execute_script(&call, &client.ctx(), &mut script, &mut reply), ExecOutcome::NotPermitted);
+    assert_eq!((show(reply.as_bytes()), runs, counts(&engine).blocking_reads), (r#"["a" "b"]"#.to_owned(), 1, 1));
 }
 
 #[test]
 fn debug_sees_cold_values() {
     let engine = engine();
     ["SET text a", "HSET hash f 1", "SADD set m", "ZADD zset 1.5 m"].iter().for_each(|line| drop(run(&engine, line)));
-    let look = || {
+    let debug_replies = || {
         let (client, mut reply) = (Client::new(), ReplyBuf::default());
         engine.debug_digest(&client.ctx(), &mut reply);
-        engine.debug_digests_of(&[b"text", b"zset"], &client.ctx(), &mut reply);
+        engine.debug_digest_values(&[b"text", b"zset"], &client.ctx(), &mut reply);
         engine.debug_object(b"hash", false, &client.ctx(), &mut reply);
         engine.debug_reload(&client.ctx(), &mut reply);
         String::from_utf8(reply.take()).unwrap()
     };
-    let warm = look();
-    cool_all(&engine);
-    assert_eq!((look(), counts(&engine).values), (warm, 4));
+    let warm = debug_replies();
+    make_all_cold(&engine);
+    assert_eq!((debug_replies(), counts(&engine).values), (warm, 4));
 }
 
 #[test]
@@ -310,12 +311,12 @@ fn buckets_lists_streams_and_fields_that_expire_stay_in_memory() {
     ["RPUSH list a", "XADD stream 1-1 f v", "HSETEX hash PX 100 FIELDS 1 f v"]
         .iter()
         .for_each(|line| drop(run(&engine, line)));
-    cool_all(&engine);
+    make_all_cold(&engine);
     assert_eq!((engine.key_count(), counts(&engine).values), (4, 0));
 }
 
 /// An engine with 1 MiB of memory and a disk tier of 3 MiB.
-fn small(eviction: Eviction) -> (Engine, Client) {
+fn small_engine(eviction: Eviction) -> (Engine, Client) {
     let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
     Disk::attach(&engine, 3 * MIB);
     (engine, Client::new())
@@ -330,7 +331,7 @@ fn fill(engine: &Engine, client: &Client, keys: std::ops::Range<usize>, line: im
                 assert!(engine.used_bytes() < MIB + MIB / 8, "{}", engine.used_bytes());
                 return !reply.contains("OOM");
             }
-            None => drop(cool(engine, engine.bytes_to_cool(), || assert!(!client.was_woken()))),
+            None => drop(make_cold(engine, engine.bytes_to_offload(), || assert!(!client.was_woken()))),
         }
         assert!(client.was_woken());
     };
@@ -343,7 +344,7 @@ fn set(number: usize) -> String {
 
 #[test]
 fn without_eviction_writes_wait_for_the_tier_and_are_refused_once_both_are_full() {
-    let (engine, client) = small(Eviction::NoEviction);
+    let (engine, client) = small_engine(Eviction::NoEviction);
     let written = fill(&engine, &client, 0..10_000, set);
     assert!((4 * MIB..4 * MIB + 2_000).contains(&engine.data_bytes()), "{}", engine.data_bytes());
     assert_eq!(engine.key_count(), written as u64);
@@ -356,11 +357,11 @@ fn without_eviction_writes_wait_for_the_tier_and_are_refused_once_both_are_full(
 
 #[test]
 fn keys_are_evicted_only_once_the_tier_is_full_too() {
-    let (engine, client) = small(Eviction::AllKeysLru);
+    let (engine, client) = small_engine(Eviction::AllKeysLru);
     assert_eq!((fill(&engine, &client, 0..3_500, set), engine.evicted_keys()), (3_500, 0));
     let write = |number| {
-        while engine.bytes_to_cool() > 0 {
-            cool(&engine, engine.bytes_to_cool(), || {});
+        while engine.bytes_to_offload() > 0 {
+            make_cold(&engine, engine.bytes_to_offload(), || {});
         }
         assert_eq!(run(&engine, &set(number)), "OK");
     };
@@ -369,12 +370,12 @@ fn keys_are_evicted_only_once_the_tier_is_full_too() {
 }
 
 #[test]
-fn memory_is_the_limit_where_nothing_can_move_or_the_disk_takes_nothing() {
-    let (engine, client) = small(Eviction::NoEviction);
+fn memory_is_the_limit_if_no_value_is_eligible_or_the_tier_is_stopped() {
+    let (engine, client) = small_engine(Eviction::NoEviction);
     assert!(fill(&engine, &client, 0..2_000, |number| format!("RPUSH k{number} {}", text(number))) < 1_000);
-    assert!(counts(&engine).is_exhausted && !engine.outruns_tier());
+    assert!(counts(&engine).is_exhausted && !engine.is_tier_overloaded());
 
-    let (engine, client) = small(Eviction::AllKeysLru);
+    let (engine, client) = small_engine(Eviction::AllKeysLru);
     fill(&engine, &client, 0..2_000, set);
     engine.set_tier_stopped(true);
     let cold = counts(&engine).values;
@@ -387,11 +388,11 @@ fn memory_is_the_limit_where_nothing_can_move_or_the_disk_takes_nothing() {
 }
 
 #[test]
-fn where_lists_fill_the_memory_they_are_evicted_and_not_the_cold_keys() {
+fn lists_that_fill_the_memory_are_evicted_instead_of_cold_keys() {
     for policy in Eviction::ALL.into_iter().filter(|policy| *policy != Eviction::NoEviction) {
-        let (engine, mut client) = small(policy);
+        let (engine, mut client) = small_engine(policy);
         fill(&engine, &client, 0..1_500, |number| format!("{} EX 9000", set(number)));
-        cool_all(&engine);
+        make_all_cold(&engine);
         client.now.0 += 60_000;
         let list = |step: usize| match step % 2 {
             0 => format!("RPUSH l{} {}", step / 2, text(step)),
@@ -406,7 +407,7 @@ fn where_lists_fill_the_memory_they_are_evicted_and_not_the_cold_keys() {
 /// The other policies do not evict by age. For the volatile policies, lists without a TTL, which cannot be evicted,
 /// take most of the memory.
 #[test]
-fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
+fn if_cold_keys_fill_the_memory_the_oldest_are_evicted_for_new_keys() {
     use Eviction::{AllKeysLru, AllKeysS3Fifo, VolatileLru, VolatileTtl};
     for (eviction, lists) in [(AllKeysLru, 0), (AllKeysS3Fifo, 0), (VolatileLru, 460), (VolatileTtl, 460)] {
         let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
@@ -416,7 +417,7 @@ fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
         for first in (0..3_000).step_by(200) {
             client.now.0 += 1_000;
             fill(&engine, &client, first..first + 200, |number| format!("SET {} {number:0400} EX 9000", key(number)));
-            cool(&engine, usize::MAX, || {});
+            make_cold(&engine, usize::MAX, || {});
         }
         let kept = (2_800..3_000).filter(|number| run(&engine, &format!("EXISTS {}", key(*number))) == "1").count();
         let evicted = engine.evicted_keys();
@@ -425,25 +426,25 @@ fn where_cold_keys_fill_the_memory_the_oldest_of_them_make_room_for_new_keys() {
 }
 
 #[test]
-fn unused_values_with_one_hash_tag_leave_before_the_used_values_of_other_slots() {
+fn unused_values_with_one_hash_tag_become_cold_before_used_values_of_other_slots() {
     let engine = Engine::new(EngineConfig { maxmemory_bytes: 8 * MIB, ..EngineConfig::default() });
     Disk::attach(&engine, u64::MAX);
     let set = |key: String, now| drop(run_at(&engine, &format!("SET {key} {}", text(0)), now));
     (0..3_500).for_each(|number| set(format!("{{unused}}{number}"), UnixMs(NOW.0 - 60_000)));
     (0..3_500).for_each(|number| set(format!("used{number}"), NOW));
-    (0..10).for_each(|_| _ = cool(&engine, 100_000, || {}));
+    (0..10).for_each(|_| _ = make_cold(&engine, 100_000, || {}));
     let is_cold = |number: &usize| run(&engine, &format!("MEMORY USAGE used{number}")).parse::<u32>().unwrap() < 200;
     assert_eq!((0..3_500).filter(is_cold).count(), 0);
     assert!(counts(&engine).values > 500);
 }
 
 #[test]
-fn the_least_used_values_leave_and_one_read_brings_none_back() {
-    let (engine, _) = small(Eviction::AllKeysLru);
+fn the_least_used_values_become_cold_and_a_single_read_does_not_promote_them() {
+    let (engine, _) = small_engine(Eviction::AllKeysLru);
     let is_cold = |number: usize| run(&engine, &format!("MEMORY USAGE k{number}")).parse::<u32>().unwrap() < 200;
     (0..1_000).for_each(|number| drop(run_at(&engine, &set(number), UnixMs(NOW.0 - 60_000))));
     (0..500).for_each(|number| drop(run(&engine, &format!("GET k{number}"))));
-    cool(&engine, engine.bytes_to_cool(), || {});
+    make_cold(&engine, engine.bytes_to_offload(), || {});
     let cold: Vec<usize> = (0..1_000).filter(|number| is_cold(*number)).collect();
     assert!(cold.len() > 50 && cold[0] >= 500, "{cold:?}");
     for (after_ms, stays_cold) in [(0, true), (10_000, true), (11_000, false)] {

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::common::{NOW, always, digests, engine, execute, lane_of, replicate, run, run_at, words};
 use proptest::prelude::*;
 use ringmaster_engine::{
-    Access, Called, Ctx, Engine, EngineConfig, Eviction, Executed, HeldThrough, Protocol, Queued, ReplyBuf, ScriptCall,
-    ScriptTxn, UnixMs, lookup,
+    Access, CallOutcome, Ctx, Engine, EngineConfig, Eviction, ExecOutcome, HeldThrough, Protocol, ReplyBuf, ScriptCall,
+    ScriptTxn, TxnCommand, UnixMs, lookup,
 };
 use ringmaster_ring::{Database, Seq, Slot};
 
@@ -37,7 +37,7 @@ fn expired_keys_are_hidden_at_once_and_deleted_by_a_record() {
 }
 
 #[test]
-fn a_write_on_an_expired_key_finds_nothing_there() {
+fn a_write_treats_an_expired_key_as_absent() {
     let (primary, copy) = (engine(), engine());
     run(&primary, "SET a 41 PX 100");
     run(&primary, "HSET h old v");
@@ -53,26 +53,26 @@ fn a_write_on_an_expired_key_finds_nothing_there() {
 }
 
 #[test]
-fn an_expiry_cycle_keeps_to_its_budget_and_gets_to_the_end() {
+fn expiry_cycles_respect_their_budget_and_remove_every_expired_key() {
     let engine = engine();
     for n in 0..3000 {
         run(&engine, &format!("SET {{one}}{n} v PX {}", 1000 + n));
         run(&engine, &format!("SET {{one}}stays{n} v"));
     }
-    let (mut gone, mut cycles) = (0, 0);
-    while gone < 3000 {
-        let now = engine.expire_cycle(later(10_000), 100, &always);
-        assert!(now <= 100);
-        gone += now;
+    let (mut removed, mut cycles) = (0, 0);
+    while removed < 3000 {
+        let in_cycle = engine.expire_cycle(later(10_000), 100, &always);
+        assert!(in_cycle <= 100);
+        removed += in_cycle;
         cycles += 1;
-        assert!(cycles < 200, "{gone} after {cycles} cycles");
+        assert!(cycles < 200, "{removed} after {cycles} cycles");
     }
     assert_eq!(engine.key_count(), 3000);
     assert_eq!(engine.expire_cycle(later(20_000), 100_000, &always), 0);
 }
 
 #[test]
-fn without_a_permit_nothing_expires_is_evicted_or_happens() {
+fn without_a_permit_nothing_is_expired_evicted_or_executed() {
     let engine = Engine::new(EngineConfig { eviction: Eviction::AllKeysLru, ..EngineConfig::default() });
     run(&engine, "SET a 1 PX 1");
     engine.set_maxmemory(1, Eviction::AllKeysLru);
@@ -86,18 +86,18 @@ fn without_a_permit_nothing_expires_is_evicted_or_happens() {
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &never, fetches: None };
         let executed = engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
-        assert_eq!(executed, Executed::NotPermitted, "{line}");
+        assert_eq!(executed, ExecOutcome::NotPermitted, "{line}");
         assert!(reply.is_empty(), "{line}");
     }
     assert_eq!((digests(&engine), engine.log().end()), (digests_before, end));
 }
 
 #[test]
-fn the_permit_is_asked_for_what_the_command_does() {
+fn the_permit_is_checked_for_the_access_that_the_command_needs() {
     let engine = engine();
-    let asked = Cell::new(None);
+    let requested = Cell::new(None);
     let permit = |access| {
-        asked.set(Some(access));
+        requested.set(Some(access));
         true
     };
     for (line, expected) in [
@@ -106,12 +106,12 @@ fn the_permit_is_asked_for_what_the_command_does() {
         ("SCAN 0", Some(Access::Read)),
         ("ECHO hi", None),
     ] {
-        asked.set(None);
+        requested.set(None);
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
-        assert_eq!(asked.get(), expected, "{line}");
+        assert_eq!(requested.get(), expected, "{line}");
     }
 }
 
@@ -123,19 +123,22 @@ fn a_reply_waits_for_the_last_write_of_its_lane_only() {
         .map(|n| format!("k{n}"))
         .find(|k| lane_of(Slot::of_key(k.as_bytes())) != lane_of(Slot::of_key(b"a")))
         .unwrap();
-    assert_eq!(executed("GET a"), Executed::Replied { after: Seq(0), wrote: false });
-    assert_eq!(executed("SET a 1"), Executed::Replied { after: Seq(1), wrote: true });
-    assert_eq!(executed(&format!("SET {other} 1")), Executed::Replied { after: Seq(2), wrote: true });
-    assert_eq!(executed("GET a"), Executed::Replied { after: Seq(1), wrote: false });
-    assert_eq!(executed(&format!("GET {other}")), Executed::Replied { after: Seq(2), wrote: false });
-    assert_eq!(executed("DBSIZE"), Executed::Replied { after: Seq(2), wrote: false });
-    assert_eq!(executed("DEL nothing"), Executed::Replied { after: executed_after(&engine, "nothing"), wrote: false });
+    assert_eq!(executed("GET a"), ExecOutcome::Replied { after: Seq(0), wrote: false });
+    assert_eq!(executed("SET a 1"), ExecOutcome::Replied { after: Seq(1), wrote: true });
+    assert_eq!(executed(&format!("SET {other} 1")), ExecOutcome::Replied { after: Seq(2), wrote: true });
+    assert_eq!(executed("GET a"), ExecOutcome::Replied { after: Seq(1), wrote: false });
+    assert_eq!(executed(&format!("GET {other}")), ExecOutcome::Replied { after: Seq(2), wrote: false });
+    assert_eq!(executed("DBSIZE"), ExecOutcome::Replied { after: Seq(2), wrote: false });
+    assert_eq!(
+        executed("DEL nothing"),
+        ExecOutcome::Replied { after: executed_after(&engine, "nothing"), wrote: false }
+    );
 }
 
 fn executed_after(engine: &Engine, key: &str) -> Seq {
     match crate::common::execute(engine, &words(&format!("GET {key}")), NOW, Protocol::Resp2).0 {
-        Executed::Replied { after, .. } => after,
-        Executed::NotPermitted => panic!(),
+        ExecOutcome::Replied { after, .. } => after,
+        ExecOutcome::NotPermitted => panic!(),
     }
 }
 
@@ -143,10 +146,10 @@ fn executed_after(engine: &Engine, key: &str) -> Seq {
 fn appends_wake_the_listener_once_the_lanes_are_free() {
     let engine = Arc::new(engine());
     let woken = Arc::new(AtomicUsize::new(0));
-    let (held, counter) = (Arc::downgrade(&engine), Arc::clone(&woken));
+    let (weak, counter) = (Arc::downgrade(&engine), Arc::clone(&woken));
     engine.log().on_append(Box::new(move |_| {
         // This would deadlock if a lane were still locked.
-        held.upgrade().unwrap().barrier().unwrap();
+        weak.upgrade().unwrap().barrier().unwrap();
         counter.fetch_add(1, Ordering::Relaxed);
     }));
     run(&engine, "SET a 1 PX 5");
@@ -160,7 +163,7 @@ fn appends_wake_the_listener_once_the_lanes_are_free() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
-    fn memory_is_given_back_to_the_last_byte(commands in prop::collection::vec((0u8..12, 0u16..300, 0u16..30, 0usize..200), 0..600)) {
+    fn deleting_all_keys_frees_every_accounted_byte(commands in prop::collection::vec((0u8..12, 0u16..300, 0u16..30, 0usize..200), 0..600)) {
         let engine = engine();
         for (kind, n, key, size) in commands {
             let value = "v".repeat(size);
@@ -190,7 +193,7 @@ proptest! {
 }
 
 #[test]
-fn flushing_and_clearing_give_everything_back() {
+fn flushing_and_clearing_free_all_memory() {
     let engine = engine();
     for n in 0..100 {
         run(&engine, &format!("HSET h{n} a b"));
@@ -198,36 +201,36 @@ fn flushing_and_clearing_give_everything_back() {
     let used_bytes = engine.used_bytes();
     run(&engine, "FLUSHALL ASYNC");
     assert_eq!((engine.used_bytes(), engine.key_count()), (0, 0));
-    let dropped = engine.take_dropped();
+    let dropped = engine.take_garbage();
     assert_eq!((dropped.is_empty(), dropped.bytes()), (false, used_bytes));
-    assert!(engine.take_dropped().is_empty());
+    assert!(engine.take_garbage().is_empty());
     run(&engine, "SET a 1");
     assert!(!engine.clear().is_empty());
     assert_eq!((engine.used_bytes(), engine.key_count(), engine.log().end().seq), (0, 0, Seq(0)));
 }
 
 #[test]
-fn what_is_large_is_dropped_elsewhere() {
+fn large_values_are_freed_lazily() {
     let engine = engine();
     let members: Vec<String> = (0..300).map(|n| format!("m{n}")).collect();
     for line in ["DEL large", "SET large 1"] {
         run(&engine, &format!("SADD large {}", members.join(" ")));
-        assert!(engine.take_dropped().is_empty());
+        assert!(engine.take_garbage().is_empty());
         run(&engine, line);
-        assert!(!engine.take_dropped().is_empty(), "{line}");
+        assert!(!engine.take_garbage().is_empty(), "{line}");
     }
     run(&engine, "DEL large");
     run(&engine, "SET small 1");
     run(&engine, "DEL small");
-    assert!(engine.take_dropped().is_empty());
+    assert!(engine.take_garbage().is_empty());
     assert_eq!(engine.used_bytes(), 0);
 }
 
 /// Freeing in small batches keeps the waits of other threads short.
 #[test]
-fn what_was_dropped_goes_bit_by_bit() {
+fn dropped_values_are_freed_in_small_batches() {
     const ELEMENTS: usize = 5_000;
-    const AT_ONCE: usize = 100;
+    const BATCH: usize = 100;
     /// A table's segment is always freed as a whole.
     const SEGMENT: usize = 64;
     let engine = engine();
@@ -239,13 +242,13 @@ fn what_was_dropped_goes_bit_by_bit() {
     }
     run(&engine, "HPEXPIRE expiring 100000 FIELDS 2 1 2");
     run(&engine, "FLUSHALL");
-    let (mut dropped, mut count) = (engine.take_dropped(), 0);
+    let (mut dropped, mut count) = (engine.take_garbage(), 0);
     loop {
-        match dropped.drop_some(AT_ONCE) {
+        match dropped.drop_some(BATCH) {
             0 => break,
-            some => {
-                assert!(some < AT_ONCE + SEGMENT, "{some} at once");
-                count += some;
+            freed => {
+                assert!(freed < BATCH + SEGMENT, "{freed} at once");
+                count += freed;
             }
         }
     }
@@ -269,25 +272,25 @@ fn without_eviction_a_full_engine_refuses_writes_that_need_memory() {
 }
 
 #[test]
-fn a_short_request_cannot_ask_for_copies_that_there_is_no_memory_for() {
+fn a_short_request_cannot_create_copies_that_exceed_the_memory_limit() {
     const TIMES: usize = 40;
     let (engine, long) = (engine(), vec![b'x'; (1 << 20) - 4096]);
-    let ask = |args: &[Vec<u8>]| {
+    let send_args = |args: &[Vec<u8>]| {
         let held = engine.log().end().seq;
-        engine.log().note_held(HeldThrough { in_sync: held, all: held });
+        engine.log().set_held(HeldThrough { in_sync: held, all: held });
         execute(&engine, args, NOW, Protocol::Resp2).1
     };
-    let set = |args: [&[u8]; 3]| ask(&args.map(<[u8]>::to_vec));
-    let ask = |line: &str| ask(&words(line));
+    let set = |args: [&[u8]; 3]| send_args(&args.map(<[u8]>::to_vec));
+    let send = |line: &str| send_args(&words(line));
     assert_eq!(set([b"SET", b"{l}article:1", &long]), "OK");
-    assert_eq!(ask(&format!("RPUSH {{l}}ids{}", " 1".repeat(TIMES))), TIMES.to_string());
+    assert_eq!(send(&format!("RPUSH {{l}}ids{}", " 1".repeat(TIMES))), TIMES.to_string());
     engine.set_maxmemory(4 << 20, Eviction::NoEviction);
     let refused = "(error) OOM command not allowed when used memory > 'maxmemory'.";
-    assert_eq!(ask("SORT {l}ids GET {l}article:* STORE {l}page"), refused);
-    assert_eq!(ask("SORT {l}ids BY {l}article:* ALPHA"), refused);
-    assert_eq!(ask("SORT {l}ids GET {l}article:* LIMIT 0 9 STORE {l}page"), "9");
-    assert_eq!(ask("EXISTS {l}page"), "1");
-    assert_eq!(ask("DEL {l}page"), "1");
+    assert_eq!(send("SORT {l}ids GET {l}article:* STORE {l}page"), refused);
+    assert_eq!(send("SORT {l}ids BY {l}article:* ALPHA"), refused);
+    assert_eq!(send("SORT {l}ids GET {l}article:* LIMIT 0 9 STORE {l}page"), "9");
+    assert_eq!(send("EXISTS {l}page"), "1");
+    assert_eq!(send("DEL {l}page"), "1");
 
     engine.set_maxmemory(0, Eviction::NoEviction);
     let names: Vec<String> = (0..TIMES).map(|number| format!("{{l}}set{number}")).collect();
@@ -296,9 +299,9 @@ fn a_short_request_cannot_ask_for_copies_that_there_is_no_memory_for() {
     }
     engine.set_maxmemory(4 << 20, Eviction::NoEviction);
     let names = names.join(" ");
-    assert_eq!(ask(&format!("SUNION {names}")), refused);
-    assert_eq!(ask(&format!("SINTERCARD {TIMES} {names}")), "1", "of what is in the smallest set");
-    assert!(ask(&format!("SUNION{}", " {l}set0".repeat(TIMES))).starts_with("[\"xxx"), "a set counts once");
+    assert_eq!(send(&format!("SUNION {names}")), refused);
+    assert_eq!(send(&format!("SINTERCARD {TIMES} {names}")), "1", "of what is in the smallest set");
+    assert!(send(&format!("SUNION{}", " {l}set0".repeat(TIMES))).starts_with("[\"xxx"), "a set counts once");
     // The command succeeds for a client whose reply limit is large enough for the result.
     let args = words(&format!("SUNION {names}"));
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
@@ -323,8 +326,8 @@ fn fill(eviction: Eviction, keys: u64) -> Engine {
 }
 
 #[test]
-fn every_policy_that_may_evict_all_keys_takes_all_writes() {
-    for eviction in Eviction::ALL.into_iter().filter(|eviction| eviction.takes_any_key()) {
+fn every_allkeys_policy_accepts_all_writes() {
+    for eviction in Eviction::ALL.into_iter().filter(|eviction| eviction.is_all_keys()) {
         let engine = fill(eviction, 5000);
         assert!(engine.key_count() > 500, "{eviction}: {}", engine.key_count());
         assert_eq!(run(&engine, "SET another 1"), "OK");
@@ -342,7 +345,7 @@ fn volatile_policies_leave_keys_without_expiry_alone() {
 }
 
 #[test]
-fn lru_keeps_what_is_used() {
+fn lru_keeps_hot_keys() {
     let engine = Engine::new(EngineConfig {
         maxmemory_bytes: 300_000,
         eviction: Eviction::AllKeysLru,
@@ -383,14 +386,14 @@ fn hot_keys_after_a_scan(eviction: Eviction) -> usize {
 }
 
 #[test]
-fn a_scan_leaves_what_is_used_in_the_cache_with_s3fifo_alone() {
+fn hot_keys_survive_a_scan_with_s3fifo_but_not_with_lru() {
     let (kept, kept_by_lru) =
         (hot_keys_after_a_scan(Eviction::AllKeysS3Fifo), hot_keys_after_a_scan(Eviction::AllKeysLru));
     assert!(kept >= 240 && kept_by_lru < 100, "of 300 hot keys S3-FIFO kept {kept}, LRU {kept_by_lru}");
 }
 
 #[test]
-fn evictions_are_records() {
+fn evictions_are_replicated() {
     let (primary, copy) = (engine(), engine());
     for n in 0..500 {
         run(&primary, &format!("SET k{n} v"));
@@ -402,13 +405,14 @@ fn evictions_are_records() {
     assert_eq!(digests(&copy), digests(&primary));
 }
 
-fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch]) -> (Executed, String) {
+fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch]) -> (ExecOutcome, String) {
     let args: Vec<Vec<Vec<u8>>> = lines.iter().map(|line| words(line)).collect();
     let args: Vec<Vec<&[u8]>> = args.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
-    let queued: Vec<Queued<'_>> = args.iter().map(|args| Queued { spec: lookup(args[0]).unwrap(), args }).collect();
+    let queued: Vec<TxnCommand<'_>> =
+        args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
-    let mut session = |command: &Queued<'_>, reply: &mut ReplyBuf| {
+    let mut session = |command: &TxnCommand<'_>, reply: &mut ReplyBuf| {
         reply.simple("SESSION");
         (command.spec.name == "select").then_some(Database::from_byte(1))
     };
@@ -417,7 +421,7 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch
 }
 
 #[test]
-fn a_transaction_is_one_record_whatever_it_holds() {
+fn a_transaction_is_one_record_whatever_it_contains() {
     let (primary, copy) = (engine(), engine());
     let (executed, reply) = transact(
         &primary,
@@ -426,21 +430,21 @@ fn a_transaction_is_one_record_whatever_it_holds() {
     );
     let wrong = "(error) WRONGTYPE Operation against a key holding the wrong kind of value";
     assert_eq!(reply, format!("[OK 6 {wrong} SESSION SESSION OK 1 \"other\"]"));
-    assert_eq!(executed, Executed::Replied { after: Seq(1), wrote: true });
+    assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
     assert_eq!(run(&primary, "GET {a}1"), "\"6\"");
     replicate(&primary, &copy);
     assert_eq!(digests(&copy), digests(&primary));
 }
 
 #[test]
-fn a_transaction_may_ask_about_all_keys() {
+fn a_transaction_may_contain_keyspace_wide_commands() {
     let engine = engine();
     let lines = ["SET a 1", "RANDOMKEY", "KEYS *", "SCAN 0 COUNT 100000", "FLUSHALL", "DBSIZE", "RANDOMKEY"];
     assert_eq!(transact(&engine, &lines, &[]).1, "[OK \"a\" [\"a\"] [\"0\" [\"a\"]] OK 0 (nil)]");
 }
 
 #[test]
-fn a_transaction_fails_if_a_watched_key_makes_room_for_it() {
+fn a_transaction_fails_if_it_evicts_a_watched_key() {
     let engine = engine();
     let key = |n: usize| format!("{{a}}{n}");
     for n in 0..1_000 {
@@ -509,23 +513,23 @@ fn with_long_value(mebibytes: usize, maxmemory_bytes: u64) -> Engine {
 fn a_long_record_waits_until_replicas_hold_the_one_before_it() {
     let (primary, replica) = (with_long_value(20, 0), engine());
     let rename = || crate::common::execute_raw(&primary, &words("RENAME long other"), NOW, Protocol::Resp2).0;
-    assert_eq!(rename(), Executed::NotPermitted, "the log would drop the first, which no replica has");
+    assert_eq!(rename(), ExecOutcome::NotPermitted, "the log would drop the first, which no replica has");
     assert_eq!(run(&primary, "EXISTS long other"), "1");
     assert_eq!(run(&primary, "SET short value"), "OK", "others go on");
     assert!(primary.log().is_awaited() && !primary.log().is_awaited());
     replicate(&primary, &replica);
     let held = replica.log().end().seq;
-    primary.log().note_held(HeldThrough { in_sync: held, all: held });
-    assert!(matches!(rename(), Executed::Replied { wrote: true, .. }));
+    primary.log().set_held(HeldThrough { in_sync: held, all: held });
+    assert!(matches!(rename(), ExecOutcome::Replied { wrote: true, .. }));
     replicate(&primary, &replica);
     assert_eq!(digests(&replica), digests(&primary));
 }
 
 #[test]
-fn a_command_for_whose_record_there_is_no_memory_is_refused_and_changes_nothing() {
+fn a_command_whose_record_does_not_fit_in_memory_is_refused_and_changes_nothing() {
     let engine = with_long_value(40, 48 << 20);
     let held = engine.log().end().seq;
-    engine.log().note_held(HeldThrough { in_sync: held, all: held });
+    engine.log().set_held(HeldThrough { in_sync: held, all: held });
     let (before, end) = (digests(&engine), engine.log().end());
     for line in ["RENAME long other", "RENAMENX long other", "COPY long other", "BITOP NOT other long"] {
         assert_eq!(run(&engine, line), "(error) OOM command not allowed when used memory > 'maxmemory'.", "{line}");
@@ -535,7 +539,7 @@ fn a_command_for_whose_record_there_is_no_memory_is_refused_and_changes_nothing(
 }
 
 /// A primary whose log is nearly full, because a syncing spare has not acknowledged any record yet.
-fn with_spare_that_lacks_all() -> Engine {
+fn with_lagging_spare() -> Engine {
     let engine = Engine::new(EngineConfig { log_bytes_max: 8 << 20, ..EngineConfig::default() });
     for number in 0..7 {
         let args = [b"SET".to_vec(), format!("{{a}}{number}").into_bytes(), vec![b'x'; 900 << 10]];
@@ -545,32 +549,32 @@ fn with_spare_that_lacks_all() -> Engine {
 }
 
 #[test]
-fn a_transaction_that_has_begun_goes_on_whatever_a_spare_lacks() {
-    let primary = with_spare_that_lacks_all();
+fn a_started_transaction_completes_however_far_a_spare_lags() {
+    let primary = with_lagging_spare();
     let lines = ["SET {a}before 1", "COPY {a}1 {a}8", "RENAME {a}2 {a}9", "COPY {a}3 {a}10"];
     assert_eq!(transact(&primary, &lines, &[]).1, "[OK 1 OK 1]");
 }
 
 #[test]
-fn a_script_that_has_begun_goes_on_whatever_a_spare_lacks() {
-    let primary = with_spare_that_lacks_all();
+fn a_started_script_completes_however_far_a_spare_lags() {
+    let primary = with_lagging_spare();
     let call = ScriptCall {
         keys: &[b"{a}1"],
         new_body: None,
         bucket: None,
         access: Access::Write,
-        uses_declared_keys_alone: true,
+        uses_only_declared_keys: true,
         one_slot: true,
     };
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         for number in 0..4 {
             let (key, value) = (format!("{{a}}written-{number}"), vec![b'y'; 900 << 10]);
             let called = txn.call(lookup(b"set").unwrap(), &[b"set", key.as_bytes(), &value], reply);
-            assert_eq!(called, Called::Replied);
+            assert_eq!(called, CallOutcome::Replied);
         }
     };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
-    assert!(matches!(primary.execute_script(&call, &ctx, &mut script, &mut reply), Executed::Replied { .. }));
+    assert!(matches!(primary.execute_script(&call, &ctx, &mut script, &mut reply), ExecOutcome::Replied { .. }));
     assert_eq!(reply.as_bytes(), b"+OK\r\n".repeat(4));
 }

@@ -3,9 +3,9 @@
 use ringmaster_engine::{Cursor, Engine, Eviction, HintCursor, Import, UnixMs};
 use ringmaster_ring::{FeatureLevel, RingEpoch, ShardId};
 
-use crate::common::{ALL_SLOTS, NOW, always, engine_seeded, replicate, run, run_at, walk_into};
+use crate::common::{ALL_SLOTS, NOW, always, engine_seeded, full_sync_into, replicate, run, run_at};
 
-const BEGUN: RingEpoch = RingEpoch(3);
+const STARTED: RingEpoch = RingEpoch(3);
 const LATER: UnixMs = UnixMs(NOW.0 + 10_000);
 const POLICIES: [Eviction; 4] =
     [Eviction::AllKeysLru, Eviction::AllKeysLfu, Eviction::AllKeysS3Fifo, Eviction::AllKeysDensity];
@@ -28,7 +28,7 @@ fn read_hot_keys(engine: &Engine) {
 
 /// Evicts half of the keys, and returns how many of the 100 hot keys survive.
 fn hot_keys_kept(engine: &Engine, now: UnixMs) -> usize {
-    engine.limit_memory(1);
+    engine.set_memory_limit(1);
     assert_eq!(engine.evict_cycle(now, 2_000, &always), 2_000);
     (0..100).filter(|n| run_at(engine, &format!("EXISTS k{n}"), now) == "1").count()
 }
@@ -38,27 +38,27 @@ fn drain(engine: &Engine, cursor: &mut HintCursor, now: UnixMs) -> Vec<Vec<u8>> 
 }
 
 #[test]
-fn hot_keys_stay_after_their_slots_have_moved() {
+fn hot_keys_survive_eviction_after_a_slot_migration() {
     for eviction in POLICIES {
         let (source, target, slots) = (filled(member(1, eviction)), member(2, eviction), ALL_SLOTS[0]);
         read_hot_keys(&source);
         let position = source.log().end();
-        let import = Import { slots, begun: BEGUN, from: ShardId(0), position, whole: 0, ring: BEGUN };
+        let import = Import { slots, started_in: STARTED, from: ShardId(0), position, slots_done: 0, ring: STARTED };
         target.set_now(LATER);
         target.begin_import(&import, &always).unwrap();
-        let mut cursor = Cursor::behind(0, &slots);
+        let mut cursor = Cursor::after_slots(0, &slots);
         while !cursor.is_end() {
             let mut chunk = Vec::new();
-            cursor = source.walk_slots(&slots, &cursor, position.seq, 1 << 16, &mut chunk).unwrap().next;
-            target.import_walk(&import, &chunk, &always).unwrap().unwrap();
+            cursor = source.scan_slots(&slots, &cursor, position.seq, 1 << 16, &mut chunk).unwrap().next;
+            target.import_chunk(&import, &chunk, &always).unwrap().unwrap();
         }
         assert_eq!(hot_keys_kept(&target, LATER), 100, "{eviction}");
     }
 }
 
 #[test]
-fn hot_keys_stay_at_a_spare_with_another_policy_and_another_clock() {
-    let behind = UnixMs(NOW.0 - 3_600_000);
+fn hot_keys_survive_eviction_on_a_spare_with_another_policy_and_clock() {
+    let spare_now = UnixMs(NOW.0 - 3_600_000);
     for (from, to) in POLICIES.into_iter().flat_map(|from| POLICIES.map(|to| (from, to))) {
         // S3-FIFO does not record the access times that LRU needs.
         if (from, to) == (Eviction::AllKeysS3Fifo, Eviction::AllKeysLru) {
@@ -67,20 +67,20 @@ fn hot_keys_stay_at_a_spare_with_another_policy_and_another_clock() {
         let (primary, spare) = (filled(member(1, from)), engine_seeded(2));
         read_hot_keys(&primary);
         spare.set_maxmemory(0, to);
-        spare.set_now(behind);
-        walk_into(&primary, &spare);
-        assert_eq!(hot_keys_kept(&spare, behind), 100, "{from} to {to}");
+        spare.set_now(spare_now);
+        full_sync_into(&primary, &spare);
+        assert_eq!(hot_keys_kept(&spare, spare_now), 100, "{from} to {to}");
     }
 }
 
 #[test]
-fn released_members_get_no_usage() {
+fn members_of_an_older_version_are_sent_no_usage() {
     let (primary, spare) = (Engine::new(Default::default()), member(2, Eviction::AllKeysLru));
     primary.set_feature_level(FeatureLevel(13));
     let (primary, mut cursor) = (filled(primary), HintCursor::default());
     drain(&primary, &mut cursor, NOW);
     read_hot_keys(&primary);
-    walk_into(&primary, &spare);
+    full_sync_into(&primary, &spare);
     assert!(drain(&primary, &mut cursor, UnixMs(LATER.0 + 100)).is_empty());
     assert!(hot_keys_kept(&spare, LATER) < 100);
 }
@@ -149,7 +149,7 @@ fn s3fifo_repeats_the_hints_of_keys_that_stay_hot() {
 }
 
 #[test]
-fn a_write_is_a_use_at_every_copy_and_the_expiry_of_a_field_is_none() {
+fn a_write_counts_as_use_on_every_copy_but_a_field_expiry_does_not() {
     let (primary, replica) = (member(1, Eviction::AllKeysLru), member(2, Eviction::AllKeysLru));
     let (mut cursor, now) = (HintCursor::default(), UnixMs(LATER.0 + 100));
     ["SET a 1", "SET b 1", "HSET c f 1 g 2", "HEXPIRE c 5 FIELDS 1 f"].into_iter().for_each(|it| _ = run(&primary, it));

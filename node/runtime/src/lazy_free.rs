@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Dropped, Engine};
+use ringmaster_engine::{Engine, GarbageBatch};
 use ringmaster_replica::Gate;
 
 use crate::heap;
@@ -38,7 +38,7 @@ const PURGE_EVERY: Duration = Duration::from_millis(50);
 
 /// A handle that sends data to the lazy-free thread. The thread exits when the handle is dropped.
 pub struct LazyFree {
-    queue: Sender<Dropped>,
+    queue: Sender<GarbageBatch>,
     bytes: Arc<AtomicU64>,
 }
 
@@ -57,7 +57,7 @@ impl LazyFree {
     }
 
     /// Queues data to be dropped, in order of arrival.
-    pub fn bury(&self, dropped: Dropped) {
+    pub fn bury(&self, dropped: GarbageBatch) {
         self.bytes.fetch_add(dropped.bytes(), Ordering::Relaxed);
         drop(self.queue.send(dropped));
     }
@@ -70,7 +70,7 @@ fn room(engine: &Engine) -> u64 {
 }
 
 /// Drops data at full speed. Returns once its memory is free.
-pub fn drop_at_once(dropped: Dropped) {
+pub fn drop_at_once(dropped: GarbageBatch) {
     hurry(dropped, &mut Threads);
 }
 
@@ -80,14 +80,14 @@ pub fn drop_at_once(dropped: Dropped) {
 /// A retired member receives no new data, and exits soon. Until then it forwards its clients' requests, which freeing
 /// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may continue
 /// in another generation.
-pub fn for_discarded(gate: Arc<Gate>) -> impl Fn(Dropped) + Send + Sync {
+pub fn for_discarded(gate: Arc<Gate>) -> impl Fn(GarbageBatch) + Send + Sync {
     let kept = Mutex::new(Vec::new());
     move |dropped| if gate.is_retired() { kept.lock().push(dropped) } else { drop_at_once(dropped) }
 }
 
 /// The receiving end of the queue: data that is still to be dropped.
 struct Buried {
-    queue: Receiver<Dropped>,
+    queue: Receiver<GarbageBatch>,
     bytes: Arc<AtomicU64>,
 }
 
@@ -138,7 +138,7 @@ impl Owners for Threads {
 }
 
 /// Drops data in small steps, and switches to full speed once memory is over the limit.
-fn drop_slowly(mut dropped: Dropped, owners: &mut impl Owners, is_too_much: impl Fn() -> bool) {
+fn drop_slowly(mut dropped: GarbageBatch, owners: &mut impl Owners, is_too_much: impl Fn() -> bool) {
     let (mut look, mut purged_at) = (Duration::ZERO, Instant::now());
     // A collection has a fixed cost, however little was freed. Steps grow with it, so that it does not dominate on
     // large heaps.
@@ -154,7 +154,7 @@ fn drop_slowly(mut dropped: Dropped, owners: &mut impl Owners, is_too_much: impl
 }
 
 /// Drops data for about `duration`. Returns whether some may be left.
-fn drop_for(dropped: &mut Dropped, span: Duration) -> bool {
+fn drop_for(dropped: &mut GarbageBatch, span: Duration) -> bool {
     let began = Instant::now();
     while dropped.drop_some(DROPPED_AT_ONCE) > 0 {
         if began.elapsed() >= span {
@@ -164,7 +164,7 @@ fn drop_for(dropped: &mut Dropped, span: Duration) -> bool {
     false
 }
 
-fn hurry(mut dropped: Dropped, owners: &mut impl Owners) {
+fn hurry(mut dropped: GarbageBatch, owners: &mut impl Owners) {
     while dropped.drop_some(HURRIED_AT_ONCE) > 0 {
         owners.look_soon();
     }
@@ -210,15 +210,15 @@ mod tests {
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
 
-    fn flushed() -> Dropped {
+    fn flushed() -> GarbageBatch {
         let (engine, value) = (Engine::new(EngineConfig::default()), "v".repeat(100));
         (0..KEYS).for_each(|key| run(&engine, &format!("SET {key} {value}")));
         run(&engine, "FLUSHALL");
-        engine.take_dropped()
+        engine.take_garbage()
     }
 
     /// Queues all items before the first is dropped.
-    fn drop_all(buried: impl IntoIterator<Item = Dropped>, room: u64) -> Counted {
+    fn drop_all(buried: impl IntoIterator<Item = GarbageBatch>, room: u64) -> Counted {
         let (graveyard, queue) = LazyFree::new();
         buried.into_iter().for_each(|dropped| graveyard.bury(dropped));
         drop(graveyard);
@@ -249,14 +249,14 @@ mod tests {
         const COLLECTIONS: usize = 4_000;
         let engine = Engine::new(EngineConfig::default());
         let members: String = (0..100).map(|number| format!(" member-{number}")).collect();
-        let churned: Vec<Dropped> = (0..COLLECTIONS)
+        let churned: Vec<GarbageBatch> = (0..COLLECTIONS)
             .map(|_| {
                 run(&engine, &format!("SADD set{members}"));
                 run(&engine, "DEL set");
-                engine.take_dropped()
+                engine.take_garbage()
             })
             .collect();
-        let bytes: u64 = churned.iter().map(Dropped::bytes).sum();
+        let bytes: u64 = churned.iter().map(GarbageBatch::bytes).sum();
         let Counted { waited, asked, purged } = drop_all(churned, 1 << 30);
         assert!(bytes > 4 << 20 && waited > 0, "{bytes} bytes");
         assert!(waited + asked + purged < COLLECTIONS / 50, "{waited}, {asked}, {purged} for {bytes} bytes");

@@ -196,7 +196,9 @@ fn refusal(error: PieceError) -> Response {
         PieceError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
         PieceError::Bad(_) | PieceError::Follow(FollowError::Bad(_)) => StatusCode::UNPROCESSABLE_ENTITY,
         PieceError::Follow(FollowError::Command { is_temporary: false, .. }) => StatusCode::NOT_IMPLEMENTED,
-        PieceError::Follow(FollowError::OtherPosition | FollowError::Command { .. }) => StatusCode::PRECONDITION_FAILED,
+        PieceError::Follow(FollowError::PositionMismatch | FollowError::Command { .. }) => {
+            StatusCode::PRECONDITION_FAILED
+        }
         PieceError::NotRestoring | PieceError::NotPrimary | PieceError::OutOfOrder | PieceError::NotCommitted => {
             StatusCode::CONFLICT
         }

@@ -43,10 +43,10 @@ impl SnapshotPart {
     /// The part does not match the engine's data, which is then unusable.
     pub fn apply_to(&self, engine: &Engine) -> Result<(), BadRecord> {
         match self {
-            Self::Walk(chunk) => engine.apply_walk(chunk),
+            Self::Walk(chunk) => engine.apply_chunk(chunk),
             Self::Records(batch) => engine.apply(batch),
             Self::End(end) => {
-                engine.finish_walk(end.position);
+                engine.finish_scan(end.position);
                 Ok(())
             }
         }

@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::Arc;
 
-use ringmaster_engine::{Engine, LaneBusy, Leaving, Locator, Segment};
+use ringmaster_engine::{Engine, LaneBusy, Locator, OutgoingValue, Segment};
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use crate::header::{FileHeader, FileKind, HEADER_BYTES};
@@ -188,11 +188,11 @@ impl Segments {
     ///
     /// # Errors
     /// The write failed. The values stay in memory, and the next call starts a new segment.
-    pub fn cool(&mut self, engine: &Engine, values: &[Leaving]) -> Result<usize, StoreError> {
+    pub fn cool(&mut self, engine: &Engine, values: &[OutgoingValue]) -> Result<usize, StoreError> {
         let stored =
             values.iter().map(|value| Stored { owner: Some((value.slot, value.hash)), payload: &value.payload });
         let locators = self.append(&stored.collect::<Vec<_>>())?;
-        Ok(values.iter().zip(locators).map(|(value, locator)| usize::from(engine.cool(value, locator))).sum())
+        Ok(values.iter().zip(locators).map(|(value, locator)| usize::from(engine.make_cold(value, locator))).sum())
     }
 
     /// Removes the segments that no key or reader references any more.

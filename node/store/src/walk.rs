@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use ringmaster_engine::{Engine, Scan, ScanScope, ScanStep, WalkError};
+use ringmaster_engine::{Engine, Scan, ScanError, ScanScope, ScanStep};
 use ringmaster_ring::Position;
 
 use crate::SnapshotWriter;
@@ -14,7 +14,7 @@ const RECORDS_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(transparent)]
-    Walk(#[from] WalkError),
+    Walk(#[from] ScanError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }

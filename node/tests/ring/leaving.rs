@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU32;
 
-use ringmaster_engine::Executed;
+use ringmaster_engine::ExecOutcome;
 use ringmaster_replica::Answer;
 use ringmaster_ring::{Database, Shard, ShardEpoch};
 use tokio::runtime::{Builder, Runtime};
@@ -21,7 +21,7 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
             let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
             let (set, mut reply) = (lookup(b"SET").unwrap(), ReplyBuf::new(Protocol::Resp2));
             let executed = engine.execute(set, &[b"SET", key.as_bytes(), b"value"], &ctx, &mut reply);
-            let Executed::Replied { after, .. } = executed else { continue };
+            let ExecOutcome::Replied { after, .. } = executed else { continue };
             loop {
                 match gate.answer(&ticket, after, boot_now()) {
                     Answer::Send => return,

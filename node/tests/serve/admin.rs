@@ -42,7 +42,7 @@ fn clients_are_listed_and_closed_by_what_they_are() {
     subscriber.ask("SUBSCRIBE a");
     worker.ask("CLIENT SETNAME worker");
     worker.send("BLPOP b 0").expect_silence();
-    until("it waits", || node.engine.waiting() == 1);
+    until("it waits", || node.engine.waiter_count() == 1);
     let count = |list: String| list.lines().count();
     assert_eq!(count(admin.ask("CLIENT LIST")), 3);
     assert_eq!(count(admin.ask("CLIENT LIST TYPE pubsub")), 1);
@@ -58,7 +58,7 @@ fn clients_are_listed_and_closed_by_what_they_are() {
     worker.expect_closed();
     // The worker's connection closes before its BLPOP is removed from the engine.
     let begin = std::time::Instant::now();
-    while node.engine.waiting() > 0 {
+    while node.engine.waiter_count() > 0 {
         assert!(begin.elapsed() < std::time::Duration::from_secs(5), "it waits on");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }

@@ -10,11 +10,11 @@ use super::harness::{Client, Node};
 /// Sends `request` on a new connection, and returns once it blocks. The member under test owns the slot of `b` and
 /// `{b}…`.
 fn waiting(node: &Node, request: &str) -> Client {
-    let before = node.engine.waiting();
+    let before = node.engine.waiter_count();
     let mut client = node.connect();
     client.send(request);
     let began = Instant::now();
-    while node.engine.waiting() <= before {
+    while node.engine.waiter_count() <= before {
         assert!(began.elapsed() < Duration::from_secs(10), "{request} does not wait");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -49,7 +49,7 @@ fn a_wait_ends_at_its_time_with_null() {
     assert_eq!(client.ask("BLMOVE b {b}2 LEFT RIGHT 0.01"), "nil");
     assert_eq!(client.ask("BZPOPMIN b 0.01"), "nil");
     assert_eq!(client.ask("PING"), "PONG");
-    assert_eq!(node.engine.waiting(), 0);
+    assert_eq!(node.engine.waiter_count(), 0);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn who_waits_through_a_handover_is_sent_to_the_new_primary() {
     client.expect_silence();
     node.hand_over();
     assert_eq!(client.reply(), "-MOVED 3300 127.0.0.1:7002");
-    assert_eq!(node.engine.waiting(), 0);
+    assert_eq!(node.engine.waiter_count(), 0);
 }
 
 #[test]

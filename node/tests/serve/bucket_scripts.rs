@@ -129,7 +129,7 @@ fn the_scripts_of_a_transaction_share_one_limit_and_roll_back_alone() {
 fn time_in_which_the_thread_does_not_run_is_not_counted() {
     let node = node(200);
     node.engine.on_change(|_| std::thread::sleep(Duration::from_millis(250)));
-    node.engine.observe(true);
+    node.engine.set_observing(true);
     let mut shop = log_in(node.port(), "shop");
     shop.ask("MULTI");
     eval(&mut shop, "return redis.call('INCR', 'n')", &[]);

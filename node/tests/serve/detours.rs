@@ -171,7 +171,7 @@ fn who_waits_for_data_or_replicas_is_answered_by_the_successor() {
     gone.send("BLPOP {b}list 0").send("CLUSTER MYID");
     waits_for_data(&pair.second);
     drop(gone);
-    until("nobody waits", || pair.second.engine.waiting() == 0);
+    until("nobody waits", || pair.second.engine.waiter_count() == 0);
     assert_eq!(after.ask("RPUSH {b}list y"), "1");
     assert_eq!(after.ask("LLEN {b}list"), "1");
 }
@@ -195,10 +195,10 @@ fn handovers_do_not_prolong_a_wait_for_data() {
     for (client, request) in clients.iter_mut().zip(requests) {
         client.send(request);
     }
-    until("all wait", || pair.first.engine.waiting() == 3);
+    until("all wait", || pair.first.engine.waiter_count() == 3);
     std::thread::sleep(Duration::from_secs(1));
     pair.hand_over();
-    until("all wait at the successor", || pair.second.engine.waiting() == 3);
+    until("all wait at the successor", || pair.second.engine.waiter_count() == 3);
     std::thread::sleep(Duration::from_secs(1));
     hand_back(&mut pair);
     for (client, request) in clients.iter_mut().zip(requests) {

@@ -96,7 +96,7 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 pub fn waits_for_data(node: &Node) {
-    until("the request waits for data", || node.engine.waiting() == 1);
+    until("the request waits for data", || node.engine.waiter_count() == 1);
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn who_waits_for_data_goes_on_waiting_at_the_successor() {
     waits_for_data(&pair.first);
     pair.hand_over();
     waits_for_data(&pair.second);
-    assert_eq!(pair.first.engine.waiting(), 0);
+    assert_eq!(pair.first.engine.waiter_count(), 0);
     assert_eq!(pair.second.connect().ask("RPUSH b x"), "1");
     assert_eq!(there.reply(), "[b x]");
 }
@@ -593,7 +593,7 @@ fn a_client_that_says_nothing_more_is_given_its_replies() {
     waiting.send("BLPOP list 0");
     waits_for_data(&pair.first);
     drop(waiting);
-    until("nobody waits", || pair.first.engine.waiting() == 0);
+    until("nobody waits", || pair.first.engine.waiter_count() == 0);
     assert_eq!(pair.first.connect().ask("RPUSH list x"), "1");
     assert_eq!(pair.first.connect().ask("LLEN list"), "1");
 }

@@ -80,7 +80,7 @@ fn who_waits_for_data_is_sent_after_it() {
     let mut waiting = node.connect();
     waiting.send("BLPOP b 0");
     let began = Instant::now();
-    while node.engine.waiting() == 0 {
+    while node.engine.waiter_count() == 0 {
         assert!(began.elapsed() < Duration::from_secs(10), "it does not wait");
         std::thread::sleep(Duration::from_millis(2));
     }

@@ -28,7 +28,7 @@ fn a_wait_ends_with_its_time_with_the_next_token_or_with_the_value() {
     assert_eq!(second.ask("GETEX b FILL 600 WAIT 0.01"), "[nil nil]");
     for (client, count) in [(&mut second, 1), (&mut third, 2)] {
         client.send(ASK);
-        until("it waits", || node.engine.waiting() == count);
+        until("it waits", || node.engine.waiter_count() == count);
     }
     assert_eq!(first.ask("DEL b"), "0");
     let new = token_in(&second.reply());
@@ -73,11 +73,11 @@ fn with_cluster_mode_off_a_forwarded_wait_goes_on_at_the_next_primary() {
     assert_eq!([holder.ask("SELECT 3"), waiter.ask("SELECT 3")], ["OK"; 2]);
     token_in(&holder.ask(ASK));
     waiter.send(ASK);
-    until("it waits", || pair.first.engine.waiting() == 1);
+    until("it waits", || pair.first.engine.waiter_count() == 1);
     pair.hand_over();
     let token = token_in(&waiter.reply());
     holder.send(ASK);
-    until("it waits", || pair.second.engine.waiting() == 1);
+    until("it waits", || pair.second.engine.waiter_count() == 1);
     assert_eq!(refill(&mut pair.first.connect(), &token), "nil", "in another database");
     assert_eq!(refill(&mut waiter, &token), "OK");
     assert_eq!(holder.reply(), "[row nil]");
@@ -89,7 +89,7 @@ fn there_and_back(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn(
     let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
     let before = token_in(&holder.ask(ASK));
     waiter.send(ASK);
-    until("it waits", || home.engine.waiting() == 1);
+    until("it waits", || home.engine.waiter_count() == 1);
     assert_eq!(holder.ask("GET b"), "nil", "the wait holds nobody else up");
     there();
     let between = token_in(&waiter.reply());

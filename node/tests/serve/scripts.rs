@@ -437,7 +437,7 @@ fn a_script_is_shown_by_its_id() {
 #[test]
 fn loaded_scripts_take_a_quarter_of_the_memory_at_most() {
     let node = Node::primary();
-    node.engine.limit_memory(1 << 20);
+    node.engine.set_memory_limit(1 << 20);
     let mut client = node.connect();
     let mut load = |n: usize| client.ask(&format!("SCRIPT LOAD return({n})--{}", "x".repeat(100_000)));
     let ids = [0, 1].map(&mut load);

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 
 use bytes::{Buf, Bytes};
-use ringmaster_engine::Cut;
+use ringmaster_engine::PieceBuilder;
 use ringmaster_ring::ShardId;
 use ringmaster_store::{BackupPart, SnapshotEnd, SnapshotPart, SnapshotReader};
 use sha2::{Digest, Sha256};
@@ -58,9 +58,9 @@ pub(super) async fn read(
     folder: &Folder,
     shard: ShardId,
     parts: &[BackupPart],
-    mut cut: Cut,
+    mut cut: PieceBuilder,
     pieces: Option<mpsc::Sender<Bytes>>,
-) -> Result<(SnapshotEnd, Cut), Failure> {
+) -> Result<(SnapshotEnd, PieceBuilder), Failure> {
     let (hand_on, fetched) = mpsc::channel(1);
     let fetch = async move {
         for part in parts {
@@ -98,14 +98,14 @@ async fn fetch(folder: &Folder, part: &BackupPart) -> Result<Bytes, Failure> {
 fn decode(
     from: Fetched,
     shard: ShardId,
-    cut: &mut Cut,
+    cut: &mut PieceBuilder,
     pieces: Option<&mpsc::Sender<Bytes>>,
 ) -> anyhow::Result<SnapshotEnd> {
     let mut snapshot = SnapshotReader::new(zstd::Decoder::new(from)?)?;
     anyhow::ensure!(snapshot.origin().shard == shard, "it belongs to {}", snapshot.origin());
     loop {
         let end = match snapshot.next_part()? {
-            SnapshotPart::Walk(chunk) => cut.add_walk(&chunk).map(|()| None)?,
+            SnapshotPart::Walk(chunk) => cut.add_chunk(&chunk).map(|()| None)?,
             SnapshotPart::Records(batch) => cut.add_records(&batch).map(|()| None)?,
             SnapshotPart::End(end) => Some(end),
         };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use ringmaster_engine::Cut;
+use ringmaster_engine::PieceBuilder;
 use ringmaster_plan::backups::{Figures, Location};
 use ringmaster_ring::{Database, Ring, Settings, ShardEpoch, ShardId, SlotRange};
 use ringmaster_store::BackupIndex;
@@ -169,7 +169,13 @@ impl Run<'_> {
                 continue;
             }
             let (hand_on, mut pieces) = mpsc::channel(1);
-            let read = parts::read(self.folder, source.shard, &source.parts, Cut::new(common, buckets), Some(hand_on));
+            let read = parts::read(
+                self.folder,
+                source.shard,
+                &source.parts,
+                PieceBuilder::new(common, buckets),
+                Some(hand_on),
+            );
             let send = async {
                 while let Some(piece) = pieces.recv().await {
                     writer.send(self.reach, piece).await?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use ringmaster_engine::Cut;
+use ringmaster_engine::PieceBuilder;
 use ringmaster_node::backup::WantedSnapshot;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{Figures, Location};
@@ -175,7 +175,8 @@ async fn read_back(
     WantedSnapshot { shard, slots }: WantedSnapshot,
     parts: Vec<BackupPart>,
 ) -> Result<(ShardBackup, BTreeSet<u8>), Failure> {
-    let (end, cut) = parts::read(folder, shard, &parts, Cut::new(slots.clone(), BTreeMap::new()), None).await?;
+    let (end, cut) =
+        parts::read(folder, shard, &parts, PieceBuilder::new(slots.clone(), BTreeMap::new()), None).await?;
     tracing::info!("shard {shard} is stored as of {} and verified", end.position);
     Ok((ShardBackup { shard, slots, position: end.position, keys: end.keys, parts }, cut.databases().clone()))
 }

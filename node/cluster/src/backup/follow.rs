@@ -15,7 +15,7 @@ pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Resu
     let (engine, piece) = (driver.engine(), FollowPiece::decode(piece).map_err(BadPiece::from)?);
     // While a cut-over holds client requests, it relies on the data that it found here, so erasing is not permitted.
     let is_holding = || driver.ring().is_none_or(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
-    let permit = |_| !(piece.erases() && is_holding()) && may_write(driver, fence);
+    let permit = |_| !(piece.starts_full_copy() && is_holding()) && may_write(driver, fence);
     let seq = patiently(driver, fence, || {
         // A member that is about to serve may not know its slots yet.
         if !may_write(driver, fence) {

@@ -85,7 +85,7 @@ fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Se
 /// Whether there is no memory for another piece. This may be temporary, because a disk tier can free memory.
 pub(super) fn is_full(engine: &Engine) -> bool {
     let limit = engine.maxmemory_bytes();
-    engine.outruns_tier()
+    engine.is_tier_overloaded()
         || engine.is_out_of_memory()
         || limit > 0 && engine.counted_bytes() > limit.saturating_add(limit / OVERSHOOT_DIVISOR)
 }

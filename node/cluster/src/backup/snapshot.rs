@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringmaster_engine::WalkError;
+use ringmaster_engine::ScanError;
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Holder, Position, Ring};
 use ringmaster_runtime::env::{Env, RealEnv};
@@ -35,7 +35,7 @@ pub enum Broken {
     #[error("the last writes were not acknowledged by all copies in time")]
     NotCommitted,
     #[error(transparent)]
-    Walk(WalkError),
+    Walk(ScanError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -76,7 +76,7 @@ impl Snapshot {
                 Ok(WalkStep::Done(position)) => break position,
                 Ok(WalkStep::GoesOn) if rested_at.elapsed() < SLICE => continue,
                 Ok(WalkStep::GoesOn | WalkStep::Busy) => thread::sleep(SLICE),
-                Err(SnapshotError::Walk(WalkError::Trimmed(_))) => return Err(Broken::Outrun),
+                Err(SnapshotError::Walk(ScanError::Trimmed(_))) => return Err(Broken::Outrun),
                 Err(SnapshotError::Walk(error)) => return Err(Broken::Walk(error)),
                 Err(SnapshotError::Io(error)) => return Err(error.into()),
             }

@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Dropped, Engine, LaneBusy};
+use ringmaster_engine::{Engine, GarbageBatch, LaneBusy};
 use ringmaster_replica::{AskId, Gate, Held, History, Input, MemberCore, Mono, Output, StreamId, Suspicion, SyncState};
 use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, ShardEpoch, ShardId, SyncProgress};
 use ringmaster_runtime::batch;
@@ -59,7 +59,7 @@ pub struct DriverParts<E: Env> {
     pub errands: mpsc::UnboundedSender<RingRequest>,
     /// Frees all data of a member that is not serving. Returns once the memory is free, because new data will replace
     /// it.
-    pub graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
+    pub graveyard: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     /// Exits the process because its data is inconsistent. The next process starts without data.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
 }
@@ -75,7 +75,7 @@ pub struct Driver<E: Env> {
     wake: Box<dyn Fn() + Send + Sync>,
     hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
     errands: mpsc::UnboundedSender<RingRequest>,
-    graveyard: Box<dyn Fn(Dropped) + Send + Sync>,
+    graveyard: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     fatal: Box<dyn Fn(&str) + Send + Sync>,
     following: watch::Sender<Option<Following>>,
     /// The streams to replicas. The core picks the active one for each replica, and the others are about to close.

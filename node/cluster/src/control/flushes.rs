@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{Ctx, Executed, UnixMs};
+use ringmaster_engine::{Ctx, ExecOutcome, UnixMs};
 use ringmaster_ring::{Database, Holder, Seq, Shard, ShardEpoch, SlotRange};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::oneshot;
@@ -53,11 +53,11 @@ impl<E: Env> Driver<E> {
             fetches: None,
         };
         match self.engine().flush_slots(slots, *db, &ctx) {
-            Executed::Replied { after, .. } => {
+            ExecOutcome::Replied { after, .. } => {
                 flushed_for.insert(from, *number);
                 Some(after)
             }
-            Executed::NotPermitted => None,
+            ExecOutcome::NotPermitted => None,
         }
     }
 }

@@ -211,7 +211,7 @@ impl<E: Env> Driver<E> {
     pub(crate) fn taken_in(&self, stream: StreamId) -> Option<Import> {
         self.moves().settle();
         let Importing { slots, begun, from, .. } = self.moves().imports.borrow().get(&stream).copied()?;
-        let is_meant = |import: &Import| (import.slots, import.begun, import.from) == (slots, begun, from);
+        let is_meant = |import: &Import| (import.slots, import.started_in, import.from) == (slots, begun, from);
         self.engine().imports().into_iter().find(is_meant)
     }
 
@@ -225,12 +225,12 @@ impl<E: Env> Driver<E> {
         let most = match engine.eviction() {
             Eviction::NoEviction if engine.is_tier_running_out() => return false,
             Eviction::NoEviction => limit - part,
-            policy if policy.takes_any_key() => limit.saturating_add(part),
+            policy if policy.is_all_keys() => limit.saturating_add(part),
             // Above the limit, this policy may find no key to evict.
             _ => limit,
         };
         (limit == 0 || engine.counted_bytes() <= most)
-            && !engine.awaits_round()
+            && !engine.must_wait_for_round()
             && !engine.is_out_of_memory()
             && engine.log().lag_after(self.committed()).lacks_bytes <= AHEAD_BYTES_MAX
             && self.env().now() >= *self.moves().writers_wait_until.lock()
@@ -252,7 +252,7 @@ impl<E: Env> Driver<E> {
         let Some(importing) = self.moves().imports.borrow().get(&stream).copied() else { return Ok(false) };
         let Importing { slots, begun, from, own_epoch, .. } = importing;
         let ring = self.ring().map_or(begun, |ring| ring.epoch);
-        let import = Import { slots, begun, from, position, whole, ring };
+        let import = Import { slots, started_in: begun, from, position, slots_done: whole, ring };
         // Once this member has proposed `TakeSlots`, the slots are parked and must not change until the outcome is
         // known (rule M6). The source may already have seen the commit and emptied them. Once the slots are served, a
         // piece that is still waiting for its lane is too late as well.
@@ -261,7 +261,7 @@ impl<E: Env> Driver<E> {
         let permit = |_| self.serves_in(own_epoch) && !stands_still();
         let own = match piece {
             Piece::Beginning => self.engine().begin_import(&import, &permit),
-            Piece::Walk(chunk) => self.engine().import_walk(&import, chunk, &permit)?,
+            Piece::Walk(chunk) => self.engine().import_chunk(&import, chunk, &permit)?,
             Piece::Log(batch) => self.engine().import_log(&import, batch, &permit)?,
         };
         drop(writing);
@@ -432,9 +432,9 @@ mod tests {
         let mut cursor = Cursor::start();
         while !cursor.is_end() {
             let mut walk = Vec::new();
-            cursor = source.walk_slots(&moving(), &cursor, Seq(1), 1 << 20, &mut walk).unwrap().next;
+            cursor = source.scan_slots(&moving(), &cursor, Seq(1), 1 << 20, &mut walk).unwrap().next;
             if !walk.is_empty() || cursor.is_end() {
-                let now = (at(1), cursor.whole(&moving()));
+                let now = (at(1), cursor.slots_done(&moving()));
                 assert!(driver.write_import(stream, now, &Piece::Walk(walk.into())).unwrap());
             }
         }

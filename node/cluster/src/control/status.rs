@@ -27,7 +27,7 @@ impl<E: Env> Control<E> {
             shard,
             presence: self.presence(),
             ring_epoch: ring.as_ref().map(|ring| ring.epoch),
-            ring_epoch_of_data: (!slots.is_current()).then(|| slots.named_ring()),
+            ring_epoch_of_data: (!slots.is_current()).then(|| slots.required_ring()),
             ring_leader: self.ring_leader().filter(|_| self.ring_leader_is_known()),
             role,
             serves,

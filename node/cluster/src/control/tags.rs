@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use ringmaster_engine::{Ctx, Executed, Tag, UnixMs};
+use ringmaster_engine::{Ctx, ExecOutcome, Tag, UnixMs};
 use ringmaster_ring::{Database, Shard, Slot, SlotRange};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
@@ -103,7 +103,7 @@ impl<E: Env> Control<E> {
             // The requester may have disconnected.
             let _ = tell.send(executed);
         });
-        let Ok(Executed::Replied { after, .. }) = told.await else { return false };
+        let Ok(ExecOutcome::Replied { after, .. }) = told.await else { return false };
         self.is_kept(after, epoch).await
     }
 }

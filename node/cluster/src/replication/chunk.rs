@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmaster_engine::{Engine, Scan, ScanStep, WalkError};
+use ringmaster_engine::{Engine, Scan, ScanError, ScanStep};
 
 /// How many times in a row a scan tries to lock a lane that a command holds. Blocking would delay all replicas'
 /// acknowledgements, and most commands finish soon.
@@ -12,7 +12,7 @@ pub(super) const LANE_BUSY: Duration = Duration::from_millis(1);
 
 /// Advances the scan by one step. If the next lane stays busy, the stream sends the log for [`BUSY_LANE_DELAY`], and
 /// then retries.
-pub(super) async fn next_step(scan: &mut Scan, engine: &Engine, bytes_max: usize) -> Result<ScanStep, WalkError> {
+pub(super) async fn next_step(scan: &mut Scan, engine: &Engine, bytes_max: usize) -> Result<ScanStep, ScanError> {
     for _ in 0..BUSY_LOOKS {
         // Other streams continue while the disk tier reads.
         match std::future::poll_fn(|cx| scan.poll_step(engine, bytes_max, cx)).await? {

@@ -118,7 +118,7 @@ impl DiskLink {
 /// Waits while data arrives faster than the disk tier can store it. A replica cannot reject writes, and would run out
 /// of memory.
 pub(super) async fn await_tier<E: Env>(driver: &Driver<E>) {
-    while driver.engine().outruns_tier() {
+    while driver.engine().is_tier_overloaded() {
         driver.env().sleep(DISK_LOOK).await;
     }
 }

@@ -152,7 +152,7 @@ impl<E: Env> Session<E> {
             match frame {
                 PrimaryFrame::Walk { .. } => {
                     driver.engine().set_now(self.wall());
-                    driver.while_walking(stream, |engine| engine.apply_walk(&payload)).ok_or(Broken::NotTaken)??;
+                    driver.while_walking(stream, |engine| engine.apply_chunk(&payload)).ok_or(Broken::NotTaken)??;
                 }
                 PrimaryFrame::Records { entry_epoch, first, last, filtered, .. } => {
                     let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
@@ -160,7 +160,7 @@ impl<E: Env> Session<E> {
                     driver.while_walking(stream, |engine| engine.apply(&batch)).ok_or(Broken::NotTaken)??;
                 }
                 PrimaryFrame::WalkDone { epoch, end, history } => {
-                    driver.while_walking(stream, |engine| engine.finish_walk(end)).ok_or(Broken::NotTaken)?;
+                    driver.while_walking(stream, |engine| engine.finish_scan(end)).ok_or(Broken::NotTaken)?;
                     self.driver.handle(Input::WalkDone { stream, epoch, end, history });
                     self.driver.end_sync();
                     tracing::info!(primary = %primary.member, %end, "full sync is complete");

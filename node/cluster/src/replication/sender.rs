@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use ringmaster_engine::{Batch, Comparison, Scan, ScanScope, ScanStep, Trimmed, UnixMs, WalkError};
+use ringmaster_engine::{Batch, Comparison, Scan, ScanError, ScanScope, ScanStep, Trimmed, UnixMs};
 use ringmaster_replica::{Input, Mono, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
@@ -56,7 +56,7 @@ enum Ended {
     #[error(transparent)]
     Trimmed(#[from] Trimmed),
     #[error("the scan cannot continue: {0}")]
-    Walk(#[from] WalkError),
+    Walk(#[from] ScanError),
     #[error("the role ended")]
     Closed,
 }

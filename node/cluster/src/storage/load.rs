@@ -117,7 +117,7 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
         report.update(|facts| facts.load_bytes.0 += bytes);
         // Replaying the log repeats all the writes that fragmented the previous process's memory.
         defrag::finish();
-        while host.engine().outruns_tier() && host.duty().is_some() {
+        while host.engine().is_tier_overloaded() && host.duty().is_some() {
             std::thread::sleep(TIER_LOOK);
         }
         if host.duty().is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -106,7 +106,7 @@ impl Persistence for StorageReport {
             counter("tier_writes", "Values moved to the tier", facts.values_written),
             counter("tier_reads", "Values read from the tier", tier.values_read()),
             counter("tier_async_reads", "Of these, values for which no thread waited", tier.values_read_quickly()),
-            counter("tier_held_reads", "Waits for the tier with lanes held", counts.held_reads),
+            counter("tier_held_reads", "Waits for the tier with lanes held", counts.blocking_reads),
             counter("tier_errors", "Errors of the disk under the tier", facts.errors),
         ]
     }

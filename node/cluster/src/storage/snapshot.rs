@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use ringmaster_engine::WalkError;
+use ringmaster_engine::ScanError;
 use ringmaster_replica::History;
 use ringmaster_ring::Position;
 use ringmaster_runtime::env::DIRECT_BYTES_MIN;
@@ -102,7 +102,7 @@ impl SnapshotThread {
                 Ok(WalkStep::GoesOn) => {}
                 Ok(WalkStep::Busy) => thread::sleep(LANE_BUSY),
                 Err(SnapshotError::Io(error)) => return Err(new.failed(error).into()),
-                Err(SnapshotError::Walk(WalkError::Trimmed(_))) => return Err(Failure::LostTouch),
+                Err(SnapshotError::Walk(ScanError::Trimmed(_))) => return Err(Failure::LostTouch),
                 Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
             let bytes = new.writer.bytes();

@@ -479,7 +479,7 @@ fn the_files_stand_until_they_may_change_and_claim_nothing_during_a_full_sync() 
     process.write(7);
     process.pass(5_000);
     assert_eq!((found(&process.disk).boots(), process.synced()), (&[][..], None));
-    process.host.engine.finish_walk(process.host.engine.log().end());
+    process.host.engine.finish_scan(process.host.engine.log().end());
     process.host.duty.lock().is_whole = true;
     process.until_synced();
     assert_eq!(found(&process.disk).boots().len(), 1);

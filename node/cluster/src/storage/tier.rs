@@ -81,7 +81,7 @@ impl ColdStore for Handle {
         }
     }
 
-    fn hurry(&self) {
+    fn request_offload(&self) {
         self.0.mover.get().into_iter().for_each(Thread::unpark);
     }
 }
@@ -237,8 +237,8 @@ impl Mover {
             none => none.insert(on_disk(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
         };
         on_disk(tier, || segments.remove_unused())?;
-        let (bytes, began) = (engine.bytes_to_cool(), Instant::now());
-        let is_resting = rests_until.is_some_and(|until| began < until) && !engine.awaits_round();
+        let (bytes, began) = (engine.bytes_to_offload(), Instant::now());
+        let is_resting = rests_until.is_some_and(|until| began < until) && !engine.must_wait_for_round();
         let mut cooled = Ok(0);
         if bytes == 0 {
             engine.end_round(false);
@@ -246,7 +246,7 @@ impl Mover {
             // The remaining space goes to the log and snapshots first, then to compaction, and only then to new values.
             cooled = check_room(&**files, 4, "the tier").and_then(|()| {
                 let mut leisure = Throttle::begin();
-                let choice = engine.choose_leaving(bytes, UnixMs(wall_now_ms()), || {
+                let choice = engine.choose_outgoing(bytes, UnixMs(wall_now_ms()), || {
                     if !engine.needs_round_soon() {
                         leisure.rest_if_due();
                     }
@@ -330,7 +330,7 @@ mod tests {
         let mut segments = Segments::begin(reader.clone(), segment_bytes).unwrap();
         run("SET live value");
         run("SETRANGE dead 100000 end");
-        assert_eq!(segments.cool(&engine, &engine.choose_leaving(usize::MAX, UnixMs(1), || {}).values).unwrap(), 2);
+        assert_eq!(segments.cool(&engine, &engine.choose_outgoing(usize::MAX, UnixMs(1), || {}).values).unwrap(), 2);
         run("DEL dead");
         let (segments, began) = (Some(segments), Instant::now());
         let mut mover = Mover { tier, files, reader, segment_bytes, segments, rests_until: None, rewrites_from: began };

@@ -8,7 +8,7 @@ use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
 
 /// Returns a copy of a string's bytes, or an empty vector if the key is absent.
-pub(super) fn string(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Vec<u8>, CommandError> {
+pub(super) fn copy_string(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Vec<u8>, CommandError> {
     match txn.entry(key) {
         None => Ok(Vec::new()),
         Some(entry) => entry.value().with_string(<[u8]>::to_vec).ok_or(CommandError::WrongType),
@@ -25,9 +25,9 @@ fn with_string<R>(txn: &mut Txn<'_>, key: &Key<'_>, read: impl FnOnce(&[u8]) -> 
 
 /// Parses a bit offset, which must lie within the maximum string length.
 fn bit_offset(arg: &[u8]) -> Result<usize, CommandError> {
-    let wrong = CommandError::Other("ERR bit offset is not an integer or out of range");
+    let invalid = CommandError::Other("ERR bit offset is not an integer or out of range");
     let offset = parse_int(arg).and_then(|offset| usize::try_from(offset).ok());
-    offset.filter(|offset| offset / 8 < STRING_BYTES_MAX).ok_or(wrong)
+    offset.filter(|offset| offset / 8 < STRING_BYTES_MAX).ok_or(invalid)
 }
 
 fn bit_at(bytes: &[u8], offset: usize) -> u8 {
@@ -45,14 +45,14 @@ pub(crate) fn getbit(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 pub(crate) fn setbit(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, offset, bit] = args else { return Err(CommandError::Syntax) };
     let offset = bit_offset(offset)?;
-    let wrong = CommandError::Other("ERR bit is not an integer or out of range");
-    let bit = parse_int(bit).and_then(|bit| u8::try_from(bit).ok()).filter(|bit| *bit <= 1).ok_or(wrong)?;
+    let invalid = CommandError::Other("ERR bit is not an integer or out of range");
+    let bit = parse_int(bit).and_then(|bit| u8::try_from(bit).ok()).filter(|bit| *bit <= 1).ok_or(invalid)?;
     let key = txn.key(key);
-    let (old, byte, is_there) = with_string(txn, &key, |bytes| {
+    let (old, byte, has_byte) = with_string(txn, &key, |bytes| {
         let byte = bytes.get(offset / 8).copied();
         (bit_at(bytes, offset), byte.unwrap_or(0), byte.is_some())
     })?;
-    if old != bit || !is_there {
+    if old != bit || !has_byte {
         txn.check_length(Some(offset / 8 + 1))?;
         let mask = 0x80 >> (offset % 8);
         let byte = if bit == 1 { byte | mask } else { byte & !mask };
@@ -65,21 +65,21 @@ pub(crate) fn setbit(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 /// Converts `start` and `end` to a half-open range of bit offsets. `to_range` resolves negative and out-of-range
 /// indexes.
 fn bit_range(
-    ranks: fn(i64, i64, usize) -> std::ops::Range<usize>,
+    to_range: fn(i64, i64, usize) -> std::ops::Range<usize>,
     bytes: &[u8],
     (start, end): (i64, i64),
     in_bits: bool,
 ) -> std::ops::Range<usize> {
     if in_bits {
-        ranks(start, end, bytes.len() * 8)
+        to_range(start, end, bytes.len() * 8)
     } else {
-        let range = ranks(start, end, bytes.len());
+        let range = to_range(start, end, bytes.len());
         range.start * 8..range.end * 8
     }
 }
 
 /// Parses `[start [end [BIT|BYTE]]]`. Returns the start, the end if given, and whether both are counted in bits.
-fn stretch(options: &[&[u8]]) -> Result<(i64, Option<i64>, bool), CommandError> {
+fn parse_range(options: &[&[u8]]) -> Result<(i64, Option<i64>, bool), CommandError> {
     match options {
         [] => Ok((0, None, false)),
         [start] => Ok((int(start)?, None, false)),
@@ -109,7 +109,7 @@ fn count_ones(bytes: &[u8], range: std::ops::Range<usize>) -> usize {
 
 pub(crate) fn bitcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let (start, end, in_bits) = stretch(options)?;
+    let (start, end, in_bits) = parse_range(options)?;
     let range = (start, end.unwrap_or(-1));
     let key = txn.key(key);
     reply.count(with_string(txn, &key, |bytes| count_ones(bytes, bit_range(byte_range, bytes, range, in_bits)))?);
@@ -121,7 +121,7 @@ pub(crate) fn bitpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let bit = int(bit)?;
     let bit = u8::try_from(bit).ok().filter(|bit| *bit <= 1);
     let bit = bit.ok_or(CommandError::Other("ERR The bit argument must be 1 or 0."))?;
-    let (start, end, in_bits) = stretch(options)?;
+    let (start, end, in_bits) = parse_range(options)?;
     let key = txn.key(key);
     let is_absent = txn.entry(&key).is_none();
     let found = with_string(txn, &key, |bytes| {
@@ -151,7 +151,7 @@ pub(crate) fn bitpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Combination {
+enum BitOperation {
     And,
     Or,
     Xor,
@@ -166,9 +166,9 @@ enum Combination {
     One,
 }
 
-impl Combination {
+impl BitOperation {
     /// Combines the sources into `len` bytes. Shorter sources are padded with zeros.
-    fn of(self, first: &[u8], others: &[&[u8]], len: usize) -> Vec<u8> {
+    fn apply(self, first: &[u8], others: &[&[u8]], len: usize) -> Vec<u8> {
         let mut result = vec![0; len];
         if self.compares_first() {
             others.iter().for_each(|other| merge(&mut result, other, |a, b| a | b));
@@ -212,22 +212,22 @@ fn merge(result: &mut [u8], source: &[u8], combine: impl Fn(u8, u8) -> u8) {
 pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, name, to, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let operation = match () {
-        () if is(name, "AND") => Combination::And,
-        () if is(name, "OR") => Combination::Or,
-        () if is(name, "XOR") => Combination::Xor,
-        () if is(name, "NOT") => Combination::Not,
-        () if is(name, "DIFF") => Combination::Diff,
-        () if is(name, "DIFF1") => Combination::Diff1,
-        () if is(name, "ANDOR") => Combination::AndOr,
-        () if is(name, "ONE") => Combination::One,
+        () if is(name, "AND") => BitOperation::And,
+        () if is(name, "OR") => BitOperation::Or,
+        () if is(name, "XOR") => BitOperation::Xor,
+        () if is(name, "NOT") => BitOperation::Not,
+        () if is(name, "DIFF") => BitOperation::Diff,
+        () if is(name, "DIFF1") => BitOperation::Diff1,
+        () if is(name, "ANDOR") => BitOperation::AndOr,
+        () if is(name, "ONE") => BitOperation::One,
         () => return Err(CommandError::Syntax),
     };
-    if operation == Combination::Not && keys.len() != 1 {
+    if operation == BitOperation::Not && keys.len() != 1 {
         return Err(CommandError::Other("ERR BITOP NOT must be called with a single source key."));
     }
     if operation.compares_first() && keys.len() < 2 {
         let name = String::from_utf8_lossy(name).to_ascii_uppercase();
-        return Err(CommandError::Said(format!("ERR BITOP {name} must be called with at least two source keys.")));
+        return Err(CommandError::Formatted(format!("ERR BITOP {name} must be called with at least two source keys.")));
     }
     let mut len = 0;
     for key in keys {
@@ -239,7 +239,7 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let source = |key: &&[u8]| txn.peek(&txn.key(key)).and_then(|entry| entry.value().string()).unwrap_or_default();
     let sources: Vec<&[u8]> = keys.iter().map(source).collect();
     let (first, others) = sources.split_first().ok_or(CommandError::Syntax)?;
-    let result = operation.of(first, others, len);
+    let result = operation.apply(first, others, len);
     let to = txn.key(to);
     if len > 0 {
         txn.apply(&to, &Change::Put { value: &result, expires_at: None });
@@ -281,29 +281,29 @@ struct FieldStep {
 
 impl Field {
     fn parse(text: &[u8]) -> Result<Self, CommandError> {
-        let wrong = CommandError::Other(
+        let invalid = CommandError::Other(
             "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
         );
         let (signed, bits) = match text {
             [b'i', bits @ ..] => (true, bits),
             [b'u', bits @ ..] => (false, bits),
-            _ => return Err(wrong),
+            _ => return Err(invalid),
         };
         let bits = parse_int(bits).and_then(|bits| usize::try_from(bits).ok());
-        let bits = bits.filter(|bits| (1..=if signed { 64 } else { 63 }).contains(bits)).ok_or(wrong)?;
+        let bits = bits.filter(|bits| (1..=if signed { 64 } else { 63 }).contains(bits)).ok_or(invalid)?;
         Ok(Self { signed, bits })
     }
 
     /// Parses a bit offset. `#n` means `n` times the field's width.
     fn offset(self, text: &[u8]) -> Result<usize, CommandError> {
-        let wrong = || CommandError::Other("ERR bit offset is not an integer or out of range");
+        let invalid = || CommandError::Other("ERR bit offset is not an integer or out of range");
         let (text, factor) = match text {
             [b'#', number @ ..] => (number, self.bits),
             _ => (text, 1),
         };
-        let offset = parse_int(text).and_then(|offset| usize::try_from(offset).ok()).ok_or_else(wrong)?;
+        let offset = parse_int(text).and_then(|offset| usize::try_from(offset).ok()).ok_or_else(invalid)?;
         let offset = offset.checked_mul(factor).filter(|offset| offset / 8 < STRING_BYTES_MAX);
-        offset.ok_or_else(wrong)
+        offset.ok_or_else(invalid)
     }
 
     fn range(self) -> (i128, i128) {
@@ -357,37 +357,37 @@ impl Field {
 
 pub(crate) fn bitfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, rest @ ..] = args else { return Err(CommandError::Syntax) };
-    let steps = field_steps(rest)?;
+    let steps = parse_steps(rest)?;
     run_fields(txn, key, &steps, reply)
 }
 
 pub(crate) fn bitfield_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, rest @ ..] = args else { return Err(CommandError::Syntax) };
-    let steps = field_steps(rest)?;
+    let steps = parse_steps(rest)?;
     if steps.iter().any(|step| step.action != Action::Get) {
         return Err(CommandError::Other("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     run_fields(txn, key, &steps, reply)
 }
 
-fn field_steps(mut rest: &[&[u8]]) -> Result<Vec<FieldStep>, CommandError> {
+fn parse_steps(mut rest: &[&[u8]]) -> Result<Vec<FieldStep>, CommandError> {
     let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
     loop {
-        let (action, behind) = match rest {
+        let (action, tail) = match rest {
             [] => return Ok(steps),
-            [word, kind, behind @ ..] if is(word, "OVERFLOW") => {
+            [word, kind, tail @ ..] if is(word, "OVERFLOW") => {
                 overflow = match () {
                     () if is(kind, "WRAP") => Overflow::Wrap,
                     () if is(kind, "SAT") => Overflow::Saturate,
                     () if is(kind, "FAIL") => Overflow::Fail,
                     () => return Err(CommandError::Other("ERR Invalid OVERFLOW type specified")),
                 };
-                rest = behind;
+                rest = tail;
                 continue;
             }
-            [word, _, _, behind @ ..] if is(word, "GET") => (None, behind),
-            [word, _, _, value, behind @ ..] if is(word, "SET") => (Some((false, value)), behind),
-            [word, _, _, value, behind @ ..] if is(word, "INCRBY") => (Some((true, value)), behind),
+            [word, _, _, tail @ ..] if is(word, "GET") => (None, tail),
+            [word, _, _, value, tail @ ..] if is(word, "SET") => (Some((false, value)), tail),
+            [word, _, _, value, tail @ ..] if is(word, "INCRBY") => (Some((true, value)), tail),
             _ => return Err(CommandError::Syntax),
         };
         let [_, field, offset, ..] = rest else { return Err(CommandError::Syntax) };
@@ -399,7 +399,7 @@ fn field_steps(mut rest: &[&[u8]]) -> Result<Vec<FieldStep>, CommandError> {
             Some((false, value)) => Action::Set(int(value)?),
         };
         steps.push(FieldStep { field, offset, action, overflow });
-        rest = behind;
+        rest = tail;
     }
 }
 
@@ -409,7 +409,7 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
         txn.count_next_lookup();
     }
     with_string(txn, &key, |_| ())?;
-    txn.name_command("setbit");
+    txn.set_command_name("setbit");
     // Grow the string to fit all writes first, including any write that will overflow and fail.
     let writes = steps.iter().filter(|step| step.action != Action::Get);
     let len = writes.map(|step| (step.offset + step.field.bits).div_ceil(8)).max().unwrap_or(0);
@@ -423,7 +423,7 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
     reply.array(steps.len());
     for FieldStep { field, offset, action, overflow } in steps.iter().copied() {
         let old = with_string(txn, &key, |bytes| field.read(bytes, offset))?;
-        let (new, shown) = match action {
+        let (new, output) = match action {
             Action::Get => (None, Some(old)),
             Action::Set(value) => {
                 // For an unsigned field, a negative number is reinterpreted as the `u64` with the same bits.
@@ -431,8 +431,8 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
                 let (_, max) = field.range();
                 // Valkey computes `max - value` in 64 bits, which wraps around for a very negative value. Such a value
                 // therefore saturates to the maximum.
-                let is_far = overflow == Overflow::Saturate && wide < 0 && max - wide > i128::from(i64::MAX);
-                let new = field.fit(if is_far && field.bits < 64 { max } else { wide }, overflow);
+                let wraps = overflow == Overflow::Saturate && wide < 0 && max - wide > i128::from(i64::MAX);
+                let new = field.fit(if wraps && field.bits < 64 { max } else { wide }, overflow);
                 (new, new.map(|_| old))
             }
             Action::Increment(by) => {
@@ -444,7 +444,7 @@ fn run_fields(txn: &mut Txn<'_>, key: &[u8], steps: &[FieldStep], reply: &mut Re
             let (first, part) = with_string(txn, &key, |bytes| field.write(bytes, offset, new))?;
             txn.apply(&key, &Change::Splice { offset: first as u64, bytes: &part });
         }
-        match shown {
+        match output {
             Some(value) => reply.integer(value),
             None => reply.null(),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::options::{int, is};
 use super::{CommandError, CommandResult, lists, sorted_sets};
-use crate::engine::{Txn, Wait};
+use crate::engine::{Txn, WaitSpec};
 use crate::keyspace::Kind;
 use crate::resp::{ReplyBuf, parse_double};
 
@@ -30,7 +30,7 @@ fn pop_element(txn: &mut Txn<'_>, args: &[&[u8]], pop: super::DataFn, reply: &mu
         }
     }
     reply.null_array();
-    txn.wait = Some(Wait { kind: Kind::List, keys: 1..args.len() - 1, timeout, instead: None });
+    txn.wait = Some(WaitSpec { kind: Kind::List, keys: 1..args.len() - 1, timeout, retry_args: None });
     Ok(())
 }
 
@@ -64,7 +64,7 @@ fn move_element(
         return run(txn, plain, reply);
     }
     reply.null();
-    txn.wait = Some(Wait { kind: Kind::List, keys: 1..2, timeout, instead: None });
+    txn.wait = Some(WaitSpec { kind: Kind::List, keys: 1..2, timeout, retry_args: None });
     Ok(())
 }
 
@@ -83,7 +83,7 @@ fn pop_member(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut Repl
     for bytes in keys {
         let key = txn.key(bytes);
         if txn.sorted_set(&key)?.is_some()
-            && let Some((member, score)) = sorted_sets::take(txn, &key, 1, highest, reply)?.pop()
+            && let Some((member, score)) = sorted_sets::pop_members(txn, &key, 1, highest, reply)?.pop()
         {
             reply.array(3);
             reply.bulk(bytes);
@@ -93,7 +93,7 @@ fn pop_member(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut Repl
         }
     }
     reply.null_array();
-    txn.wait = Some(Wait { kind: Kind::SortedSet, keys: 1..args.len() - 1, timeout, instead: None });
+    txn.wait = Some(WaitSpec { kind: Kind::SortedSet, keys: 1..args.len() - 1, timeout, retry_args: None });
     Ok(())
 }
 
@@ -142,14 +142,14 @@ fn pop_many(
     if !from_last && !is(end, first) {
         return Err(CommandError::Syntax);
     }
-    let (wanted, rest) = match options {
+    let (pop_count, rest) = match options {
         [word, count, rest @ ..] if is(word, "COUNT") => (positive(count, "ERR count should be greater than 0")?, rest),
         rest => (1, rest),
     };
     if !rest.is_empty() {
         return Err(CommandError::Syntax);
     }
-    let may_wait = timeout.map(self::timeout).transpose()?;
+    let wait_timeout = timeout.map(self::timeout).transpose()?;
     for bytes in keys {
         let key = txn.key(bytes);
         if kind == Kind::List {
@@ -158,14 +158,14 @@ fn pop_many(
             }
             reply.array(2);
             reply.bulk(bytes);
-            let wanted = wanted.to_string();
+            let pop_count = pop_count.to_string();
             let pop = if from_last { lists::rpop } else { lists::lpop };
-            return pop(txn, &[b"lpop", bytes, wanted.as_bytes()], reply);
+            return pop(txn, &[b"lpop", bytes, pop_count.as_bytes()], reply);
         }
         if txn.sorted_set(&key)?.is_none() {
             continue;
         }
-        let popped = sorted_sets::take(txn, &key, wanted, from_last, reply)?;
+        let popped = sorted_sets::pop_members(txn, &key, pop_count, from_last, reply)?;
         reply.array(2);
         reply.bulk(bytes);
         reply.array(popped.len());
@@ -177,8 +177,8 @@ fn pop_many(
         return Ok(());
     }
     reply.null_array();
-    if let Some(timeout) = may_wait {
-        txn.wait = Some(Wait { kind, keys: first_key..first_key + key_count, timeout, instead: None });
+    if let Some(timeout) = wait_timeout {
+        txn.wait = Some(WaitSpec { kind, keys: first_key..first_key + key_count, timeout, retry_args: None });
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 
 use super::options::is;
 use super::{CommandError, CommandResult};
-use crate::bloom::{Filter, Limit, Settings, is_ratio};
+use crate::bloom::{Filter, GrowthLimit, Settings, is_ratio};
 use crate::engine::Txn;
 use crate::keyspace::{Entry, Key, ValueRef};
 use crate::record::Change;
@@ -18,12 +18,12 @@ const SEED_BYTES: usize = 32;
 /// The maximum number of bytes that setting one bit adds to a record. Updating the item count takes twice as much.
 const RECORDED_BIT_BYTES: usize = 8;
 
-impl From<Limit> for CommandError {
-    fn from(limit: Limit) -> Self {
+impl From<GrowthLimit> for CommandError {
+    fn from(limit: GrowthLimit) -> Self {
         Self::Other(match limit {
-            Limit::NonScaling => "ERR non scaling filter is full",
-            Limit::Bytes => "ERR operation exceeds bloom object memory limit",
-            Limit::Work => "ERR the filter would need too many layers or hashes for its error rate",
+            GrowthLimit::NonScaling => "ERR non scaling filter is full",
+            GrowthLimit::Bytes => "ERR operation exceeds bloom object memory limit",
+            GrowthLimit::Work => "ERR the filter would need too many layers or hashes for its error rate",
         })
     }
 }
@@ -87,7 +87,7 @@ pub(crate) fn bf_card(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 }
 
 pub(crate) fn bf_info(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, key, asked @ ..] = args else { return Err(CommandError::Syntax) };
+    let [_, key, selector @ ..] = args else { return Err(CommandError::Syntax) };
     let filter = read(txn, &txn.key(key))?.ok_or(NOT_FOUND)?;
     let Settings { error, tightening, expansion, seed: _ } = filter.settings;
     let scales = expansion > 0;
@@ -98,7 +98,7 @@ pub(crate) fn bf_info(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         ("ITEMS", "Number of items inserted", Some(filter.items())),
         ("EXPANSION", "Expansion rate", scales.then_some(expansion)),
     ];
-    match asked {
+    match selector {
         [] => {
             reply.map(fields.len());
             for (_, name, number) in fields {
@@ -136,7 +136,7 @@ fn add_all(
     key: &Key<'_>,
     options: &Options,
     items: &[&[u8]],
-) -> Result<Vec<Result<bool, Limit>>, CommandError> {
+) -> Result<Vec<Result<bool, GrowthLimit>>, CommandError> {
     let (found, bytes_max) = (read(txn, key)?, txn.string_bytes_max());
     let is_absent = found.is_none();
     let mut filter = found.map_or_else(|| options.new_filter(bytes_max), Ok)?;
@@ -157,7 +157,7 @@ fn add_all(
     Ok(added)
 }
 
-fn add(txn: &mut Txn<'_>, key: &Key<'_>, filter: &mut Filter, item: &[u8]) -> Result<bool, Limit> {
+fn add(txn: &mut Txn<'_>, key: &Key<'_>, filter: &mut Filter, item: &[u8]) -> Result<bool, GrowthLimit> {
     let hash = filter.hash(item);
     if filter.contains(string_of(txn, key), hash) {
         return Ok(false);
@@ -191,7 +191,7 @@ fn splice(txn: &mut Txn<'_>, key: &Key<'_>, at: usize, bytes: &[u8]) {
     txn.apply(key, &Change::Splice { offset: at as u64, bytes });
 }
 
-fn reply_added(added: &[Result<bool, Limit>], reply: &mut ReplyBuf) {
+fn reply_added(added: &[Result<bool, GrowthLimit>], reply: &mut ReplyBuf) {
     reply.array(added.len());
     for is_new in added {
         match *is_new {
@@ -259,7 +259,7 @@ impl Options {
         let filter = Filter::new(self.settings, self.capacity, bytes_max)?;
         let refusal = match filter.grown_to(self.scales_to.unwrap_or(0), bytes_max) {
             (_, None) => return Ok(filter),
-            (_, Some(Limit::Bytes)) => "ERR provided VALIDATESCALETO causes bloom object to exceed memory limit",
+            (_, Some(GrowthLimit::Bytes)) => "ERR provided VALIDATESCALETO causes bloom object to exceed memory limit",
             (_, Some(_)) => "ERR provided VALIDATESCALETO causes false positive to degrade to 0",
         };
         Err(CommandError::Other(refusal))

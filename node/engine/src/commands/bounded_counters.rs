@@ -26,7 +26,7 @@ pub(crate) fn increx(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         (None, _) => txn.void_tokens(&key),
         (_, Some(Some(at))) if at <= txn.now => _ = txn.delete(&key),
         (Some(sum), expiry) => {
-            txn.name_command(if options.is_float { "incrbyfloat" } else { "incrby" });
+            txn.set_command_name(if options.is_float { "incrbyfloat" } else { "incrby" });
             txn.replace_string(&key, &sum);
             if let Some(at) = expiry.filter(|at| *at != txn.peek(&key).and_then(Entry::expires_at)) {
                 txn.apply(&key, &Change::Expire { at });
@@ -52,25 +52,25 @@ struct Options<'a> {
 impl<'a> Options<'a> {
     fn parse(mut rest: &[&'a [u8]]) -> Result<Self, CommandError> {
         let mut options = Self::default();
-        while let [word, behind @ ..] = rest {
-            let (is_repeated, behind) = match behind {
-                _ if is(word, "SATURATE") => (std::mem::replace(&mut options.saturates, true), behind),
-                _ if is(word, "ENX") => (std::mem::replace(&mut options.keeps_expiry, true), behind),
-                [number, behind @ ..] if is(word, "LBOUND") => (options.lower.replace(number).is_some(), behind),
-                [number, behind @ ..] if is(word, "UBOUND") => (options.upper.replace(number).is_some(), behind),
-                [number, behind @ ..] if is(word, "BYINT") || is(word, "BYFLOAT") => {
+        while let [word, tail @ ..] = rest {
+            let (is_repeated, tail) = match tail {
+                _ if is(word, "SATURATE") => (std::mem::replace(&mut options.saturates, true), tail),
+                _ if is(word, "ENX") => (std::mem::replace(&mut options.keeps_expiry, true), tail),
+                [number, tail @ ..] if is(word, "LBOUND") => (options.lower.replace(number).is_some(), tail),
+                [number, tail @ ..] if is(word, "UBOUND") => (options.upper.replace(number).is_some(), tail),
+                [number, tail @ ..] if is(word, "BYINT") || is(word, "BYFLOAT") => {
                     options.is_float = is(word, "BYFLOAT");
-                    (options.increment.replace(number).is_some(), behind)
+                    (options.increment.replace(number).is_some(), tail)
                 }
                 _ => {
-                    let (expiry, behind) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
-                    (options.expiry.replace(expiry).is_some(), behind)
+                    let (expiry, tail) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
+                    (options.expiry.replace(expiry).is_some(), tail)
                 }
             };
             if is_repeated {
                 return Err(CommandError::Syntax);
             }
-            rest = behind;
+            rest = tail;
         }
         match (options.expiry, options.keeps_expiry) {
             (Some(ExpiryOption::Keep), _) | (Some(ExpiryOption::Persist), true) => Err(CommandError::Syntax),
@@ -83,8 +83,8 @@ impl<'a> Options<'a> {
     /// `old` is `None` for a key that is not a string.
     fn add_integer(&self, old: Option<&[u8]>, reply: &mut ReplyBuf) -> Result<Option<Vec<u8>>, CommandError> {
         let number = |name: &str, text: Option<&[u8]>, default| {
-            let wrong = || CommandError::Said(format!("ERR {name} is not an integer or out of range"));
-            text.map_or(Some(default), parse_int).ok_or_else(wrong)
+            let invalid = || CommandError::Formatted(format!("ERR {name} is not an integer or out of range"));
+            text.map_or(Some(default), parse_int).ok_or_else(invalid)
         };
         let increment = number("Increment", self.increment, 1)?;
         let (lower, upper) = (number("LBOUND", self.lower, i64::MIN)?, number("UBOUND", self.upper, i64::MAX)?);
@@ -105,7 +105,7 @@ impl<'a> Options<'a> {
     /// Like `add_integer`, but with the decimal arithmetic of INCRBYFLOAT.
     fn add_float(&self, old: Option<&[u8]>, reply: &mut ReplyBuf) -> Result<Option<Vec<u8>>, CommandError> {
         let number = |name: &str, text: &[u8]| {
-            parse_double(text).ok_or_else(|| CommandError::Said(format!("ERR {name} is not a valid float")))
+            parse_double(text).ok_or_else(|| CommandError::Formatted(format!("ERR {name} is not a valid float")))
         };
         let increment = self.increment.unwrap_or_default();
         if number("Increment", increment)?.is_infinite() {

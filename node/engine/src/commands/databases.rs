@@ -15,11 +15,11 @@ pub(crate) fn r#move(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         return Err(CommandError::Other("ERR source and destination objects are the same"));
     }
     let (from, to) = (txn.key(name), txn.key_in(db, name));
-    let may = txn.peek(&from).is_some() && txn.peek(&to).is_none();
-    if may {
+    let can_move = txn.peek(&from).is_some() && txn.peek(&to).is_none();
+    if can_move {
         txn.rename(&from, &to)?;
     }
-    reply.integer(i64::from(may));
+    reply.integer(i64::from(can_move));
     Ok(())
 }
 

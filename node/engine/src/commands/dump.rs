@@ -34,23 +34,23 @@ impl RestoreOptions {
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [word, behind @ ..] if is(word, "REPLACE") => {
+                [word, tail @ ..] if is(word, "REPLACE") => {
                     options.replace = true;
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "ABSTTL") => {
+                [word, tail @ ..] if is(word, "ABSTTL") => {
                     options.absolute = true;
-                    behind
+                    tail
                 }
-                [word, seconds, behind @ ..] if is(word, "IDLETIME") && options.frequency.is_none() => {
-                    let wrong = |_| CommandError::Other("ERR Invalid IDLETIME value, must be >= 0");
-                    options.idle_s = Some(u64::try_from(int(seconds)?).map_err(wrong)?);
-                    behind
+                [word, seconds, tail @ ..] if is(word, "IDLETIME") && options.frequency.is_none() => {
+                    let invalid = |_| CommandError::Other("ERR Invalid IDLETIME value, must be >= 0");
+                    options.idle_s = Some(u64::try_from(int(seconds)?).map_err(invalid)?);
+                    tail
                 }
-                [word, frequency, behind @ ..] if is(word, "FREQ") && options.idle_s.is_none() => {
-                    let wrong = |_| CommandError::Other("ERR Invalid FREQ value, must be >= 0 and <= 255");
-                    options.frequency = Some(u8::try_from(int(frequency)?).map_err(wrong)?);
-                    behind
+                [word, frequency, tail @ ..] if is(word, "FREQ") && options.idle_s.is_none() => {
+                    let invalid = |_| CommandError::Other("ERR Invalid FREQ value, must be >= 0 and <= 255");
+                    options.frequency = Some(u8::try_from(int(frequency)?).map_err(invalid)?);
+                    tail
                 }
                 _ => return Err(CommandError::Syntax),
             }
@@ -62,43 +62,43 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let [_, key, ttl, payload, options @ ..] = args else { return Err(CommandError::Syntax) };
     let options = RestoreOptions::parse(options)?;
     // RESTORE-ASKING emits the same keyspace events as RESTORE.
-    txn.name_command("restore");
+    txn.set_command_name("restore");
     let key = txn.key(key);
-    let is_there = txn.peek(&key).is_some();
-    if is_there && !options.replace {
+    let exists = txn.peek(&key).is_some();
+    if exists && !options.replace {
         return Err(CommandError::Other("BUSYKEY Target key name already exists."));
     }
-    let wrong = |_| CommandError::Other("ERR Invalid TTL value, must be >= 0");
-    let ttl = u64::try_from(int(ttl)?).map_err(wrong)?;
+    let invalid = |_| CommandError::Other("ERR Invalid TTL value, must be >= 0");
+    let ttl = u64::try_from(int(ttl)?).map_err(invalid)?;
     // Decode the whole payload before changing anything.
-    let (mut description, mut elements) = (RecordWriter::default(), 0);
+    let (mut decoded, mut elements) = (RecordWriter::default(), 0);
     let (bytes_max, too_large) = txn.result_bytes_max();
-    let mut describe = |change: Change<'_>| {
-        if description.len() <= bytes_max {
-            description.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
+    let mut push_change = |change: Change<'_>| {
+        if decoded.len() <= bytes_max {
+            decoded.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
             elements += 1;
         }
     };
-    match rdb::restore(payload, txn.string_bytes_max(), bytes_max, &mut describe) {
-        Ok(()) if description.len() <= bytes_max => {}
+    match rdb::restore(payload, txn.string_bytes_max(), bytes_max, &mut push_change) {
+        Ok(()) if decoded.len() <= bytes_max => {}
         Ok(()) | Err(BadPayload::TooLarge) => return Err(too_large),
-        Err(error) => return Err(CommandError::Said(error.to_string())),
+        Err(error) => return Err(CommandError::Formatted(error.to_string())),
     }
     let expires_fields = |effect| matches!(effect, Ok(Effect::Keyed { change: Change::HashExpire { .. }, .. }));
-    if !txn.engine.has(Feature::ExpiringFields) && effects(description.content()).any(expires_fields) {
-        return Err(CommandError::TooNew);
+    if !txn.engine.has_feature(Feature::ExpiringFields) && effects(decoded.content()).any(expires_fields) {
+        return Err(CommandError::FieldExpiryTooNew);
     }
-    txn.reserve_result(elements, description.len())?;
+    txn.reserve_result(elements, decoded.len())?;
     let now = txn.now;
     let at = match ttl {
         0 => None,
         _ if options.absolute => Some(UnixMs(ttl)),
         _ => Some(UnixMs(now.0.saturating_add(ttl))),
     };
-    let stays = at.is_none_or(|at| at > now);
-    txn.make_way(&key, stays);
-    if stays {
-        for effect in effects(description.content()) {
+    let is_live = at.is_none_or(|at| at > now);
+    txn.clear_destination(&key, is_live);
+    if is_live {
+        for effect in effects(decoded.content()) {
             if let Ok(Effect::Keyed { change, .. }) = effect {
                 txn.apply(&key, &change);
             }

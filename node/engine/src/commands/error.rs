@@ -67,7 +67,7 @@ pub(crate) enum CommandError {
     #[error(transparent)]
     Subcommand(#[from] SubcommandError),
     #[error("ERR fields of hashes can expire once all members run a version that supports it: an upgrade is under way")]
-    TooNew,
+    FieldExpiryTooNew,
     #[error("ERR functions can be loaded once all members run a version that supports them: an upgrade is under way")]
     FunctionsTooNew,
     #[error(
@@ -84,7 +84,7 @@ pub(crate) enum CommandError {
     Unreadable,
     /// An error of a single command, with a message that is built at run time.
     #[error("{0}")]
-    Said(String),
+    Formatted(String),
     /// An error of a single command, with a fixed message.
     #[error("{0}")]
     Other(&'static str),

@@ -61,28 +61,28 @@ impl<'a> ExpiryOption<'a> {
     /// Parses an expiry option at the start of `words`, and returns it with the remaining words. Returns `None` if the
     /// first word is not an expiry option, or if the amount is missing.
     pub(super) fn parse<'b>(words: &'b [&'a [u8]]) -> Option<(Self, &'b [&'a [u8]])> {
-        let (word, behind) = words.split_first()?;
+        let (word, tail) = words.split_first()?;
         let unit = match () {
-            () if is(word, "KEEPTTL") => return Some((Self::Keep, behind)),
-            () if is(word, "PERSIST") => return Some((Self::Persist, behind)),
+            () if is(word, "KEEPTTL") => return Some((Self::Keep, tail)),
+            () if is(word, "PERSIST") => return Some((Self::Persist, tail)),
             () if is(word, "EX") => ExpiryUnit::Seconds,
             () if is(word, "PX") => ExpiryUnit::Milliseconds,
             () if is(word, "EXAT") => ExpiryUnit::UnixSeconds,
             () if is(word, "PXAT") => ExpiryUnit::UnixMilliseconds,
             () => return None,
         };
-        let (amount, behind) = behind.split_first()?;
-        Some((Self::Amount(unit, amount), behind))
+        let (amount, tail) = tail.split_first()?;
+        Some((Self::Amount(unit, amount), tail))
     }
 }
 
 /// The conditions NX, XX, GT and LT of EXPIRE and similar commands.
 #[derive(Debug, Default)]
 pub(super) struct ExpireConditions {
-    without: bool,
-    with: bool,
-    later: bool,
-    earlier: bool,
+    if_no_expiry: bool,
+    if_expiry: bool,
+    if_later: bool,
+    if_earlier: bool,
 }
 
 impl ExpireConditions {
@@ -90,30 +90,30 @@ impl ExpireConditions {
         let mut conditions = Self::default();
         for word in options {
             match () {
-                () if is(word, "NX") => conditions.without = true,
-                () if is(word, "XX") => conditions.with = true,
-                () if is(word, "GT") => conditions.later = true,
-                () if is(word, "LT") => conditions.earlier = true,
+                () if is(word, "NX") => conditions.if_no_expiry = true,
+                () if is(word, "XX") => conditions.if_expiry = true,
+                () if is(word, "GT") => conditions.if_later = true,
+                () if is(word, "LT") => conditions.if_earlier = true,
                 () => return Err(CommandError::UnsupportedOption(text_of(word))),
             }
         }
-        let Self { without, with, later, earlier } = conditions;
-        if without && (with || later || earlier) {
+        let Self { if_no_expiry, if_expiry, if_later, if_earlier } = conditions;
+        if if_no_expiry && (if_expiry || if_later || if_earlier) {
             return Err(CommandError::Other("ERR NX and XX, GT or LT options at the same time are not compatible"));
         }
-        if later && earlier {
+        if if_later && if_earlier {
             return Err(CommandError::Other("ERR GT and LT options at the same time are not compatible"));
         }
         Ok(conditions)
     }
 
     /// Whether the conditions allow changing the expiry from `before` to `at`. No expiry counts as infinitely late.
-    pub(super) fn hold(&self, before: Option<UnixMs>, at: i64) -> bool {
+    pub(super) fn allow(&self, before: Option<UnixMs>, at: i64) -> bool {
         let before = before.map(|UnixMs(before)| i64::try_from(before).unwrap_or(i64::MAX));
-        !(self.without && before.is_some()
-            || self.with && before.is_none()
-            || self.later && before.is_none_or(|before| at <= before)
-            || self.earlier && before.is_some_and(|before| at >= before))
+        !(self.if_no_expiry && before.is_some()
+            || self.if_expiry && before.is_none()
+            || self.if_later && before.is_none_or(|before| at <= before)
+            || self.if_earlier && before.is_some_and(|before| at >= before))
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_without_its_amount_is_none() {
+    fn an_option_without_its_amount_does_not_parse() {
         let words: [&[u8]; 3] = [b"px", b"10", b"NX"];
         let expected: (_, &[&[u8]]) = (ExpiryOption::Amount(ExpiryUnit::Milliseconds, b"10"), &[b"NX"]);
         assert_eq!(ExpiryOption::parse(&words), Some(expected));

@@ -1,11 +1,11 @@
 //! Geospatial commands. They store points as members of a sorted set, with geohashes as scores.
 
-use super::geohash::{Area, LATITUDE_MAX, LONGITUDE_MAX, Point, Shape, distance_m, place_of, score_of, text_of_place};
+use super::geohash::{Area, LATITUDE_MAX, LONGITUDE_MAX, Point, Shape, distance_m, geohash_text, point_of, score_of};
 use super::options::{float, int, is};
 use super::sorted_set_ranges::store;
 use super::sorted_sets::zadd;
 use super::{CommandError, CommandResult};
-use crate::engine::{Transient, Txn};
+use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::SortedSet;
 use crate::resp::{ReplyBuf, parse_double, text_of, write_int};
 
@@ -13,52 +13,52 @@ pub(crate) fn geoadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let [_, _, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let is_option = |word: &&&[u8]| ["NX", "XX", "CH"].iter().any(|option| is(word, option));
     let options = rest.iter().take_while(is_option).count();
-    let (given, places) = rest.split_at_checked(options).unwrap_or_default();
+    let (given, points) = rest.split_at_checked(options).unwrap_or_default();
     let has = |option| given.iter().any(|word| is(word, option));
-    let (places, []) = places.as_chunks::<3>() else { return Err(CommandError::Syntax) };
+    let (points, []) = points.as_chunks::<3>() else { return Err(CommandError::Syntax) };
     if has("NX") && has("XX") {
         return Err(CommandError::Syntax);
     }
-    let mut scored: Vec<Vec<u8>> = Vec::with_capacity(places.len());
-    for [longitude, latitude, _] in places {
-        let score = score_of(parse_place(longitude, latitude)?);
+    let mut scored: Vec<Vec<u8>> = Vec::with_capacity(points.len());
+    for [longitude, latitude, _] in points {
+        let score = score_of(parse_point(longitude, latitude)?);
         scored.push(write_int(i64::try_from(score).unwrap_or(i64::MAX), &mut [0; 20]).to_vec());
     }
     let mut request = args.get(..options + 2).unwrap_or_default().to_vec();
-    for (score, [_, _, member]) in scored.iter().zip(places) {
+    for (score, [_, _, member]) in scored.iter().zip(points) {
         request.extend([score.as_slice(), member]);
     }
-    txn.name_command("zadd");
+    txn.set_command_name("zadd");
     zadd(txn, &request, reply)
 }
 
 pub(crate) fn geopos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    reply_places(txn, args, reply, |place, reply| match place {
-        Some(place) => reply_place(place, reply),
+    reply_points(txn, args, reply, |point, reply| match point {
+        Some(point) => reply_point(point, reply),
         None => reply.null_array(),
     })
 }
 
 pub(crate) fn geohash(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    reply_places(txn, args, reply, |place, reply| match place {
-        Some(place) => reply.bulk(&text_of_place(place)),
+    reply_points(txn, args, reply, |point, reply| match point {
+        Some(point) => reply.bulk(&geohash_text(point)),
         None => reply.null(),
     })
 }
 
 /// Calls `write_point` for each requested member, with the member's point or with `None` if it is not in the set.
-fn reply_places(
+fn reply_points(
     txn: &mut Txn<'_>,
     args: &[&[u8]],
     reply: &mut ReplyBuf,
-    show: fn(Option<Point>, &mut ReplyBuf),
+    write_point: fn(Option<Point>, &mut ReplyBuf),
 ) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(CommandError::Syntax) };
     let (key, seed) = (txn.key(key), txn.engine.seed);
     let set = txn.sorted_set(&key)?;
     reply.array(members.len());
     for member in members {
-        show(set.and_then(|set| set.score(seed, member)).map(place_of), reply);
+        write_point(set.and_then(|set| set.score(seed, member)).map(point_of), reply);
     }
     Ok(())
 }
@@ -72,8 +72,8 @@ pub(crate) fn geodist(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     };
     let (key, seed) = (txn.key(key), txn.engine.seed);
     let set = txn.sorted_set(&key)?;
-    let place = |member| set.and_then(|set| set.score(seed, member)).map(place_of);
-    match (place(from), place(to)) {
+    let point = |member| set.and_then(|set| set.score(seed, member)).map(point_of);
+    match (point(from), point(to)) {
         (Some(from), Some(to)) => reply_distance(distance_m(from, to) / unit_m, reply),
         _ => reply.null(),
     }
@@ -81,32 +81,32 @@ pub(crate) fn geodist(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 }
 
 pub(crate) fn georadius(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    search(txn, args, Form::Radius { by_member: false, may_store: true }, reply)
+    search(txn, args, SearchForm::Radius { by_member: false, may_store: true }, reply)
 }
 
 pub(crate) fn georadius_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    search(txn, args, Form::Radius { by_member: false, may_store: false }, reply)
+    search(txn, args, SearchForm::Radius { by_member: false, may_store: false }, reply)
 }
 
 pub(crate) fn georadiusbymember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    search(txn, args, Form::Radius { by_member: true, may_store: true }, reply)
+    search(txn, args, SearchForm::Radius { by_member: true, may_store: true }, reply)
 }
 
 pub(crate) fn georadiusbymember_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    search(txn, args, Form::Radius { by_member: true, may_store: false }, reply)
+    search(txn, args, SearchForm::Radius { by_member: true, may_store: false }, reply)
 }
 
 pub(crate) fn geosearch(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    search(txn, args, Form::Search, reply)
+    search(txn, args, SearchForm::Search, reply)
 }
 
 pub(crate) fn geosearchstore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    search(txn, args, Form::SearchStore, reply)
+    search(txn, args, SearchForm::SearchStore, reply)
 }
 
 /// The syntax of a search command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum SearchForm {
     /// GEORADIUS and its variants: the centre and the radius come first.
     Radius {
         by_member: bool,
@@ -126,7 +126,7 @@ struct Search<'a> {
     unit_m: f64,
     with_distance: bool,
     with_score: bool,
-    with_place: bool,
+    with_coordinates: bool,
     descending: Option<bool>,
     count: Option<usize>,
     /// ANY: stop after the first `count` matches instead of looking for the nearest ones.
@@ -139,14 +139,14 @@ struct Search<'a> {
 type Locate<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Point>, CommandError>;
 
 impl<'a> Search<'a> {
-    fn parse(args: &[&'a [u8]], form: Form, locate: Locate<'_>) -> Result<Self, CommandError> {
+    fn parse(args: &[&'a [u8]], form: SearchForm, locate: Locate<'_>) -> Result<Self, CommandError> {
         let mut search = Self {
             centre: None,
             shape: None,
             unit_m: 1.0,
             with_distance: false,
             with_score: false,
-            with_place: false,
+            with_coordinates: false,
             descending: None,
             count: None,
             any: false,
@@ -154,34 +154,34 @@ impl<'a> Search<'a> {
             stores_distance: false,
         };
         let options = match (form, args) {
-            (Form::Radius { by_member: false, .. }, [_, _, longitude, latitude, radius, unit, options @ ..]) => {
-                search.centre = Some(parse_place(longitude, latitude)?);
+            (SearchForm::Radius { by_member: false, .. }, [_, _, longitude, latitude, radius, unit, options @ ..]) => {
+                search.centre = Some(parse_point(longitude, latitude)?);
                 search.set_radius(radius, unit)?;
                 options
             }
-            (Form::Radius { by_member: true, .. }, [_, _, member, radius, unit, options @ ..]) => {
+            (SearchForm::Radius { by_member: true, .. }, [_, _, member, radius, unit, options @ ..]) => {
                 search.centre = locate(member)?;
                 if search.centre.is_some() {
                     search.set_radius(radius, unit)?;
                 }
                 options
             }
-            (Form::Search, [_, _, options @ ..]) => options,
-            (Form::SearchStore, [_, to, _, options @ ..]) => {
+            (SearchForm::Search, [_, _, options @ ..]) => options,
+            (SearchForm::SearchStore, [_, to, _, options @ ..]) => {
                 search.store = Some(to);
                 options
             }
             _ => return Err(CommandError::Syntax),
         };
         match form {
-            Form::Radius { may_store, .. } => search.parse_common(options, |search, word, behind| match behind {
-                [to, behind @ ..] if may_store && (is(word, "STORE") || is(word, "STOREDIST")) => {
+            SearchForm::Radius { may_store, .. } => search.parse_common(options, |search, word, tail| match tail {
+                [to, tail @ ..] if may_store && (is(word, "STORE") || is(word, "STOREDIST")) => {
                     (search.store, search.stores_distance) = (Some(*to), is(word, "STOREDIST"));
-                    Ok(behind)
+                    Ok(tail)
                 }
                 _ => Err(CommandError::Syntax),
             })?,
-            Form::Search | Form::SearchStore => search.parse_search(options, args, form, locate)?,
+            SearchForm::Search | SearchForm::SearchStore => search.parse_search(options, args, form, locate)?,
         }
         search.check(form)?;
         Ok(search)
@@ -194,52 +194,58 @@ impl<'a> Search<'a> {
         mut rest: &'b [&'a [u8]],
         mut other: impl FnMut(&mut Self, &'a [u8], &'b [&'a [u8]]) -> Result<&'b [&'a [u8]], CommandError>,
     ) -> CommandResult {
-        while let [word, behind @ ..] = rest {
-            rest = behind;
+        while let [word, tail @ ..] = rest {
+            rest = tail;
             match () {
                 () if is(word, "WITHDIST") => self.with_distance = true,
                 () if is(word, "WITHHASH") => self.with_score = true,
-                () if is(word, "WITHCOORD") => self.with_place = true,
+                () if is(word, "WITHCOORD") => self.with_coordinates = true,
                 () if is(word, "ANY") => self.any = true,
                 () if is(word, "ASC") => self.descending = Some(false),
                 () if is(word, "DESC") => self.descending = Some(true),
-                () if is(word, "COUNT") && !behind.is_empty() => {
-                    let (count, behind) = behind.split_first().ok_or(CommandError::Syntax)?;
+                () if is(word, "COUNT") && !tail.is_empty() => {
+                    let (count, tail) = tail.split_first().ok_or(CommandError::Syntax)?;
                     let count = usize::try_from(int(count)?).ok().filter(|count| *count > 0);
                     self.count = Some(count.ok_or(CommandError::Other("ERR COUNT must be > 0"))?);
-                    rest = behind;
+                    rest = tail;
                 }
-                () => rest = other(self, word, behind)?,
+                () => rest = other(self, word, tail)?,
             }
         }
         Ok(())
     }
 
     /// Reads the options of GEOSEARCH, which name the centre and the shape.
-    fn parse_search(&mut self, options: &[&'a [u8]], args: &[&[u8]], form: Form, locate: Locate<'_>) -> CommandResult {
-        let (mut from_member, mut from_place, mut by_polygon) = (false, false, false);
+    fn parse_search(
+        &mut self,
+        options: &[&'a [u8]],
+        args: &[&[u8]],
+        form: SearchForm,
+        locate: Locate<'_>,
+    ) -> CommandResult {
+        let (mut from_member, mut from_point, mut by_polygon) = (false, false, false);
         let (mut by_radius, mut by_box) = (false, false);
-        self.parse_common(options, |search, word, behind| match behind {
-            _ if form == Form::SearchStore && is(word, "STOREDIST") => {
+        self.parse_common(options, |search, word, tail| match tail {
+            _ if form == SearchForm::SearchStore && is(word, "STOREDIST") => {
                 search.stores_distance = true;
-                Ok(behind)
+                Ok(tail)
             }
-            [member, behind @ ..] if is(word, "FROMMEMBER") && !from_place && !by_polygon => {
+            [member, tail @ ..] if is(word, "FROMMEMBER") && !from_point && !by_polygon => {
                 search.centre = locate(member)?;
                 from_member = true;
-                Ok(behind)
+                Ok(tail)
             }
-            [longitude, latitude, behind @ ..] if is(word, "FROMLONLAT") && !from_member && !by_polygon => {
-                search.centre = Some(parse_place(longitude, latitude)?);
-                from_place = true;
-                Ok(behind)
+            [longitude, latitude, tail @ ..] if is(word, "FROMLONLAT") && !from_member && !by_polygon => {
+                search.centre = Some(parse_point(longitude, latitude)?);
+                from_point = true;
+                Ok(tail)
             }
-            [radius, unit, behind @ ..] if is(word, "BYRADIUS") && !by_box && !by_polygon => {
+            [radius, unit, tail @ ..] if is(word, "BYRADIUS") && !by_box && !by_polygon => {
                 search.set_radius(radius, unit)?;
                 by_radius = true;
-                Ok(behind)
+                Ok(tail)
             }
-            [width, height, unit, behind @ ..] if is(word, "BYBOX") && !by_radius && !by_polygon => {
+            [width, height, unit, tail @ ..] if is(word, "BYBOX") && !by_radius && !by_polygon => {
                 let length = |text, error| parse_double(text).ok_or(CommandError::Other(error));
                 let width = length(width, "ERR need numeric width")?;
                 let height = length(height, "ERR need numeric height")?;
@@ -249,49 +255,49 @@ impl<'a> Search<'a> {
                 search.unit_m = parse_unit(unit)?;
                 search.shape = Some(Shape::Box { width_m: width * search.unit_m, height_m: height * search.unit_m });
                 by_box = true;
-                Ok(behind)
+                Ok(tail)
             }
-            [count, behind @ ..]
+            [count, tail @ ..]
                 if is(word, "BYPOLYGON")
-                    && !behind.is_empty()
-                    && !(by_radius || by_box || by_polygon || from_member || from_place) =>
+                    && !tail.is_empty()
+                    && !(by_radius || by_box || by_polygon || from_member || from_point) =>
             {
-                let (corners, behind) = parse_corners(count, behind)?;
+                let (corners, tail) = parse_corners(count, tail)?;
                 let Area { centre, shape } = Area::polygon(corners);
                 (search.centre, search.shape, search.unit_m) = (Some(centre), Some(shape), 1.0);
                 by_polygon = true;
-                Ok(behind)
+                Ok(tail)
             }
             _ => Err(CommandError::Syntax),
         })?;
-        self.check_stored(form)?;
+        self.check_store_option(form)?;
         let name = args.first().map_or_else(String::new, |name| text_of(name));
-        if !(from_member || from_place || by_polygon) {
-            return Err(CommandError::Said(format!(
+        if !(from_member || from_point || by_polygon) {
+            return Err(CommandError::Formatted(format!(
                 "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"
             )));
         }
         if !(by_radius || by_box || by_polygon) {
-            return Err(CommandError::Said(format!(
+            return Err(CommandError::Formatted(format!(
                 "ERR exactly one of BYRADIUS, BYBOX and BYPOLYGON can be specified for {name}"
             )));
         }
         Ok(())
     }
 
-    fn check(&self, form: Form) -> CommandResult {
-        self.check_stored(form)?;
+    fn check(&self, form: SearchForm) -> CommandResult {
+        self.check_store_option(form)?;
         if self.any && self.count.is_none() {
             return Err(CommandError::Other("ERR the ANY argument requires COUNT argument"));
         }
         Ok(())
     }
 
-    fn check_stored(&self, form: Form) -> CommandResult {
-        if self.store.is_none() || !self.shows_more() {
+    fn check_store_option(&self, form: SearchForm) -> CommandResult {
+        if self.store.is_none() || !self.has_details() {
             return Ok(());
         }
-        Err(CommandError::Other(if form == Form::SearchStore {
+        Err(CommandError::Other(if form == SearchForm::SearchStore {
             "ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         } else {
             "ERR STORE option in GEORADIUS is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
@@ -299,8 +305,8 @@ impl<'a> Search<'a> {
     }
 
     /// Whether the reply contains more than the members' names.
-    fn shows_more(&self) -> bool {
-        self.with_distance || self.with_score || self.with_place
+    fn has_details(&self) -> bool {
+        self.with_distance || self.with_score || self.with_coordinates
     }
 
     fn set_radius(&mut self, radius: &[u8], unit: &[u8]) -> CommandResult {
@@ -314,7 +320,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the matching members of `set`, in the order of the reply.
-    fn find<'s>(&self, set: &'s SortedSet) -> Vec<Found<'s>> {
+    fn find<'s>(&self, set: &'s SortedSet) -> Vec<SearchMatch<'s>> {
         let (Some(centre), Some(shape)) = (self.centre, self.shape.clone()) else { return Vec::new() };
         let area = Area { centre, shape };
         let enough = if self.any { self.count } else { None }.unwrap_or(usize::MAX);
@@ -323,15 +329,15 @@ impl<'a> Search<'a> {
             let from = set.partition_point(|score, _| score < first);
             let to = set.partition_point(|score, _| score < end);
             let within = set.range(from, to.max(from), false).filter_map(|(member, score)| {
-                let place = place_of(score);
-                area.distance_within_m(place).map(|distance_m| Found { member, score, place, distance_m })
+                let point = point_of(score);
+                area.distance_within_m(point).map(|distance_m| SearchMatch { member, score, point, distance_m })
             });
             found.extend(within.take(enough - found.len()));
         }
         // COUNT without ANY returns the nearest matches, so it implies ascending order.
         let descending = self.descending.or((self.count.is_some() && !self.any).then_some(false));
         if let Some(descending) = descending {
-            found.sort_by(|a: &Found<'_>, b| {
+            found.sort_by(|a: &SearchMatch<'_>, b| {
                 let order = a.distance_m.total_cmp(&b.distance_m);
                 if descending { order.reverse() } else { order }
             });
@@ -342,42 +348,42 @@ impl<'a> Search<'a> {
 }
 
 #[derive(Debug)]
-struct Found<'a> {
+struct SearchMatch<'a> {
     member: &'a [u8],
     score: f64,
-    place: Point,
+    point: Point,
     distance_m: f64,
 }
 
-fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: Form, reply: &mut ReplyBuf) -> CommandResult {
-    let at = if form == Form::SearchStore { 2 } else { 1 };
+fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: SearchForm, reply: &mut ReplyBuf) -> CommandResult {
+    let at = if form == SearchForm::SearchStore { 2 } else { 1 };
     let (key, seed) = (txn.key(args.get(at).ok_or(CommandError::Syntax)?), txn.engine.seed);
-    let mut transient = Transient::new(txn, reply);
+    let mut transient = CopyBudget::new(txn, reply);
     txn.count_next_lookup();
     let set = txn.sorted_set(&key)?;
     let locate = |member: &[u8]| match set {
         None => Ok(None),
         Some(set) => match set.score(seed, member) {
-            Some(score) => Ok(Some(place_of(score))),
-            None => Err(CommandError::Said(format!("ERR member {} does not exist", text_of(member)))),
+            Some(score) => Ok(Some(point_of(score))),
+            None => Err(CommandError::Formatted(format!("ERR member {} does not exist", text_of(member)))),
         },
     };
     let search = Search::parse(args, form, &locate)?;
     let found = set.map_or_else(Vec::new, |set| search.find(set));
     if let Some(to) = search.store {
-        let score = |found: &Found<'_>| {
+        let score = |found: &SearchMatch<'_>| {
             if search.stores_distance { found.distance_m / search.unit_m } else { found.score }
         };
         let members = found.iter().map(|found| Ok((transient.copy(found.member)?, score(found))));
         let members = members.collect::<Result<_, CommandError>>()?;
-        txn.name_command(if form == Form::SearchStore { "geosearchstore" } else { "georadiusstore" });
+        txn.set_command_name(if form == SearchForm::SearchStore { "geosearchstore" } else { "georadiusstore" });
         let to = txn.key(to);
         return store(txn, &to, members, reply);
     }
     reply.array(found.len());
-    let parts = [search.with_distance, search.with_score, search.with_place].iter().filter(|part| **part).count();
-    for Found { member, score, place, distance_m } in found {
-        if search.shows_more() {
+    let parts = [search.with_distance, search.with_score, search.with_coordinates].iter().filter(|part| **part).count();
+    for SearchMatch { member, score, point, distance_m } in found {
+        if search.has_details() {
             reply.array(parts + 1);
         }
         reply.bulk(member);
@@ -387,20 +393,22 @@ fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: Form, reply: &mut ReplyBuf) -
         if search.with_score {
             reply.integer(score as i64);
         }
-        if search.with_place {
-            reply_place(place, reply);
+        if search.with_coordinates {
+            reply_point(point, reply);
         }
     }
     Ok(())
 }
 
-fn parse_place(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
-    let place = Point { longitude: float(longitude)?, latitude: float(latitude)? };
-    let Point { longitude, latitude } = place;
+fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CommandError> {
+    let point = Point { longitude: float(longitude)?, latitude: float(latitude)? };
+    let Point { longitude, latitude } = point;
     if longitude.abs() > LONGITUDE_MAX || latitude.abs() > LATITUDE_MAX {
-        return Err(CommandError::Said(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}")));
+        return Err(CommandError::Formatted(format!(
+            "ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"
+        )));
     }
-    Ok(place)
+    Ok(point)
 }
 
 /// Parses `count` polygon corners from `rest`. Returns the corners and the remaining arguments.
@@ -410,9 +418,9 @@ fn parse_corners<'a, 'b>(count: &[u8], rest: &'b [&'a [u8]]) -> Result<(Vec<Poin
     let count = usize::try_from(count).unwrap_or(0);
     let split = count.checked_mul(2).and_then(|len| rest.split_at_checked(len)).filter(|_| count >= 3);
     let too_few = CommandError::Other("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices");
-    let (corners, behind) = split.ok_or(too_few)?;
-    let corners = corners.as_chunks::<2>().0.iter().map(|[longitude, latitude]| parse_place(longitude, latitude));
-    Ok((corners.collect::<Result<_, _>>()?, behind))
+    let (corners, tail) = split.ok_or(too_few)?;
+    let corners = corners.as_chunks::<2>().0.iter().map(|[longitude, latitude]| parse_point(longitude, latitude));
+    Ok((corners.collect::<Result<_, _>>()?, tail))
 }
 
 /// Parses a unit, and returns its length in metres.
@@ -432,9 +440,9 @@ fn reply_distance(distance: f64, reply: &mut ReplyBuf) {
 }
 
 /// Replies with the longitude and latitude, each with up to 17 decimal places.
-fn reply_place(place: Point, reply: &mut ReplyBuf) {
+fn reply_point(point: Point, reply: &mut ReplyBuf) {
     reply.array(2);
-    for degrees in [place.longitude, place.latitude] {
+    for degrees in [point.longitude, point.latitude] {
         let text = format!("{degrees:.17}");
         reply.decimal(text.trim_end_matches('0').trim_end_matches('.'));
     }

@@ -39,16 +39,16 @@ struct Bounds {
 
 const WORLD: Bounds = Bounds { west: -LONGITUDE_MAX, south: -LATITUDE_MAX, east: LONGITUDE_MAX, north: LATITUDE_MAX };
 /// The bounds of a standard geohash, whose latitudes reach the poles.
-const WHOLE_WORLD: Bounds = Bounds { south: -90.0, north: 90.0, ..WORLD };
+const STANDARD_WORLD: Bounds = Bounds { south: -90.0, north: 90.0, ..WORLD };
 
 impl Cell {
-    fn of(place: Point, steps: u32, world: Bounds) -> Self {
+    fn of(point: Point, steps: u32, world: Bounds) -> Self {
         let Bounds { west, south, east, north } = world;
         let cells = (1_u64 << steps) as f64;
         Self {
             steps,
-            column: ((place.longitude - west) / (east - west) * cells) as u32,
-            row: ((place.latitude - south) / (north - south) * cells) as u32,
+            column: ((point.longitude - west) / (east - west) * cells) as u32,
+            row: ((point.latitude - south) / (north - south) * cells) as u32,
         }
     }
 
@@ -75,11 +75,11 @@ impl Cell {
     /// The cell that is `columns` and `rows` away, wrapping around at the edges of the map. The maximum longitude and
     /// latitude map to cells just outside the grid, so an index that does not move is not wrapped.
     fn neighbour(self, columns: i32, rows: i32) -> Self {
-        let go = |index: u32, by: i32| match by {
+        let shift = |index: u32, by: i32| match by {
             0 => index,
             by => index.wrapping_add_signed(by) & ((1 << self.steps) - 1),
         };
-        Self { column: go(self.column, columns), row: go(self.row, rows), ..self }
+        Self { column: shift(self.column, columns), row: shift(self.row, rows), ..self }
     }
 
     /// The half-open range of scores of the points in the cell.
@@ -120,13 +120,13 @@ fn gather(bits: u64) -> u32 {
 }
 
 /// Encodes a point as a score.
-pub(super) fn score_of(place: Point) -> u64 {
-    Cell::of(place, STEPS_MAX, WORLD).bits()
+pub(super) fn score_of(point: Point) -> u64 {
+    Cell::of(point, STEPS_MAX, WORLD).bits()
 }
 
 /// Decodes a score to the centre of its cell. A score that is not a valid geohash still yields a point: negative scores
 /// wrap around from 2^64.
-pub(super) fn place_of(score: f64) -> Point {
+pub(super) fn point_of(score: f64) -> Point {
     let bits = if score < 0.0 { score as i64 as u64 } else { score as u64 };
     // A score that does not fit in 64 bits counts as 0.
     let bits = if score >= 2_f64.powi(64) { 0 } else { bits };
@@ -138,9 +138,9 @@ pub(super) fn place_of(score: f64) -> Point {
 }
 
 /// The standard 11-character geohash of a point. The last character is always `0`, because there are only 52 bits.
-pub(super) fn text_of_place(place: Point) -> [u8; 11] {
+pub(super) fn geohash_text(point: Point) -> [u8; 11] {
     const DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
-    let bits = Cell::of(place, STEPS_MAX, WHOLE_WORLD).bits();
+    let bits = Cell::of(point, STEPS_MAX, STANDARD_WORLD).bits();
     let mut text = [b'0'; 11];
     for (digit, shift) in text.iter_mut().zip((2..=47).rev().step_by(5)) {
         *digit = DIGITS.get((bits >> shift & 0x1f) as usize).copied().unwrap_or(b'0');
@@ -196,19 +196,19 @@ impl Area {
     }
 
     /// The distance of a point from the centre, in metres, or `None` if the point is outside the shape.
-    pub(super) fn distance_within_m(&self, place: Point) -> Option<f64> {
+    pub(super) fn distance_within_m(&self, point: Point) -> Option<f64> {
         let is_within = match &self.shape {
             Shape::Circle { radius_m } => {
-                return Some(distance_m(self.centre, place)).filter(|distance| distance <= radius_m);
+                return Some(distance_m(self.centre, point)).filter(|distance| distance <= radius_m);
             }
             Shape::Box { width_m, height_m } => {
-                let across = Point { longitude: self.centre.longitude, latitude: place.latitude };
-                latitude_distance_m(place.latitude, self.centre.latitude) <= height_m / 2.0
-                    && distance_m(place, across) <= width_m / 2.0
+                let across = Point { longitude: self.centre.longitude, latitude: point.latitude };
+                latitude_distance_m(point.latitude, self.centre.latitude) <= height_m / 2.0
+                    && distance_m(point, across) <= width_m / 2.0
             }
-            Shape::Polygon(corners) => is_in_polygon(place, corners),
+            Shape::Polygon(corners) => is_in_polygon(point, corners),
         };
-        is_within.then(|| distance_m(self.centre, place))
+        is_within.then(|| distance_m(self.centre, point))
     }
 
     /// The score ranges that cover the shape, in the order in which they are searched.
@@ -227,13 +227,13 @@ impl Area {
             middle = Cell::of(self.centre, steps, WORLD);
         }
         let inner = middle.bounds();
-        let may_leave_out = steps >= 2;
+        let can_skip = steps >= 2;
         let needed = |columns: i32, rows: i32| {
-            let is_beside = columns < 0 && inner.west < bounds.west
+            let is_outside = columns < 0 && inner.west < bounds.west
                 || columns > 0 && inner.east > bounds.east
                 || rows < 0 && inner.south < bounds.south
                 || rows > 0 && inner.north > bounds.north;
-            !(may_leave_out && is_beside)
+            !(can_skip && is_outside)
         };
         let around = [(0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
         let around = around.into_iter().filter(|(columns, rows)| needed(*columns, *rows));
@@ -249,8 +249,8 @@ impl Area {
             Shape::Circle { radius_m } => (*radius_m, *radius_m),
             Shape::Box { width_m, height_m } => (width_m / 2.0, height_m / 2.0),
             Shape::Polygon(corners) => {
-                let nowhere = Bounds { west: f64::MAX, south: f64::MAX, east: f64::MIN, north: f64::MIN };
-                return corners.iter().fold(nowhere, |bounds, corner| Bounds {
+                let empty = Bounds { west: f64::MAX, south: f64::MAX, east: f64::MIN, north: f64::MIN };
+                return corners.iter().fold(empty, |bounds, corner| Bounds {
                     west: bounds.west.min(corner.longitude),
                     south: bounds.south.min(corner.latitude),
                     east: bounds.east.max(corner.longitude),
@@ -298,8 +298,8 @@ fn steps_for(reach_m: f64, latitude: f64) -> u32 {
 }
 
 /// Whether a ray going east from the point crosses an odd number of the polygon's sides.
-fn is_in_polygon(place: Point, corners: &[Point]) -> bool {
-    let Point { longitude: x, latitude: y } = place;
+fn is_in_polygon(point: Point, corners: &[Point]) -> bool {
+    let Point { longitude: x, latitude: y } = point;
     let before = corners.last().into_iter().chain(corners);
     let crossings = corners.iter().zip(before).filter(|(a, b)| {
         (a.latitude > y) != (b.latitude > y)
@@ -313,20 +313,20 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn place() -> impl Strategy<Value = Point> {
+    fn point() -> impl Strategy<Value = Point> {
         (-180.0..180.0, -85.05..85.05).prop_map(|(longitude, latitude)| Point { longitude, latitude })
     }
 
     proptest! {
         #[test]
-        fn a_score_keeps_its_place_to_a_metre(place in place()) {
-            let kept = place_of(score_of(place) as f64);
-            prop_assert!(distance_m(place, kept) < 1.0, "{:?} became {:?}", place, kept);
+        fn a_score_preserves_its_point_to_a_metre(point in point()) {
+            let decoded = point_of(score_of(point) as f64);
+            prop_assert!(distance_m(point, decoded) < 1.0, "{:?} became {:?}", point, decoded);
         }
 
         #[test]
-        fn what_is_within_a_circle_is_within_its_scores(
-            centre in place(), angle in 0.0..std::f64::consts::TAU,
+        fn the_score_ranges_of_a_circle_cover_its_points(
+            centre in point(), angle in 0.0..std::f64::consts::TAU,
             reach_m in 1.0..1_000_000.0_f64,
             part in 0.0..0.99_f64,
         ) {
@@ -335,19 +335,19 @@ mod tests {
             let (north_m, east_m) = (reach_m * part * angle.sin(), reach_m * part * angle.cos());
             let latitude = centre.latitude + (north_m / EARTH_RADIUS_M).to_degrees();
             let east = (east_m / EARTH_RADIUS_M / latitude.to_radians().cos()).to_degrees();
-            let place = Point { longitude: centre.longitude + east, latitude };
+            let point = Point { longitude: centre.longitude + east, latitude };
             let area = Area { centre, shape: Shape::Circle { radius_m: reach_m } };
-            let score = score_of(place) as f64;
-            if area.distance_within_m(place).is_some() {
+            let score = score_of(point) as f64;
+            if area.distance_within_m(point).is_some() {
                 prop_assert!(area.scores().iter().any(|(first, end)| (*first..*end).contains(&score)));
             }
         }
     }
 
     #[test]
-    fn known_places_have_their_geohash() {
+    fn a_known_point_has_the_expected_geohash() {
         let palermo = Point { longitude: 13.361_389, latitude: 38.115_556 };
         assert_eq!(score_of(palermo), 3_479_099_956_230_698);
-        assert_eq!(&text_of_place(place_of(3_479_099_956_230_698.0)), b"sqc8b49rny0");
+        assert_eq!(&geohash_text(point_of(3_479_099_956_230_698.0)), b"sqc8b49rny0");
     }
 }

@@ -25,21 +25,21 @@ impl<F: Fn(u8) -> u8> Matcher<F> {
         // tried.
         let mut retry: Option<(&[u8], &[u8])> = None;
         loop {
-            if let [b'*', behind @ ..] = pattern {
-                retry = Some((behind, text));
-                pattern = behind;
+            if let [b'*', tail @ ..] = pattern {
+                retry = Some((tail, text));
+                pattern = tail;
                 continue;
             }
             let step = match (pattern, text) {
                 ([], []) => return true,
                 (_, []) | ([], _) => None,
-                (_, [byte, text_behind @ ..]) => self.match_one(pattern, *byte).map(|behind| (behind, text_behind)),
+                (_, [byte, text_tail @ ..]) => self.match_one(pattern, *byte).map(|tail| (tail, text_tail)),
             };
             match (step, retry) {
-                (Some((pattern_behind, text_behind)), _) => (pattern, text) = (pattern_behind, text_behind),
-                (None, Some((behind_star, [_, later @ ..]))) => {
-                    retry = Some((behind_star, later));
-                    (pattern, text) = (behind_star, later);
+                (Some((pattern_tail, text_tail)), _) => (pattern, text) = (pattern_tail, text_tail),
+                (None, Some((after_star, [_, later @ ..]))) => {
+                    retry = Some((after_star, later));
+                    (pattern, text) = (after_star, later);
                 }
                 (None, _) => return false,
             }
@@ -53,9 +53,9 @@ impl<F: Fn(u8) -> u8> Matcher<F> {
     /// If the pattern's first element matches `byte`, returns the rest of the pattern.
     fn match_one<'p>(&self, pattern: &'p [u8], byte: u8) -> Option<&'p [u8]> {
         match pattern {
-            [b'?', behind @ ..] => Some(behind),
+            [b'?', tail @ ..] => Some(tail),
             [b'[', class @ ..] => self.match_class(class, byte),
-            [b'\\', literal, behind @ ..] | [literal, behind @ ..] => self.is_same(*literal, byte).then_some(behind),
+            [b'\\', literal, tail @ ..] | [literal, tail @ ..] => self.is_same(*literal, byte).then_some(tail),
             [] => None,
         }
     }
@@ -71,22 +71,22 @@ impl<F: Fn(u8) -> u8> Matcher<F> {
         loop {
             rest = match rest {
                 [] => break,
-                [b']', behind @ ..] => {
-                    rest = behind;
+                [b']', tail @ ..] => {
+                    rest = tail;
                     break;
                 }
-                [b'\\', literal, behind @ ..] => {
+                [b'\\', literal, tail @ ..] => {
                     found |= self.is_same(*literal, byte);
-                    behind
+                    tail
                 }
-                [first, b'-', last, behind @ ..] => {
+                [first, b'-', last, tail @ ..] => {
                     let (first, last) = ((self.fold)(*first), (self.fold)(*last));
                     found |= (first.min(last)..=first.max(last)).contains(&(self.fold)(byte));
-                    behind
+                    tail
                 }
-                [literal, behind @ ..] => {
+                [literal, tail @ ..] => {
                     found |= self.is_same(*literal, byte);
-                    behind
+                    tail
                 }
             };
         }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_of_either_case_are_the_same_where_that_is_asked_for() {
+    fn only_matches_any_case_ignores_case() {
         for (pattern, text) in
             [("MAX*", "maxmemory"), ("*mem*POL*", "maxmemory-policy"), ("[A-C]x", "bX"), ("\\A", "a")]
         {

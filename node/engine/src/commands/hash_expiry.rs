@@ -3,7 +3,7 @@
 use ringmaster_ring::Feature;
 
 use super::expiry::{ExpireConditions, ExpiryOption, ExpiryUnit};
-use super::hashes::{expiry_of, keep_expiry};
+use super::hashes::{expiry_of, restore_expiry};
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
@@ -34,7 +34,7 @@ enum Expiry {
     /// The field expires at this time.
     At(UnixMs),
     /// The time has already passed, so the field is deleted.
-    Over,
+    Past,
     /// The field does not expire.
     Never,
 }
@@ -47,10 +47,10 @@ impl Expiry {
         }
         let at = UnixMs(u64::try_from(unit.instant(amount, txn.now, command)?).unwrap_or(0));
         if at <= txn.now {
-            return Ok(Self::Over);
+            return Ok(Self::Past);
         }
-        if !txn.engine.has(Feature::ExpiringFields) {
-            return Err(CommandError::TooNew);
+        if !txn.engine.has_feature(Feature::ExpiringFields) {
+            return Err(CommandError::FieldExpiryTooNew);
         }
         Ok(Self::At(at))
     }
@@ -60,8 +60,8 @@ impl Expiry {
         match self {
             Self::At(at) => txn.apply(key, &Change::HashExpire { field, at: Some(at) }),
             Self::Never => txn.apply(key, &Change::HashExpire { field, at: None }),
-            Self::Over => {
-                txn.name_command("hexpired");
+            Self::Past => {
+                txn.set_command_name("hexpired");
                 txn.apply(key, &Change::HashDel { field });
             }
         }
@@ -115,11 +115,11 @@ fn expire_fields(
     let expiry = Expiry::parse(txn, unit, amount, command)?;
     let at = if let Expiry::At(UnixMs(at)) = expiry { i64::try_from(at).unwrap_or(i64::MAX) } else { 0 };
     change_fields(txn, key, fields, reply, |txn, key, field, before| {
-        if !conditions.hold(before, at) {
+        if !conditions.allow(before, at) {
             return 0;
         }
         expiry.apply(txn, key, field);
-        if expiry == Expiry::Over { 2 } else { 1 }
+        if expiry == Expiry::Past { 2 } else { 1 }
     })
 }
 
@@ -178,7 +178,12 @@ pub(crate) fn hpexpiretime(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyB
 
 /// Replies for each field with -2 if it does not exist, -1 if it has no expiry, or else `convert(expiry, now)`. The
 /// expiry is always later than `now`.
-fn reply_expiries(txn: &mut Txn<'_>, args: &[&[u8]], show: fn(u64, u64) -> u64, reply: &mut ReplyBuf) -> CommandResult {
+fn reply_expiries(
+    txn: &mut Txn<'_>,
+    args: &[&[u8]],
+    convert: fn(u64, u64) -> u64,
+    reply: &mut ReplyBuf,
+) -> CommandResult {
     let (key, fields) = match counted_fields(args) {
         Err(CommandError::WrongFieldCount) => return Err(CommandError::Syntax),
         read => read?,
@@ -192,7 +197,7 @@ fn reply_expiries(txn: &mut Txn<'_>, args: &[&[u8]], show: fn(u64, u64) -> u64, 
             None => -2,
             hash => match expiry_of(hash, field, now) {
                 None => -1,
-                Some(UnixMs(at)) => i64::try_from(show(at, now.0)).unwrap_or(i64::MAX),
+                Some(UnixMs(at)) => i64::try_from(convert(at, now.0)).unwrap_or(i64::MAX),
             },
         });
     }
@@ -266,33 +271,33 @@ enum Condition {
 
 #[derive(Debug, Default)]
 struct SetOptions<'a> {
-    of_key: Option<Condition>,
-    of_fields: Option<Condition>,
+    key_condition: Option<Condition>,
+    field_condition: Option<Condition>,
     expiry: Option<ExpiryOption<'a>>,
 }
 
 impl<'a> SetOptions<'a> {
     fn parse(mut rest: &[&'a [u8]]) -> Result<Self, CommandError> {
         let mut options = Self::default();
-        while let [word, behind @ ..] = rest {
-            let (place, condition) = match () {
-                () if is(word, "NX") => (&mut options.of_key, Condition::KeyAbsent),
-                () if is(word, "XX") => (&mut options.of_key, Condition::KeyPresent),
-                () if is(word, "FNX") => (&mut options.of_fields, Condition::FieldsAbsent),
-                () if is(word, "FXX") => (&mut options.of_fields, Condition::FieldsPresent),
+        while let [word, tail @ ..] = rest {
+            let (target, condition) = match () {
+                () if is(word, "NX") => (&mut options.key_condition, Condition::KeyAbsent),
+                () if is(word, "XX") => (&mut options.key_condition, Condition::KeyPresent),
+                () if is(word, "FNX") => (&mut options.field_condition, Condition::FieldsAbsent),
+                () if is(word, "FXX") => (&mut options.field_condition, Condition::FieldsPresent),
                 () => {
-                    let (expiry, behind) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
+                    let (expiry, tail) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
                     if expiry == ExpiryOption::Persist || options.expiry.replace(expiry).is_some() {
                         return Err(CommandError::Syntax);
                     }
-                    rest = behind;
+                    rest = tail;
                     continue;
                 }
             };
-            if place.replace(condition).is_some_and(|other| other != condition) {
+            if target.replace(condition).is_some_and(|other| other != condition) {
                 return Err(CommandError::Syntax);
             }
-            rest = behind;
+            rest = tail;
         }
         Ok(options)
     }
@@ -308,8 +313,8 @@ pub(crate) fn hsetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let (pairs, _) = pairs.as_chunks::<2>();
     let key = txn.key(key);
     let (seed, now) = (txn.engine.seed, txn.now);
-    let is_there = txn.hash(&key)?.is_some();
-    if options.of_key.is_some_and(|condition| (condition == Condition::KeyPresent) != is_there) {
+    let exists = txn.hash(&key)?.is_some();
+    if options.key_condition.is_some_and(|condition| (condition == Condition::KeyPresent) != exists) {
         reply.integer(0);
         return Ok(());
     }
@@ -319,28 +324,28 @@ pub(crate) fn hsetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     };
     let hash = txn.hash(&key)?;
     let has = |field: &[u8]| hash.is_some_and(|hash| hash.get(seed, field).is_some());
-    let holds = options.of_fields.is_none_or(|condition| {
-        let wanted = condition == Condition::FieldsPresent;
-        pairs.iter().all(|[field, _]| has(field) == wanted)
+    let holds = options.field_condition.is_none_or(|condition| {
+        let must_exist = condition == Condition::FieldsPresent;
+        pairs.iter().all(|[field, _]| has(field) == must_exist)
     });
     if !holds {
         reply.integer(0);
         return Ok(());
     }
-    if expiry == Some(Expiry::Over) {
+    if expiry == Some(Expiry::Past) {
         for [field, _] in pairs {
             if txn.hash(&key)?.is_some_and(|hash| hash.get(seed, field).is_some()) {
-                Expiry::Over.apply(txn, &key, field);
+                Expiry::Past.apply(txn, &key, field);
             }
         }
         reply.integer(1);
         return Ok(());
     }
-    let keeps = options.expiry == Some(ExpiryOption::Keep);
+    let keeps_ttl = options.expiry == Some(ExpiryOption::Keep);
     for [field, value] in pairs {
-        let before = if keeps { expiry_of(txn.hash(&key)?, field, now) } else { None };
+        let before = if keeps_ttl { expiry_of(txn.hash(&key)?, field, now) } else { None };
         txn.apply(&key, &Change::HashSet { field, value });
-        keep_expiry(txn, &key, field, before);
+        restore_expiry(txn, &key, field, before);
     }
     if let Some(expiry) = expiry {
         pairs.iter().for_each(|[field, _]| expiry.apply(txn, &key, field));

@@ -1,6 +1,6 @@
 //! Hash commands.
 
-use super::options::{int, is, random_count, random_pair_count};
+use super::options::{int, is, signed_count, signed_pair_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::{HashRef, Key};
@@ -108,14 +108,14 @@ pub(crate) fn hdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let [_, key, fields @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     let seed = txn.engine.seed;
-    let mut gone = 0;
+    let mut deleted = 0;
     for field in fields {
         if txn.hash(&key)?.is_some_and(|hash| hash.get(seed, field).is_some()) {
             txn.apply(&key, &Change::HashDel { field });
-            gone += 1;
+            deleted += 1;
         }
     }
-    reply.integer(gone);
+    reply.integer(deleted);
     Ok(())
 }
 
@@ -156,7 +156,7 @@ pub(crate) fn hincrby(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let sum = old.checked_add(by).ok_or(CommandError::Overflow)?;
     let expires = expiry_of(hash, field, now);
     txn.apply(&key, &Change::HashSet { field, value: write_int(sum, &mut [0; 20]) });
-    keep_expiry(txn, &key, field, expires);
+    restore_expiry(txn, &key, field, expires);
     reply.integer(sum);
     Ok(())
 }
@@ -179,7 +179,7 @@ pub(crate) fn hincrbyfloat(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyB
     let sum = fixed_add(old, by).ok_or(CommandError::NotFinite)?;
     let expires = expiry_of(hash, field, now);
     txn.apply(&key, &Change::HashSet { field, value: &sum });
-    keep_expiry(txn, &key, field, expires);
+    restore_expiry(txn, &key, field, expires);
     reply.bulk(&sum);
     Ok(())
 }
@@ -190,7 +190,7 @@ pub(super) fn expiry_of(hash: Option<HashRef<'_>>, field: &[u8], now: UnixMs) ->
 }
 
 /// Restores a field's expiry after a write, since setting a value clears the expiry.
-pub(super) fn keep_expiry(txn: &mut Txn<'_>, key: &Key<'_>, field: &[u8], at: Option<UnixMs>) {
+pub(super) fn restore_expiry(txn: &mut Txn<'_>, key: &Key<'_>, field: &[u8], at: Option<UnixMs>) {
     if at.is_some() {
         txn.apply(key, &Change::HashExpire { field, at });
     }
@@ -200,8 +200,8 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let (count, with_values) = match options {
         [] => (None, false),
-        [count] => (Some(random_count(count)?), false),
-        [count, word] if is(word, "WITHVALUES") => (Some(random_pair_count(count)?), true),
+        [count] => (Some(signed_count(count)?), false),
+        [count, word] if is(word, "WITHVALUES") => (Some(signed_pair_count(count)?), true),
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
@@ -218,12 +218,12 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         reply.array(0);
         return Ok(());
     };
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let requested = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<(&[u8], &[u8])> = if count < 0 {
         // The client chooses the count, so cap it to bound the size of the reply.
-        (0..wanted.min(RANDOM_COUNT_MAX)).filter_map(|_| hash.sample(&mut rng)).collect()
+        (0..requested.min(RANDOM_COUNT_MAX)).filter_map(|_| hash.sample(&mut rng)).collect()
     } else {
-        super::sets::choose(hash.iter(), |rng| hash.sample(rng), (hash.len(), wanted), &mut rng)
+        super::sets::choose(hash.iter(), |rng| hash.sample(rng), (hash.len(), requested), &mut rng)
     };
     let nested = with_values && reply.protocol() == Protocol::Resp3;
     reply.array(if with_values && !nested { chosen.len() * 2 } else { chosen.len() });

@@ -1,7 +1,7 @@
 //! HyperLogLog commands, which estimate the number of distinct elements in at most 12 KB. All other commands see a
 //! HyperLogLog as a string.
 
-use super::bits::string;
+use super::bits::copy_string;
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::hyperloglog::{Corrupt, HyperLogLog, Registers};
@@ -30,7 +30,7 @@ pub(crate) fn pfadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     });
     // Elements that were added before the corruption was detected are kept, as in Valkey.
     if changed {
-        after.note_change();
+        after.invalidate_estimate();
         write(txn, &key, before.as_ref(), &after);
     }
     added?;
@@ -47,7 +47,7 @@ pub(crate) fn pfcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         let key = txn.key(key);
         txn.count_next_lookup();
         if let Some(value) = read(txn, &key)? {
-            registers.raise_all(&value)?;
+            registers.merge(&value)?;
         }
     }
     reply.integer(i64::try_from(registers.estimate()).unwrap_or(i64::MAX));
@@ -62,7 +62,7 @@ pub(crate) fn pfmerge(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         txn.count_next_lookup();
         if let Some(value) = read(txn, &key)? {
             any_dense |= value.is_dense();
-            registers.raise_all(&value)?;
+            registers.merge(&value)?;
         }
     }
     let [to, ..] = keys else { return Err(CommandError::Syntax) };
@@ -73,7 +73,7 @@ pub(crate) fn pfmerge(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         after.make_dense()?;
     }
     after.merge(&registers)?;
-    txn.name_command("pfadd");
+    txn.set_command_name("pfadd");
     write(txn, &to, before.as_ref(), &after);
     reply.ok();
     Ok(())
@@ -83,8 +83,8 @@ fn read(txn: &mut Txn<'_>, key: &Key<'_>) -> Result<Option<HyperLogLog>, Command
     if txn.entry(key).is_none() {
         return Ok(None);
     }
-    let wrong = CommandError::Other("WRONGTYPE Key is not a valid HyperLogLog string value.");
-    HyperLogLog::from_bytes(string(txn, key)?).map(Some).ok_or(wrong)
+    let invalid = CommandError::Other("WRONGTYPE Key is not a valid HyperLogLog string value.");
+    HyperLogLog::from_bytes(copy_string(txn, key)?).map(Some).ok_or(invalid)
 }
 
 /// Stores `after`. If the length is unchanged, records only the bytes that differ, since a dense value has 12 KB.

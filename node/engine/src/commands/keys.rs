@@ -15,12 +15,12 @@ use crate::time::UnixMs;
 
 pub(crate) fn del(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
-    let mut gone = 0;
+    let mut deleted = 0;
     for key in keys {
         let key = txn.key(key);
-        gone += i64::from(txn.delete(&key));
+        deleted += i64::from(txn.delete(&key));
     }
-    reply.integer(gone);
+    reply.integer(deleted);
     Ok(())
 }
 
@@ -82,7 +82,7 @@ fn expire_at(
         reply.integer(0);
         return Ok(());
     };
-    let holds = conditions.hold(before, at);
+    let holds = conditions.allow(before, at);
     if holds {
         match u64::try_from(at) {
             Ok(at) if at > txn.now.0 => txn.apply(&key, &Change::Expire { at: Some(UnixMs(at)) }),
@@ -110,12 +110,12 @@ pub(crate) fn pexpiretime(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
 }
 
 /// Replies with -2 if the key does not exist, -1 if it has no expiry, or else `convert(expiry, now)`.
-fn reply_expiry(txn: &Txn<'_>, args: &[&[u8]], show: fn(u64, u64) -> u64, reply: &mut ReplyBuf) -> CommandResult {
+fn reply_expiry(txn: &Txn<'_>, args: &[&[u8]], convert: fn(u64, u64) -> u64, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key] = args else { return Err(CommandError::Syntax) };
     reply.integer(match txn.peek(&txn.key(key)).map(|entry| entry.expires_at()) {
         None => -2,
         Some(None) => -1,
-        Some(Some(UnixMs(at))) => i64::try_from(show(at, txn.now.0)).unwrap_or(i64::MAX),
+        Some(Some(UnixMs(at))) => i64::try_from(convert(at, txn.now.0)).unwrap_or(i64::MAX),
     });
     Ok(())
 }
@@ -164,13 +164,13 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     loop {
         rest = match rest {
             [] => break,
-            [word, behind @ ..] if is(word, "REPLACE") => {
+            [word, tail @ ..] if is(word, "REPLACE") => {
                 replace = true;
-                behind
+                tail
             }
-            [word, number, behind @ ..] if is(word, "DB") => {
+            [word, number, tail @ ..] if is(word, "DB") => {
                 db = txn.engine.select(txn.db, number).map_err(CommandError::Other)?;
-                behind
+                tail
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -180,11 +180,11 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     }
     let (from, to) = (txn.key(from), txn.key_in(db, to));
     txn.count_next_lookup();
-    let may = txn.peek(&from).is_some() && (replace || txn.peek(&to).is_none());
-    if may {
+    let can_copy = txn.peek(&from).is_some() && (replace || txn.peek(&to).is_none());
+    if can_copy {
         txn.copy(&from, &to)?;
     }
-    reply.integer(i64::from(may));
+    reply.integer(i64::from(can_copy));
     Ok(())
 }
 
@@ -237,9 +237,9 @@ pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) ->
         // counted.
         txn.visit_lanes(chosen, |number, lane| {
             let own = slots.own_in(number);
-            let fits = |entry: &&crate::keyspace::Entry| entry.db() == db && lane.is_live(entry, now);
-            let drawn = (0..RANDOM_KEY_DRAWS).filter_map(|_| lane.sample(db, own, &mut rng)).find(fits);
-            found = drawn.or_else(|| lane.entries_with(db, own).find(fits)).map(|entry| entry.key().to_vec());
+            let is_eligible = |entry: &&crate::keyspace::Entry| entry.db() == db && lane.is_live(entry, now);
+            let drawn = (0..RANDOM_KEY_DRAWS).filter_map(|_| lane.sample(db, own, &mut rng)).find(is_eligible);
+            found = drawn.or_else(|| lane.entries_with(db, own).find(is_eligible)).map(|entry| entry.key().to_vec());
             if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }

@@ -11,16 +11,16 @@ struct LcsOptions {
     length: bool,
     ranges: bool,
     with_lengths: bool,
-    least_length: i64,
+    min_match_len: i64,
 }
 
 pub(crate) fn lcs(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, first, second, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let (a, b) = (&text_of_key(txn, first)?, &text_of_key(txn, second)?);
     let options = parse(rest)?;
-    let table = Table::new(a, b, txn.string_bytes_max())?;
+    let table = LcsTable::new(a, b, txn.string_bytes_max())?;
     if options.length {
-        reply.count(table.common(a.len(), b.len()));
+        reply.count(table.common_len(a.len(), b.len()));
         return Ok(());
     }
     if !options.ranges {
@@ -28,11 +28,11 @@ pub(crate) fn lcs(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         return Ok(());
     }
     let ranges = table.ranges(a, b);
-    let wanted = |range: &&Common| i64::try_from(range.len).unwrap_or(i64::MAX) >= options.least_length;
+    let is_long_enough = |range: &&CommonRun| i64::try_from(range.len).unwrap_or(i64::MAX) >= options.min_match_len;
     reply.map(2);
     reply.bulk(b"matches");
-    reply.array(ranges.iter().filter(wanted).count());
-    for Common { a, b, len } in ranges.iter().filter(wanted) {
+    reply.array(ranges.iter().filter(is_long_enough).count());
+    for CommonRun { a, b, len } in ranges.iter().filter(is_long_enough) {
         reply.array(if options.with_lengths { 3 } else { 2 });
         for start in [a, b] {
             reply.array(2);
@@ -44,7 +44,7 @@ pub(crate) fn lcs(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         }
     }
     reply.bulk(b"len");
-    reply.count(table.common(a.len(), b.len()));
+    reply.count(table.common_len(a.len(), b.len()));
     Ok(())
 }
 
@@ -60,15 +60,15 @@ fn text_of_key(txn: &mut Txn<'_>, name: &[u8]) -> Result<Vec<u8>, CommandError> 
 
 fn parse(mut rest: &[&[u8]]) -> Result<LcsOptions, CommandError> {
     let mut options = LcsOptions::default();
-    while let [word, behind @ ..] = rest {
-        rest = behind;
-        match (word, behind) {
+    while let [word, tail @ ..] = rest {
+        rest = tail;
+        match (word, tail) {
             _ if is(word, "IDX") => options.ranges = true,
             _ if is(word, "LEN") => options.length = true,
             _ if is(word, "WITHMATCHLEN") => options.with_lengths = true,
-            (_, [least, behind @ ..]) if is(word, "MINMATCHLEN") => {
-                options.least_length = int(least)?;
-                rest = behind;
+            (_, [min_len, tail @ ..]) if is(word, "MINMATCHLEN") => {
+                options.min_match_len = int(min_len)?;
+                rest = tail;
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -80,27 +80,27 @@ fn parse(mut rest: &[&[u8]]) -> Result<LcsOptions, CommandError> {
 }
 
 /// The dynamic programming table: the LCS length for every pair of prefixes of the two strings.
-struct Table {
+struct LcsTable {
     columns: usize,
     lengths: Vec<u32>,
 }
 
 /// A run of bytes that both strings contain: its start in each string, and its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Common {
+struct CommonRun {
     a: usize,
     b: usize,
     len: usize,
 }
 
-impl Table {
+impl LcsTable {
     /// Fails if the table would take more than `bytes_max`.
     fn new(a: &[u8], b: &[u8], bytes_max: usize) -> Result<Self, CommandError> {
         let columns = b.len() + 1;
-        let places = columns.checked_mul(a.len() + 1).filter(|places| *places <= bytes_max / size_of::<u32>());
+        let cells = columns.checked_mul(a.len() + 1).filter(|cells| *cells <= bytes_max / size_of::<u32>());
         let too_long =
             CommandError::Other("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
-        let mut lengths = Vec::with_capacity(places.ok_or(too_long)?);
+        let mut lengths = Vec::with_capacity(cells.ok_or(too_long)?);
         lengths.resize(columns, 0);
         for byte in a {
             // The index at which the previous row starts, and the value of the cell to the left.
@@ -116,19 +116,19 @@ impl Table {
     }
 
     /// The LCS length of the first `a` bytes of one string and the first `b` bytes of the other.
-    fn common(&self, a: usize, b: usize) -> usize {
+    fn common_len(&self, a: usize, b: usize) -> usize {
         self.lengths.get(a * self.columns + b).map_or(0, |len| *len as usize)
     }
 
     /// Backtracks from the ends of both strings, and calls `visit` with the two indexes of each common byte, last byte
     /// first.
-    fn visit_back(&self, a: &[u8], b: &[u8], mut visit: impl FnMut(usize, usize)) {
+    fn backtrack(&self, a: &[u8], b: &[u8], mut visit: impl FnMut(usize, usize)) {
         let (mut i, mut j) = (a.len(), b.len());
         while i > 0 && j > 0 {
             if a.get(i - 1) == b.get(j - 1) {
                 (i, j) = (i - 1, j - 1);
                 visit(i, j);
-            } else if self.common(i - 1, j) > self.common(i, j - 1) {
+            } else if self.common_len(i - 1, j) > self.common_len(i, j - 1) {
                 i -= 1;
             } else {
                 j -= 1;
@@ -137,18 +137,18 @@ impl Table {
     }
 
     fn text(&self, a: &[u8], b: &[u8]) -> Vec<u8> {
-        let mut text = Vec::with_capacity(self.common(a.len(), b.len()));
-        self.visit_back(a, b, |i, _| text.extend(a.get(i)));
+        let mut text = Vec::with_capacity(self.common_len(a.len(), b.len()));
+        self.backtrack(a, b, |i, _| text.extend(a.get(i)));
         text.reverse();
         text
     }
 
     /// The common runs, last run first.
-    fn ranges(&self, a: &[u8], b: &[u8]) -> Vec<Common> {
-        let mut ranges: Vec<Common> = Vec::new();
-        self.visit_back(a, b, |i, j| match ranges.last_mut() {
-            Some(last) if (last.a, last.b) == (i + 1, j + 1) => *last = Common { a: i, b: j, len: last.len + 1 },
-            _ => ranges.push(Common { a: i, b: j, len: 1 }),
+    fn ranges(&self, a: &[u8], b: &[u8]) -> Vec<CommonRun> {
+        let mut ranges: Vec<CommonRun> = Vec::new();
+        self.backtrack(a, b, |i, j| match ranges.last_mut() {
+            Some(last) if (last.a, last.b) == (i + 1, j + 1) => *last = CommonRun { a: i, b: j, len: last.len + 1 },
+            _ => ranges.push(CommonRun { a: i, b: j, len: 1 }),
         });
         ranges
     }

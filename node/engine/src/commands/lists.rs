@@ -1,6 +1,6 @@
 //! List commands.
 
-use super::options::{int, is, positive, random_count, rank_range};
+use super::options::{int, is, non_negative, rank_range, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::keyspace::Key;
@@ -69,7 +69,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], end: End, reply: &mut ReplyBuf) -> Com
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let count = match options {
         [] => None,
-        [count] => Some(positive(count)?),
+        [count] => Some(non_negative(count)?),
         _ => return Err(CommandError::Arity(end.pop_name())),
     };
     let key = txn.key(key);
@@ -95,7 +95,7 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], end: End, reply: &mut ReplyBuf) -> Com
             len - taken
         }
     };
-    txn.name_command(end.pop_name());
+    txn.set_command_name(end.pop_name());
     remove(txn, &key, from, taken);
     Ok(())
 }
@@ -126,7 +126,7 @@ pub(crate) fn lindex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         return Ok(());
     };
     let index = int(index)?;
-    match from_start(index, list.len()).and_then(|index| list.get(index)) {
+    match resolve_index(index, list.len()).and_then(|index| list.get(index)) {
         Some(value) => reply.bulk(value),
         None => reply.null(),
     }
@@ -137,17 +137,17 @@ pub(crate) fn lset(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let [_, key, index, value] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     let len = txn.list(&key)?.ok_or(CommandError::NoSuchKey)?.len();
-    let index = from_start(int(index)?, len).filter(|&index| index < len).ok_or(CommandError::IndexOutOfRange)?;
+    let index = resolve_index(int(index)?, len).filter(|&index| index < len).ok_or(CommandError::IndexOutOfRange)?;
     txn.apply(&key, &Change::ListReplace { index: index as u64, value });
     reply.ok();
     Ok(())
 }
 
 pub(crate) fn linsert(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let [_, key, place, pivot, value] = args else { return Err(CommandError::Syntax) };
-    let behind = match () {
-        () if is(place, "BEFORE") => 0,
-        () if is(place, "AFTER") => 1,
+    let [_, key, side, pivot, value] = args else { return Err(CommandError::Syntax) };
+    let offset = match () {
+        () if is(side, "BEFORE") => 0,
+        () if is(side, "AFTER") => 1,
         () => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
@@ -159,7 +159,7 @@ pub(crate) fn linsert(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     match found {
         None => reply.integer(-1),
         Some(at) => {
-            txn.apply(&key, &Change::ListInsert { index: (at + behind) as u64, value });
+            txn.apply(&key, &Change::ListInsert { index: (at + offset) as u64, value });
             reply.count(len + 1);
         }
     }
@@ -168,19 +168,19 @@ pub(crate) fn linsert(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 
 pub(crate) fn lrem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, count, value] = args else { return Err(CommandError::Syntax) };
-    let count = random_count(count)?;
-    let wanted = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
+    let count = signed_count(count)?;
+    let limit = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
     let key = txn.key(key);
     let found: Vec<usize> = match txn.list(&key)? {
         None => Vec::new(),
         Some(list) if count >= 0 => {
             let equal = list.range(0, usize::MAX).enumerate().filter(|(_, element)| element == value);
-            equal.map(|(index, _)| index).take(wanted).collect()
+            equal.map(|(index, _)| index).take(limit).collect()
         }
         Some(list) => {
             let last = list.len() - 1;
             let equal = list.range_rev(0, usize::MAX).enumerate().filter(|(_, element)| element == value);
-            let mut found: Vec<usize> = equal.map(|(from_end, _)| last - from_end).take(wanted).collect();
+            let mut found: Vec<usize> = equal.map(|(from_end, _)| last - from_end).take(limit).collect();
             found.reverse();
             found
         }
@@ -216,34 +216,34 @@ pub(crate) fn lpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     loop {
         rest = match rest {
             [] => break,
-            [word, number, behind @ ..] if is(word, "RANK") => {
-                rank = random_count(number)?;
+            [word, number, tail @ ..] if is(word, "RANK") => {
+                rank = signed_count(number)?;
                 if rank == 0 {
                     return Err(CommandError::Other(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... \
                          or use negative to start from the end of the list",
                     ));
                 }
-                behind
+                tail
             }
-            [word, number, behind @ ..] if is(word, "COUNT") => {
+            [word, number, tail @ ..] if is(word, "COUNT") => {
                 let negative = |_| CommandError::Other("ERR COUNT can't be negative");
-                count = Some(positive(number).map_err(negative)?);
-                behind
+                count = Some(non_negative(number).map_err(negative)?);
+                tail
             }
-            [word, number, behind @ ..] if is(word, "MAXLEN") => {
+            [word, number, tail @ ..] if is(word, "MAXLEN") => {
                 let negative = |_| CommandError::Other("ERR MAXLEN can't be negative");
-                compared_max = match positive(number).map_err(negative)? {
+                compared_max = match non_negative(number).map_err(negative)? {
                     0 => usize::MAX,
                     max => max,
                 };
-                behind
+                tail
             }
             _ => return Err(CommandError::Syntax),
         }
     }
     let key = txn.key(key);
-    let wanted = match count {
+    let limit = match count {
         None => 1,
         Some(0) => usize::MAX,
         Some(count) => count,
@@ -253,13 +253,13 @@ pub(crate) fn lpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         None => Vec::new(),
         Some(list) if rank > 0 => {
             let compared = list.range(0, compared_max).enumerate();
-            compared.filter(|(_, element)| element == value).map(|(at, _)| at).skip(skipped).take(wanted).collect()
+            compared.filter(|(_, element)| element == value).map(|(at, _)| at).skip(skipped).take(limit).collect()
         }
         Some(list) => {
             let last = list.len() - 1;
             let compared = list.range_rev(0, usize::MAX).take(compared_max).enumerate();
             let equal = compared.filter(|(_, element)| element == value).map(|(from_end, _)| last - from_end);
-            equal.skip(skipped).take(wanted).collect()
+            equal.skip(skipped).take(limit).collect()
         }
     };
     match (count, found.first()) {
@@ -289,7 +289,7 @@ fn move_element(
     (to, to_end): (&[u8], End),
     reply: &mut ReplyBuf,
 ) -> CommandResult {
-    let moves_on = from == to && to_end == End::Left;
+    let shifts_source = from == to && to_end == End::Left;
     let (from, to) = (txn.key(from), txn.key(to));
     let Some(list) = txn.list(&from)? else {
         reply.null();
@@ -298,11 +298,11 @@ fn move_element(
     let at = if from_end == End::Left { 0 } else { list.len() - 1 };
     let value = list.get(at).unwrap_or_default().to_vec();
     let len = txn.list(&to)?.map_or(0, |list| list.len());
-    txn.name_command(if to_end == End::Left { "lpush" } else { "rpush" });
+    txn.set_command_name(if to_end == End::Left { "lpush" } else { "rpush" });
     // Push before popping, so that a one-element list that is rotated never becomes empty and keeps its expiry.
     push_one(txn, &to, to_end, len, &value);
-    txn.name_command(from_end.pop_name());
-    remove(txn, &from, if moves_on { at + 1 } else { at }, 1);
+    txn.set_command_name(from_end.pop_name());
+    remove(txn, &from, if shifts_source { at + 1 } else { at }, 1);
     reply.bulk(&value);
     Ok(())
 }
@@ -319,7 +319,7 @@ fn remove(txn: &mut Txn<'_>, key: &Key<'_>, index: usize, count: usize) {
 }
 
 /// Resolves an index that may be negative, counting from the end. Returns `None` if it is before the start.
-fn from_start(index: i64, len: usize) -> Option<usize> {
+fn resolve_index(index: i64, len: usize) -> Option<usize> {
     let index = if index < 0 { index.checked_add(i64::try_from(len).ok()?)? } else { index };
     usize::try_from(index).ok()
 }

@@ -14,7 +14,7 @@ mod write;
 
 use super::options::is;
 use super::{CommandError, CommandResult};
-use crate::engine::{Shown, Token, Txn};
+use crate::engine::{ItemKind, Token, Txn};
 use crate::keyspace::{Extension, Key, Marks};
 use crate::memcached::{Counter, Line, Operation, Request, Verb, Words};
 use crate::record::Change;
@@ -49,7 +49,7 @@ pub(crate) fn memcached(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
             let token = Token::parse(token).ok_or(CommandError::Syntax)?;
             write::store(txn, &key, &operation, (data, Some(token)), reply)
         }
-        (Verb::Count, []) => write::count(txn, &key, &operation, reply),
+        (Verb::Count, []) => write::incr_or_decr(txn, &key, &operation, reply),
         (Verb::Delete, []) => write::delete(txn, &key, &operation, reply),
         (Verb::Touch, []) => write::touch(txn, &key, &operation, reply),
         _ => Err(CommandError::Syntax),
@@ -80,15 +80,15 @@ impl Item {
     }
 
     fn cas(&self, txn: &mut Txn<'_>, key: &Key<'_>) -> u64 {
-        if self.marks.cas == 0 { txn.give_cas_of_tokens(key, Shown::StoredItem) } else { self.marks.cas }
+        if self.marks.cas == 0 { txn.ensure_token_cas(key, ItemKind::StoredItem) } else { self.marks.cas }
     }
 
     fn has_cas(&self, txn: &mut Txn<'_>, key: &Key<'_>, cas: u64) -> bool {
-        if self.marks.cas == 0 { txn.cas_of_tokens(key, Shown::StoredItem) == Some(cas) } else { self.marks.cas == cas }
+        if self.marks.cas == 0 { txn.token_cas(key, ItemKind::StoredItem) == Some(cas) } else { self.marks.cas == cas }
     }
 }
 
-fn tally(txn: &Txn<'_>, key: &Key<'_>, counter: Counter) {
+fn count_stat(txn: &Txn<'_>, key: &Key<'_>, counter: Counter) {
     txn.engine.count_for_memcached(key.db, counter, key.hash);
 }
 
@@ -97,7 +97,7 @@ fn next_cas(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>) -> u64 {
     operation.new_cas.unwrap_or_else(|| txn.new_cas(key))
 }
 
-fn has_ended(at: Option<UnixMs>, now: UnixMs) -> bool {
+fn is_expired(at: Option<UnixMs>, now: UnixMs) -> bool {
     at.is_some_and(|at| at <= now)
 }
 
@@ -105,7 +105,7 @@ fn has_ended(at: Option<UnixMs>, now: UnixMs) -> bool {
 fn expire(txn: &mut Txn<'_>, key: &Key<'_>, before: Option<UnixMs>, at: Option<UnixMs>) {
     let change = Change::Expire { at };
     match (before, at) {
-        _ if has_ended(at, txn.now) => txn.apply(key, &Change::Del),
+        _ if is_expired(at, txn.now) => txn.apply(key, &Change::Del),
         _ if before == at => {}
         (_, None) => txn.apply_keeping_tokens(key, &change),
         (Some(before), Some(at)) if before < at => txn.apply_keeping_tokens(key, &change),
@@ -125,8 +125,8 @@ fn seconds_until(at: UnixMs, now: UnixMs) -> u64 {
     at.0.saturating_sub(now.0).div_ceil(1_000)
 }
 
-fn push_number(line: &mut Vec<u8>, before: &[u8], mut number: u64) {
-    line.extend_from_slice(before);
+fn push_number(line: &mut Vec<u8>, prefix: &[u8], mut number: u64) {
+    line.extend_from_slice(prefix);
     let start = line.len();
     loop {
         line.push(b'0' + (number % 10) as u8);
@@ -139,7 +139,7 @@ fn push_number(line: &mut Vec<u8>, before: &[u8], mut number: u64) {
 }
 
 /// The status code of a meta reply: `VA` with the value's length if the client asked for the value, or else `HD`.
-fn code_of(operation: &Operation<'_>, len: usize) -> Vec<u8> {
+fn status_code(operation: &Operation<'_>, len: usize) -> Vec<u8> {
     let mut code = Vec::with_capacity(16);
     match operation.has(b'v') {
         true => push_number(&mut code, b"VA ", len as u64),

@@ -34,12 +34,12 @@ pub(super) fn is(arg: &[u8], word: &str) -> bool {
 }
 
 /// Parses a count of 0 or more. Text that is not an integer gets the same error as a negative number.
-pub(super) fn positive(arg: &[u8]) -> Result<usize, CommandError> {
+pub(super) fn non_negative(arg: &[u8]) -> Result<usize, CommandError> {
     parse_int(arg).and_then(|count| usize::try_from(count).ok()).ok_or(CommandError::NotPositive)
 }
 
 /// Parses a count or rank whose sign selects a mode. Rejects `i64::MIN`, which cannot be negated.
-pub(super) fn random_count(arg: &[u8]) -> Result<i64, CommandError> {
+pub(super) fn signed_count(arg: &[u8]) -> Result<i64, CommandError> {
     let out_of_range = CommandError::Other(
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
     );
@@ -47,8 +47,8 @@ pub(super) fn random_count(arg: &[u8]) -> Result<i64, CommandError> {
 }
 
 /// Like `signed_count`, but with half the range, for replies that have two elements per count.
-pub(super) fn random_pair_count(arg: &[u8]) -> Result<i64, CommandError> {
-    let count = random_count(arg)?;
+pub(super) fn signed_pair_count(arg: &[u8]) -> Result<i64, CommandError> {
+    let count = signed_count(arg)?;
     let halves = -(i64::MAX / 2)..=i64::MAX / 2;
     Some(count).filter(|count| halves.contains(count)).ok_or(CommandError::Other("ERR value is out of range"))
 }

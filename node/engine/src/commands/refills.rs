@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::blocking::timeout;
 use super::options::is;
 use super::{CommandError, CommandResult};
-use crate::engine::{Txn, Wait};
+use crate::engine::{Txn, WaitSpec};
 use crate::keyspace::Kind;
 use crate::resp::ReplyBuf;
 use crate::time::UnixMs;
@@ -17,7 +17,7 @@ pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply
     let (key, UnixMs(now_ms)) = (txn.key(key), txn.now);
     reply.array(2);
     txn.count_next_lookup();
-    let (is_absent, ends_soon) = match txn.entry(&key) {
+    let (is_absent, expires_soon) = match txn.entry(&key) {
         None => {
             reply.null();
             (true, false)
@@ -27,15 +27,15 @@ pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply
             (false, entry.expires_at().is_some_and(|at| at.0.saturating_sub(now_ms) < below_ms))
         }
     };
-    if (is_absent || ends_soon)
-        && let Some(token) = txn.give_token(&key, UnixMs(now_ms.saturating_add(hold_ms)))
+    if (is_absent || expires_soon)
+        && let Some(token) = txn.issue_token(&key, UnixMs(now_ms.saturating_add(hold_ms)))
     {
         reply.bulk(token.to_string().as_bytes());
         return Ok(());
     }
     reply.null();
     if is_absent && let Some(timeout) = wait {
-        txn.wait = Some(Wait { kind: Kind::String, keys: 1..2, timeout, instead: None });
+        txn.wait = Some(WaitSpec { kind: Kind::String, keys: 1..2, timeout, retry_args: None });
     }
     Ok(())
 }
@@ -63,14 +63,14 @@ impl FillOptions {
             }
         }
         Ok(Self {
-            hold_ms: span_ms(hold.ok_or(CommandError::Syntax)?)?,
-            below_ms: below.map_or(Ok(0), span_ms)?,
+            hold_ms: duration_ms(hold.ok_or(CommandError::Syntax)?)?,
+            below_ms: below.map_or(Ok(0), duration_ms)?,
             wait: wait.map(timeout).transpose()?,
         })
     }
 }
 
-fn span_ms(seconds: &[u8]) -> Result<u64, CommandError> {
-    let span = timeout(seconds).map_err(|_| CommandError::Other("ERR FILL and BELOW take seconds, 0 or more"))?;
-    Ok(u64::try_from(span.unwrap_or_default().as_millis()).unwrap_or(u64::MAX))
+fn duration_ms(seconds: &[u8]) -> Result<u64, CommandError> {
+    let duration = timeout(seconds).map_err(|_| CommandError::Other("ERR FILL and BELOW take seconds, 0 or more"))?;
+    Ok(u64::try_from(duration.unwrap_or_default().as_millis()).unwrap_or(u64::MAX))
 }

@@ -8,7 +8,7 @@ use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use super::options::{int, is, unsigned};
 use super::{CommandError, CommandResult, glob};
-use crate::engine::{Ctx, Engine, Executed, Txn};
+use crate::engine::{Ctx, Engine, ExecOutcome, Txn};
 use crate::keyspace::{EmptySlots, Kind, SCAN_SHIFT, lane_of};
 use crate::resp::{ReplyBuf, text_of, write_double};
 
@@ -28,7 +28,7 @@ pub fn slot_of_scan(cursor: &[u8]) -> Option<Slot> {
 impl Engine {
     /// Executes `SCAN cursor [MATCH …] [COUNT …] [TYPE …]`. This member holds the slots from the cursor's slot up to
     /// `last`. After that slot, the scan continues on another member.
-    pub fn scan_up_to(&self, args: &[&[u8]], last: Slot, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
+    pub fn scan_up_to(&self, args: &[&[u8]], last: Slot, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
         self.read_lanes(ctx, reply, |txn, reply| scan_before(txn, args, last.number() + 1, reply))
     }
 }
@@ -37,7 +37,7 @@ impl Engine {
 fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf) -> CommandResult {
     let [_, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let cursor = parse_cursor(cursor)?;
-    let options = ScanOptions::parse(options, ScanOf::Keys)?;
+    let options = ScanOptions::parse(options, ScanTarget::Keys)?;
     let slot = u16::try_from(cursor >> PREFIX_BITS).ok().and_then(Slot::new);
     let (found, next) = match slot {
         Some(slot) => find_keys(txn, (slot, cursor << SCAN_SHIFT), end, &options)?,
@@ -56,7 +56,7 @@ fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf
 /// The position at which a scan continues: a slot, and a hash within it.
 pub(super) type ScanCursor = (u16, u64);
 /// A batch of keys, and the cursor for the next batch if the scan is not finished.
-pub(super) type Found = (Vec<Box<[u8]>>, Option<ScanCursor>);
+pub(super) type ScanPage = (Vec<Box<[u8]>>, Option<ScanCursor>);
 
 /// Scans from the given slot and hash up to the slot `end`, exclusive. Stops after visiting about `options.count` keys.
 pub(super) fn find_keys(
@@ -64,15 +64,15 @@ pub(super) fn find_keys(
     (mut first, mut from): (Slot, u64),
     mut end: u16,
     options: &ScanOptions<'_>,
-) -> Result<Found, CommandError> {
+) -> Result<ScanPage, CommandError> {
     let (db, now, seed, slots) = (txn.db, txn.now, txn.engine.seed, txn.engine.slots());
     if let Some(only) = db.slot() {
         (first, from) = (first, from).max((only, 0));
         end = end.min(only.number() + 1);
     }
-    let (mut found, mut left, mut empty) = (Vec::new(), options.count, EmptySlots::new());
+    let (mut found, mut remaining, mut empty) = (Vec::new(), options.count, EmptySlots::new());
     for slot in (first.number()..end).filter_map(Slot::new) {
-        if left == 0 {
+        if remaining == 0 {
             return Ok((found, Some((slot.number(), 0))));
         }
         if empty.contains(slot) {
@@ -83,16 +83,16 @@ pub(super) fn find_keys(
             let own = slots.own_in(number);
             let Some(entries) = lane.entries(db, slot).filter(|entries| own.contains(slot) && !entries.is_empty())
             else {
-                empty.learn(number, lane, db, own);
+                empty.record_lane(number, lane, db, own);
                 return None;
             };
-            entries.scan(seed, from, left, |entry| {
-                left = left.saturating_sub(1);
-                let wanted = entry.db() == db
+            entries.scan(seed, from, remaining, |entry| {
+                remaining = remaining.saturating_sub(1);
+                let is_match = entry.db() == db
                     && lane.is_live(entry, now)
                     && options.kind.is_none_or(|kind| entry.value().kind() == kind)
                     && options.matches(entry.key());
-                if wanted {
+                if is_match {
                     found.push(entry.key().into());
                 }
             })
@@ -110,7 +110,7 @@ pub(crate) fn hscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let (key, seed) = (txn.key(key), txn.engine.seed);
     let mut bytes = Vec::new();
     let Some(hash) = txn.hash(&key)? else { return reply_elements(None, &[], reply) };
-    let options = ScanOptions::parse(options, ScanOf::Fields)?;
+    let options = ScanOptions::parse(options, ScanTarget::Fields)?;
     let next = hash.scan(seed, from, options.count, &mut |field, value| {
         if options.matches(field) {
             bytes.push(field.to_vec());
@@ -128,7 +128,7 @@ pub(crate) fn sscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let (key, seed) = (txn.key(key), txn.engine.seed);
     let mut bytes = Vec::new();
     let Some(set) = txn.set(&key)? else { return reply_elements(None, &[], reply) };
-    let options = ScanOptions::parse(options, ScanOf::Members)?;
+    let options = ScanOptions::parse(options, ScanTarget::Members)?;
     let next = set.scan(seed, from, options.count, |member| {
         if options.matches(member) {
             bytes.push(member.to_vec());
@@ -143,7 +143,7 @@ pub(crate) fn zscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     let (key, seed) = (txn.key(key), txn.engine.seed);
     let mut bytes = Vec::new();
     let Some(set) = txn.sorted_set(&key)? else { return reply_elements(None, &[], reply) };
-    let options = ScanOptions::parse(options, ScanOf::ScoredMembers)?;
+    let options = ScanOptions::parse(options, ScanTarget::ScoredMembers)?;
     let next = set.scan(seed, from, options.count, |member, score| {
         if options.matches(member) {
             bytes.push(member.to_vec());
@@ -158,7 +158,7 @@ pub(crate) fn zscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ScanOf {
+pub(super) enum ScanTarget {
     Keys,
     Fields,
     Members,
@@ -174,33 +174,33 @@ pub(super) struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    pub(super) fn parse(mut rest: &[&'a [u8]], of: ScanOf) -> Result<Self, CommandError> {
+    pub(super) fn parse(mut rest: &[&'a [u8]], target: ScanTarget) -> Result<Self, CommandError> {
         let mut options = Self { pattern: None, count: COUNT_DEFAULT, kind: None, no_values: false };
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [word, value, behind @ ..] if is(word, "MATCH") => {
+                [word, value, tail @ ..] if is(word, "MATCH") => {
                     options.pattern = Some(value);
-                    behind
+                    tail
                 }
-                [word, value, behind @ ..] if is(word, "COUNT") => {
+                [word, value, tail @ ..] if is(word, "COUNT") => {
                     let count = int(value)?;
                     options.count = usize::try_from(count).ok().filter(|&n| n > 0).ok_or(CommandError::Syntax)?;
-                    behind
+                    tail
                 }
-                [word, value, behind @ ..] if is(word, "TYPE") && of == ScanOf::Keys => {
+                [word, value, tail @ ..] if is(word, "TYPE") && target == ScanTarget::Keys => {
                     let kind = Kind::ALL.into_iter().find(|kind| is(value, kind.name()));
                     let unknown = || CommandError::UnknownType(text_of(value));
                     options.kind = Some(kind.ok_or_else(unknown)?);
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "NOVALUES") && of == ScanOf::Fields => {
+                [word, tail @ ..] if is(word, "NOVALUES") && target == ScanTarget::Fields => {
                     options.no_values = true;
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "NOSCORES") && of == ScanOf::ScoredMembers => {
+                [word, tail @ ..] if is(word, "NOSCORES") && target == ScanTarget::ScoredMembers => {
                     options.no_values = true;
-                    behind
+                    tail
                 }
                 [word, ..] if is(word, "NOVALUES") => {
                     return Err(CommandError::Other("ERR NOVALUES option can only be used in HSCAN"));

@@ -1,6 +1,6 @@
 //! Commands that access no data and depend only on their arguments.
 
-use super::options::{int, is, positive};
+use super::options::{int, is, non_negative};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
 use crate::resp::{ReplyBuf, parse_double, parse_int};
@@ -19,7 +19,7 @@ pub(crate) fn waitaof(_: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
     if !(0..=1).contains(&local) {
         return Err(CommandError::Other("ERR value is out of range, value must between 0 and 1"));
     }
-    positive(copies)?;
+    non_negative(copies)?;
     match parse_int(timeout) {
         None => return Err(CommandError::Other("ERR timeout is not an integer or out of range")),
         Some(timeout) if timeout < 0 => return Err(CommandError::NegativeTimeout),
@@ -44,7 +44,7 @@ const PICTURE_STEPS_MAX: usize = 50;
 
 /// Draws a Julia set as ASCII art: the points that stay bounded when z² + c is iterated.
 pub(crate) fn lolwut(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let wrong = || CommandError::Other("ERR Syntax error. Use: LOLWUT [columns rows] [real imaginary]");
+    let invalid = || CommandError::Other("ERR Syntax error. Use: LOLWUT [columns rows] [real imaginary]");
     let rest = match args {
         [_, word, version, rest @ ..] if is(word, "VERSION") => {
             int(version)?;
@@ -54,15 +54,15 @@ pub(crate) fn lolwut(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         [] => return Err(CommandError::Syntax),
     };
     let size = |text, max| parse_int(text).and_then(|size| usize::try_from(size).ok()).map(|size| size.clamp(1, max));
-    let part = |text| parse_double(text).filter(|part| part.is_finite()).ok_or_else(wrong);
+    let part = |text| parse_double(text).filter(|part| part.is_finite()).ok_or_else(invalid);
     let (columns, rows, constant) = match rest {
         [] => (80, 40, &[][..]),
         [columns, rows, constant @ ..] => (
-            size(columns, PICTURE_COLUMNS_MAX).ok_or_else(wrong)?,
-            size(rows, PICTURE_ROWS_MAX).ok_or_else(wrong)?,
+            size(columns, PICTURE_COLUMNS_MAX).ok_or_else(invalid)?,
+            size(rows, PICTURE_ROWS_MAX).ok_or_else(invalid)?,
             constant,
         ),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     let (real, imaginary) = match constant {
         [] => {
@@ -71,7 +71,7 @@ pub(crate) fn lolwut(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
             (0.7885 * angle.cos(), 0.7885 * angle.sin())
         }
         [real, imaginary] => (part(real)?, part(imaginary)?),
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     const LETTERS: &[u8] = b" .:-=+*%#@";
     let mut text = Vec::with_capacity((columns + 1) * rows + 100);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::hashes::RANDOM_COUNT_MAX;
-use super::options::{is, positive, random_count};
+use super::options::{is, non_negative, signed_count};
 use super::{CommandError, CommandResult};
-use crate::engine::{Transient, Txn};
+use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::{Rng, Set};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_int};
@@ -29,14 +29,14 @@ pub(crate) fn srem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let [_, key, members @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
     let seed = txn.engine.seed;
-    let mut gone = 0;
+    let mut removed = 0;
     for member in members {
         if txn.set(&key)?.is_some_and(|set| set.contains(seed, member)) {
             txn.apply(&key, &Change::SetDel { member });
-            gone += 1;
+            removed += 1;
         }
     }
-    reply.integer(gone);
+    reply.integer(removed);
     Ok(())
 }
 
@@ -48,15 +48,15 @@ pub(crate) fn smove(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         reply.integer(0);
         return Ok(());
     };
-    let has = source.contains(seed, member);
-    let is_there = txn.set(&to)?.is_some_and(|set| set.contains(seed, member));
-    if has && from != to {
+    let is_member = source.contains(seed, member);
+    let in_destination = txn.set(&to)?.is_some_and(|set| set.contains(seed, member));
+    if is_member && from != to {
         txn.apply(&from, &Change::SetDel { member });
-        if !is_there {
+        if !in_destination {
             txn.apply(&to, &Change::SetAdd { member });
         }
     }
-    reply.integer(i64::from(has));
+    reply.integer(i64::from(is_member));
     Ok(())
 }
 
@@ -98,12 +98,12 @@ pub(crate) fn spop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let count = match options {
         [] => None,
-        [count] => Some(positive(count)?),
+        [count] => Some(non_negative(count)?),
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
     let mut rng = txn.rng();
-    let mut copies = Transient::new(txn, reply);
+    let mut copies = CopyBudget::new(txn, reply);
     let chosen = match (txn.set(&key)?, count) {
         (None, _) => Vec::new(),
         (Some(set), None) => set.sample(&mut rng).into_iter().collect(),
@@ -129,7 +129,7 @@ pub(crate) fn srandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let count = match options {
         [] => None,
-        [count] => Some(random_count(count)?),
+        [count] => Some(signed_count(count)?),
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
@@ -142,11 +142,11 @@ pub(crate) fn srandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
         }
         return Ok(());
     };
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let requested = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<&[u8]> = match set {
         None => Vec::new(),
-        Some(set) if count < 0 => (0..wanted.min(RANDOM_COUNT_MAX)).filter_map(|_| set.sample(&mut rng)).collect(),
-        Some(set) => choose_members(set, wanted, &mut rng),
+        Some(set) if count < 0 => (0..requested.min(RANDOM_COUNT_MAX)).filter_map(|_| set.sample(&mut rng)).collect(),
+        Some(set) => choose_members(set, requested, &mut rng),
     };
     reply.array(chosen.len());
     chosen.iter().for_each(|member| reply.bulk(member));
@@ -158,10 +158,10 @@ pub(crate) fn srandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
 pub(super) fn choose<'a, T>(
     all: impl Iterator<Item = (&'a [u8], T)>,
     sample: impl Fn(&mut Rng) -> Option<(&'a [u8], T)>,
-    (len, wanted): (usize, usize),
+    (len, requested): (usize, usize),
     rng: &mut Rng,
 ) -> Vec<(&'a [u8], T)> {
-    let mut missing = wanted.min(len);
+    let mut missing = requested.min(len);
     if missing < len / 4 {
         // For a small subset, most samples are distinct, so sampling is faster than iterating over all elements.
         let mut drawn = BTreeMap::new();
@@ -184,9 +184,9 @@ pub(super) fn choose<'a, T>(
 }
 
 /// [`choose`] for the members of a set.
-fn choose_members<'a>(set: &'a Set, wanted: usize, rng: &mut Rng) -> Vec<&'a [u8]> {
+fn choose_members<'a>(set: &'a Set, requested: usize, rng: &mut Rng) -> Vec<&'a [u8]> {
     let named = |member: &'a [u8]| (member, ());
-    let chosen = choose(set.iter().map(named), |rng| set.sample(rng).map(named), (set.len(), wanted), rng);
+    let chosen = choose(set.iter().map(named), |rng| set.sample(rng).map(named), (set.len(), requested), rng);
     chosen.into_iter().map(|(member, ())| member).collect()
 }
 
@@ -235,7 +235,7 @@ fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply
     // In the record, each member also needs an operation code and a length.
     txn.reserve_result(members.len(), members.iter().map(|member| member.len() + 4).sum())?;
     let to = txn.key(to);
-    txn.make_way(&to, !members.is_empty());
+    txn.clear_destination(&to, !members.is_empty());
     reply.count(members.len());
     // Consume the vector so that each member is freed as soon as it is stored, since there may be many.
     for member in members {
@@ -248,13 +248,13 @@ pub(crate) fn sintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let [_, count, rest @ ..] = args else { return Err(CommandError::Syntax) };
     let count = parse_int(count).and_then(|count| usize::try_from(count).ok()).filter(|&count| count > 0);
     let count = count.ok_or(CommandError::Other("ERR numkeys should be greater than 0"))?;
-    let more = CommandError::Other("ERR Number of keys can't be greater than number of args");
-    let (keys, options) = rest.split_at_checked(count).ok_or(more)?;
+    let too_many = CommandError::Other("ERR Number of keys can't be greater than number of args");
+    let (keys, options) = rest.split_at_checked(count).ok_or(too_many)?;
     let limit = match options {
         [] => 0,
         [word, limit] if is(word, "LIMIT") => {
             let negative = |_| CommandError::Other("ERR LIMIT can't be negative");
-            positive(limit).map_err(negative)?
+            non_negative(limit).map_err(negative)?
         }
         _ => return Err(CommandError::Syntax),
     };
@@ -269,7 +269,7 @@ fn combine(
     operation: Operation,
     reply: &ReplyBuf,
 ) -> Result<Vec<Vec<u8>>, CommandError> {
-    let (seed, mut transient) = (txn.engine.seed, Transient::new(txn, reply));
+    let (seed, mut transient) = (txn.engine.seed, CopyBudget::new(txn, reply));
     // A key of another type is an error, even if it could not affect the result.
     let mut keys: Vec<(usize, &[u8])> = keys
         .iter()
@@ -290,10 +290,10 @@ fn combine(
     for (number, (_, key)) in keys.iter().enumerate() {
         let key = txn.key(key);
         let set = txn.set(&key)?;
-        let has = |member: &[u8]| set.is_some_and(|set| set.contains(seed, member));
+        let is_member = |member: &[u8]| set.is_some_and(|set| set.contains(seed, member));
         match operation {
-            Operation::Intersection if number > 0 => members.retain(|member| has(member)),
-            Operation::Difference if number > 0 => members.retain(|member| !has(member)),
+            Operation::Intersection if number > 0 => members.retain(|member| is_member(member)),
+            Operation::Difference if number > 0 => members.retain(|member| !is_member(member)),
             _ => {
                 for member in set.into_iter().flat_map(|set| set.iter()) {
                     members.push(transient.copy(member)?);

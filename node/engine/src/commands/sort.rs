@@ -9,7 +9,7 @@ use ringmaster_ring::Slot;
 
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
-use crate::engine::{Transient, Txn};
+use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::{Entry, ValueRef};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
@@ -20,37 +20,36 @@ enum Pattern<'a> {
     /// `#`: the element itself.
     Element,
     /// A pattern without `*`, which maps to no key.
-    Nothing,
+    NoKey,
     /// The value of the key whose name has the element in place of the `*`, or a field of the hash at that key.
-    Key { before: &'a [u8], behind: &'a [u8], field: Option<&'a [u8]> },
+    Key { prefix: &'a [u8], suffix: &'a [u8], field: Option<&'a [u8]> },
 }
 
 impl<'a> Pattern<'a> {
     fn parse(text: &'a [u8]) -> Self {
         let Some(star) = text.iter().position(|byte| *byte == b'*') else {
-            return if text == b"#" { Self::Element } else { Self::Nothing };
+            return if text == b"#" { Self::Element } else { Self::NoKey };
         };
-        let (before, behind) = (text.get(..star).unwrap_or_default(), text.get(star + 1..).unwrap_or_default());
-        let arrow = behind.windows(2).position(|pair| pair == b"->");
-        let split = arrow.and_then(|at| Some((behind.get(..at)?, behind.get(at + 2..)?)));
+        let (prefix, suffix) = (text.get(..star).unwrap_or_default(), text.get(star + 1..).unwrap_or_default());
+        let arrow = suffix.windows(2).position(|pair| pair == b"->");
+        let split = arrow.and_then(|at| Some((suffix.get(..at)?, suffix.get(at + 2..)?)));
         match split.filter(|(_, field)| !field.is_empty()) {
-            Some((behind, field)) => Self::Key { before, behind, field: Some(field) },
-            None => Self::Key { before, behind, field: None },
+            Some((suffix, field)) => Self::Key { prefix, suffix, field: Some(field) },
+            None => Self::Key { prefix, suffix, field: None },
         }
     }
 
     /// Loads the values that the pattern selects for `elements` from the disk tier. The request does not name these
     /// keys.
     fn warm(self, txn: &mut Txn<'_>, home: Option<Slot>, elements: &[Vec<u8>]) -> CommandResult {
-        let (Self::Key { before, behind, .. }, true) = (self, txn.engine.has_tier()) else { return Ok(()) };
+        let (Self::Key { prefix, suffix, .. }, true) = (self, txn.engine.has_tier()) else { return Ok(()) };
         let is_cold = |name: &Vec<u8>| {
-            home.is_none_or(|home| home == Slot::of_key(name))
-                && !txn.cold_among([txn.key(name)].into_iter()).is_empty()
+            home.is_none_or(|home| home == Slot::of_key(name)) && !txn.cold_keys([txn.key(name)].into_iter()).is_empty()
         };
         let names: Vec<Vec<u8>> =
-            elements.iter().map(|element| [before, element, behind].concat()).filter(is_cold).collect();
+            elements.iter().map(|element| [prefix, element, suffix].concat()).filter(is_cold).collect();
         let keys: Vec<_> = names.iter().map(|name| txn.key(name)).collect();
-        txn.warm(&keys).map(drop)
+        txn.load_cold(&keys).map(drop)
     }
 
     /// Passes the value that the pattern selects for `element` to `read`. In cluster mode, the key must be in `home`,
@@ -62,12 +61,12 @@ impl<'a> Pattern<'a> {
         element: &[u8],
         read: impl FnOnce(Option<&[u8]>) -> R,
     ) -> R {
-        let (before, behind, field) = match self {
+        let (prefix, suffix, field) = match self {
             Self::Element => return read(Some(element)),
-            Self::Nothing => return read(None),
-            Self::Key { before, behind, field } => (before, behind, field),
+            Self::NoKey => return read(None),
+            Self::Key { prefix, suffix, field } => (prefix, suffix, field),
         };
-        let name = [before, element, behind].concat();
+        let name = [prefix, element, suffix].concat();
         // Check the slot again, because an element can contain a `}` that closes a hash tag opened by the pattern.
         if home.is_some_and(|home| home != Slot::of_key(&name)) {
             return read(None);
@@ -108,7 +107,7 @@ struct SortOptions<'a> {
 
 impl<'a> SortOptions<'a> {
     fn parse(home: Option<Slot>, mut rest: &[&'a [u8]], may_store: bool) -> Result<Self, CommandError> {
-        let is_elsewhere = |pattern| home.is_some() && slot_of_pattern(pattern) != home;
+        let is_cross_slot = |pattern| home.is_some() && slot_of_pattern(pattern) != home;
         let mut options = Self {
             home,
             by: None,
@@ -122,39 +121,39 @@ impl<'a> SortOptions<'a> {
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [word, behind @ ..] if is(word, "ASC") || is(word, "DESC") => {
+                [word, tail @ ..] if is(word, "ASC") || is(word, "DESC") => {
                     options.descending = is(word, "DESC");
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "ALPHA") => {
+                [word, tail @ ..] if is(word, "ALPHA") => {
                     options.alphabetic = true;
-                    behind
+                    tail
                 }
-                [word, offset, count, behind @ ..] if is(word, "LIMIT") => {
+                [word, offset, count, tail @ ..] if is(word, "LIMIT") => {
                     (options.offset, options.count) = (int(offset)?, int(count)?);
-                    behind
+                    tail
                 }
-                [word, key, behind @ ..] if may_store && is(word, "STORE") => {
+                [word, key, tail @ ..] if may_store && is(word, "STORE") => {
                     options.store = Some(key);
-                    behind
+                    tail
                 }
-                [word, pattern, behind @ ..] if is(word, "BY") => {
-                    if pattern.contains(&b'*') && is_elsewhere(pattern) {
+                [word, pattern, tail @ ..] if is(word, "BY") => {
+                    if pattern.contains(&b'*') && is_cross_slot(pattern) {
                         return Err(CommandError::Other(
                             "ERR BY option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots.",
                         ));
                     }
                     options.by = Some(Pattern::parse(pattern));
-                    behind
+                    tail
                 }
-                [word, pattern, behind @ ..] if is(word, "GET") => {
-                    if *pattern != b"#" && is_elsewhere(pattern) {
+                [word, pattern, tail @ ..] if is(word, "GET") => {
+                    if *pattern != b"#" && is_cross_slot(pattern) {
                         return Err(CommandError::Other(
                             "ERR GET option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots.",
                         ));
                     }
                     options.get.push(Pattern::parse(pattern));
-                    behind
+                    tail
                 }
                 _ => return Err(CommandError::Syntax),
             }
@@ -191,7 +190,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let [_, name, options @ ..] = args else { return Err(CommandError::Syntax) };
     let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(name));
     let mut options = SortOptions::parse(home, options, may_store)?;
-    let (key, mut transient) = (txn.key(name), Transient::new(txn, reply));
+    let (key, mut transient) = (txn.key(name), CopyBudget::new(txn, reply));
     let mut copy = |element| transient.copy(element);
     txn.count_next_lookup();
     let (elements, is_set): (Result<Vec<_>, _>, bool) = match txn.entry(&key).map(Entry::value) {
@@ -204,16 +203,16 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let mut elements = elements?;
     let names_keys = |pattern: &Pattern<'_>| matches!(pattern, Pattern::Key { .. });
     if txn.engine.has_tier() && options.by.iter().chain(&options.get).any(names_keys) {
-        txn.admit_warming()?;
+        txn.admit_load()?;
     }
     options.by.iter().try_for_each(|by| by.warm(txn, options.home, &elements))?;
-    let keeps_order = matches!(options.by, Some(Pattern::Nothing | Pattern::Element));
+    let keeps_order = matches!(options.by, Some(Pattern::NoKey | Pattern::Element));
     // A stored result, or a result that a script receives, must not depend on the set's internal order.
-    if keeps_order && is_set && (options.store.is_some() || !txn.is_alone()) {
+    if keeps_order && is_set && (options.store.is_some() || !txn.is_standalone()) {
         (options.by, options.alphabetic) = (None, true);
-        put_in_order(txn, &mut elements, &options, &mut transient)?;
+        sort_by_options(txn, &mut elements, &options, &mut transient)?;
     } else if !keeps_order {
-        put_in_order(txn, &mut elements, &options, &mut transient)?;
+        sort_by_options(txn, &mut elements, &options, &mut transient)?;
     } else if options.descending && !is_set {
         elements.reverse();
     }
@@ -240,7 +239,7 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     // In the record, each value also needs an operation code, an index and a length.
     txn.reserve_result(values.len(), values.iter().map(|value| value.len() + 12).sum())?;
     let to = txn.key(to);
-    txn.make_way(&to, !values.is_empty());
+    txn.clear_destination(&to, !values.is_empty());
     reply.count(values.len());
     for (index, value) in (0..).zip(values) {
         txn.apply(&to, &Change::ListInsert { index, value: &value });
@@ -249,43 +248,43 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
 }
 
 /// Sorts the elements by their own values or by the weights that the BY pattern selects.
-fn put_in_order(
+fn sort_by_options(
     txn: &mut Txn<'_>,
     elements: &mut Vec<Vec<u8>>,
     options: &SortOptions<'_>,
-    transient: &mut Transient<'_>,
+    transient: &mut CopyBudget<'_>,
 ) -> CommandResult {
-    let turned = |order: Ordering| if options.descending { order.reverse() } else { order };
+    let directed = |order: Ordering| if options.descending { order.reverse() } else { order };
     let by = options.by.unwrap_or(Pattern::Element);
     if options.alphabetic {
         if options.by.is_none() {
-            elements.sort_unstable_by(|a, b| turned(a.cmp(b)));
+            elements.sort_unstable_by(|a, b| directed(a.cmp(b)));
             return Ok(());
         }
-        let mut weighed: Vec<(Option<Vec<u8>>, Vec<u8>)> = Vec::with_capacity(elements.len());
+        let mut weighted: Vec<(Option<Vec<u8>>, Vec<u8>)> = Vec::with_capacity(elements.len());
         for element in std::mem::take(elements) {
             let copy = |weight: Option<&[u8]>| weight.map(|weight| transient.copy(weight)).transpose();
-            weighed.push((by.with_value(txn, options.home, &element, copy)?, element));
+            weighted.push((by.with_value(txn, options.home, &element, copy)?, element));
         }
         // Elements without a weight come first. The sort is stable, so equal weights keep their order.
-        weighed.sort_by(|(a, _), (b, _)| turned(a.cmp(b)));
-        elements.extend(weighed.into_iter().map(|(_, element)| element));
+        weighted.sort_by(|(a, _), (b, _)| directed(a.cmp(b)));
+        elements.extend(weighted.into_iter().map(|(_, element)| element));
         return Ok(());
     }
     let not_a_number = CommandError::Other("ERR One or more scores can't be converted into double");
-    let mut weighed = Vec::with_capacity(elements.len());
+    let mut weighted = Vec::with_capacity(elements.len());
     for element in std::mem::take(elements) {
         // A number ends at the first NUL byte, as C strings do in Redis.
         let number = |text: &[u8]| parse_double(text.split(|byte| *byte == 0).next().unwrap_or_default());
         let weight = by.with_value(txn, options.home, &element, |weight| weight.map_or(Some(0.0), number));
         let weight = weight.ok_or_else(|| not_a_number.clone())?;
-        weighed.push((weight, element));
+        weighted.push((weight, element));
     }
     // Adding 0.0 turns -0.0 into 0.0, so that the two compare as equal.
-    weighed.sort_unstable_by(|(a, first), (b, second)| {
-        turned((a + 0.0).total_cmp(&(b + 0.0)).then_with(|| first.cmp(second)))
+    weighted.sort_unstable_by(|(a, first), (b, second)| {
+        directed((a + 0.0).total_cmp(&(b + 0.0)).then_with(|| first.cmp(second)))
     });
-    elements.extend(weighed.into_iter().map(|(_, element)| element));
+    elements.extend(weighted.into_iter().map(|(_, element)| element));
     Ok(())
 }
 
@@ -296,10 +295,10 @@ mod tests {
     #[test]
     fn a_pattern_names_a_key_and_perhaps_a_field() {
         assert_eq!(Pattern::parse(b"#"), Pattern::Element);
-        assert_eq!(Pattern::parse(b"nosort"), Pattern::Nothing);
-        assert_eq!(Pattern::parse(b"a->*b"), Pattern::Key { before: b"a->", behind: b"b", field: None });
-        assert_eq!(Pattern::parse(b"a*b->"), Pattern::Key { before: b"a", behind: b"b->", field: None });
-        assert_eq!(Pattern::parse(b"a*b->f->g"), Pattern::Key { before: b"a", behind: b"b", field: Some(b"f->g") });
+        assert_eq!(Pattern::parse(b"nosort"), Pattern::NoKey);
+        assert_eq!(Pattern::parse(b"a->*b"), Pattern::Key { prefix: b"a->", suffix: b"b", field: None });
+        assert_eq!(Pattern::parse(b"a*b->"), Pattern::Key { prefix: b"a", suffix: b"b->", field: None });
+        assert_eq!(Pattern::parse(b"a*b->f->g"), Pattern::Key { prefix: b"a", suffix: b"b", field: Some(b"f->g") });
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::options::{Words, int, is};
 use super::sorted_set_ranges::store;
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
-use crate::engine::{Transient, Txn};
+use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::{Entry, Seed, ValueRef};
 use crate::resp::{ReplyBuf, parse_double};
 
@@ -30,7 +30,7 @@ enum Aggregate {
 
 impl Aggregate {
     /// Combines two scores. The sum of opposite infinities is 0.
-    fn of(self, a: f64, b: f64) -> f64 {
+    fn apply(self, a: f64, b: f64) -> f64 {
         match self {
             Self::Sum | Self::Count => zero_if_nan(a + b),
             Self::Min => {
@@ -121,11 +121,11 @@ pub(crate) fn zintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     loop {
         rest = match rest {
             [] => break,
-            [word, number, behind @ ..] if is(word, "LIMIT") => {
-                let wrong = || CommandError::Other("ERR LIMIT can't be negative");
-                let number = int(number).ok().and_then(|n| usize::try_from(n).ok()).ok_or_else(wrong)?;
+            [word, number, tail @ ..] if is(word, "LIMIT") => {
+                let invalid = || CommandError::Other("ERR LIMIT can't be negative");
+                let number = int(number).ok().and_then(|n| usize::try_from(n).ok()).ok_or_else(invalid)?;
                 limit = if number == 0 { usize::MAX } else { number };
-                behind
+                tail
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -153,7 +153,7 @@ impl<'a, 'b> Request<'a, 'b> {
         rest: &'b [&'a [u8]],
         operation: Operation,
         command: &'static str,
-        replies: bool,
+        allows_scores: bool,
     ) -> Result<Self, CommandError> {
         let (keys, mut rest) = counted_keys(rest, command)?;
         check_types(txn, keys)?;
@@ -162,14 +162,14 @@ impl<'a, 'b> Request<'a, 'b> {
         loop {
             rest = match rest {
                 [] => return Ok(Self { keys, weights, operation, aggregate, with_scores }),
-                [word, behind @ ..] if aggregates && is(word, "WEIGHTS") && behind.len() >= keys.len() => {
-                    let (given, behind) = behind.split_at_checked(keys.len()).ok_or(CommandError::Syntax)?;
-                    let wrong = CommandError::Other("ERR weight value is not a float");
+                [word, tail @ ..] if aggregates && is(word, "WEIGHTS") && tail.len() >= keys.len() => {
+                    let (given, tail) = tail.split_at_checked(keys.len()).ok_or(CommandError::Syntax)?;
+                    let invalid = CommandError::Other("ERR weight value is not a float");
                     let given: Option<Vec<f64>> = given.iter().map(|text| parse_double(text)).collect();
-                    weights = given.ok_or(wrong)?;
-                    behind
+                    weights = given.ok_or(invalid)?;
+                    tail
                 }
-                [word, kind, behind @ ..] if aggregates && is(word, "AGGREGATE") => {
+                [word, kind, tail @ ..] if aggregates && is(word, "AGGREGATE") => {
                     aggregate = match () {
                         () if is(kind, "SUM") => Aggregate::Sum,
                         () if is(kind, "MIN") => Aggregate::Min,
@@ -177,11 +177,11 @@ impl<'a, 'b> Request<'a, 'b> {
                         () if is(kind, "COUNT") => Aggregate::Count,
                         () => return Err(CommandError::Syntax),
                     };
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if replies && is(word, "WITHSCORES") => {
+                [word, tail @ ..] if allows_scores && is(word, "WITHSCORES") => {
                     with_scores = true;
-                    behind
+                    tail
                 }
                 _ => return Err(CommandError::Syntax),
             }
@@ -196,8 +196,8 @@ fn counted_keys<'a, 'b>(
 ) -> Result<(Words<'a, 'b>, Words<'a, 'b>), CommandError> {
     let (count, rest) = rest.split_first().ok_or(CommandError::Syntax)?;
     let count = usize::try_from(int(count)?).ok().filter(|count| *count > 0);
-    let none = || CommandError::Said(format!("ERR at least 1 input key is needed for '{command}' command"));
-    rest.split_at_checked(count.ok_or_else(none)?).ok_or(CommandError::Syntax)
+    let no_keys = || CommandError::Formatted(format!("ERR at least 1 input key is needed for '{command}' command"));
+    rest.split_at_checked(count.ok_or_else(no_keys)?).ok_or(CommandError::Syntax)
 }
 
 /// Checks that every existing key holds a sorted set or a set. This check comes before the options are parsed.
@@ -260,7 +260,7 @@ impl<'a> Source<'a> {
 
 /// The resulting members in the order of (score, member).
 fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
-    let (seed, mut transient) = (txn.engine.seed, Transient::new(txn, reply));
+    let (seed, mut transient) = (txn.engine.seed, CopyBudget::new(txn, reply));
     let sources = request.keys.iter().zip(&request.weights);
     let mut sources: Vec<Source<'_>> = sources
         .map(|(key, weight)| Source {
@@ -280,7 +280,7 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
         Operation::Union => {
             let mut union = BTreeMap::<&[u8], f64>::new();
             for (member, score) in sources.iter().flat_map(Source::iter) {
-                union.entry(member).and_modify(|sum| *sum = aggregate.of(*sum, score)).or_insert(score);
+                union.entry(member).and_modify(|sum| *sum = aggregate.apply(*sum, score)).or_insert(score);
             }
             union.into_iter().map(copied).collect::<Result<_, _>>()?
         }
@@ -289,7 +289,7 @@ fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result
             .filter_map(|(member, score)| {
                 let all = others.iter().try_fold(score, |sum, other| {
                     // `other` may be the same key as `first`, since a request may name a key twice.
-                    Some(aggregate.of(sum, other.score(seed, member)?))
+                    Some(aggregate.apply(sum, other.score(seed, member)?))
                 })?;
                 Some((member, all))
             })

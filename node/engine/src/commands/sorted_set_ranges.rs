@@ -6,14 +6,14 @@ use std::ops::Range;
 use super::options::{int, is, rank_range};
 use super::sorted_sets::reply_scored;
 use super::{CommandError, CommandResult};
-use crate::engine::{Transient, Txn};
+use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::{Key, SortedSet};
 use crate::record::Change;
 use crate::resp::{ReplyBuf, parse_double};
 
 /// A range of a sorted set, as given in a command.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Stretch<'a> {
+enum RangeSpec<'a> {
     Ranks(i64, i64),
     Scores(ScoreBound, ScoreBound),
     Members(MemberBound<'a>, MemberBound<'a>),
@@ -34,18 +34,18 @@ enum MemberBound<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum By {
+enum RangeBy {
     Rank,
     Score,
     Member,
 }
 
-impl<'a> Stretch<'a> {
-    fn parse(by: By, low: &'a [u8], high: &'a [u8]) -> Result<Self, CommandError> {
+impl<'a> RangeSpec<'a> {
+    fn parse(by: RangeBy, low: &'a [u8], high: &'a [u8]) -> Result<Self, CommandError> {
         Ok(match by {
-            By::Rank => Self::Ranks(int(low)?, int(high)?),
-            By::Score => Self::Scores(ScoreBound::parse(low)?, ScoreBound::parse(high)?),
-            By::Member => Self::Members(MemberBound::parse(low)?, MemberBound::parse(high)?),
+            RangeBy::Rank => Self::Ranks(int(low)?, int(high)?),
+            RangeBy::Score => Self::Scores(ScoreBound::parse(low)?, ScoreBound::parse(high)?),
+            RangeBy::Member => Self::Members(MemberBound::parse(low)?, MemberBound::parse(high)?),
         })
     }
 
@@ -106,21 +106,21 @@ impl<'a> MemberBound<'a> {
 
 pub(crate) fn zrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, low, high, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let options = RangeOptions::parse(options, OptionsOf::Zrange)?;
+    let options = RangeOptions::parse(options, RangeCommand::Zrange)?;
     reply_range(txn, key, (low, high), &options, reply)
 }
 
 pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, to, from, first, last, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let options = RangeOptions::parse(options, OptionsOf::Zrangestore)?;
-    let stretch = options.stretch(first, last)?;
+    let options = RangeOptions::parse(options, RangeCommand::Zrangestore)?;
+    let spec = options.spec(first, last)?;
     let (from, to) = (txn.key(from), txn.key(to));
-    let mut transient = Transient::new(txn, reply);
+    let mut transient = CopyBudget::new(txn, reply);
     txn.count_next_lookup();
     let members: Vec<(Vec<u8>, f64)> = match txn.sorted_set(&from)? {
         None => Vec::new(),
         Some(set) => {
-            let ranks = options.cut(stretch.ranks(set, options.reverse));
+            let ranks = options.apply_limit(spec.ranks(set, options.reverse));
             let members = set.range(ranks.start, ranks.end, false);
             members.map(|(member, score)| Ok((transient.copy(member)?, score))).collect::<Result<_, CommandError>>()?
         }
@@ -138,7 +138,7 @@ pub(super) fn store(
     // In the record, each member also needs an operation code, a score and a length.
     txn.reserve_result(members.len(), members.iter().map(|(member, _)| member.len() + 12).sum())?;
     reply.count(members.len());
-    txn.make_way(to, !members.is_empty());
+    txn.clear_destination(to, !members.is_empty());
     // Consume the vector so that each member is freed as soon as it is stored, since there may be many.
     for (member, score) in members {
         txn.apply(to, &Change::ZSet { member: &member, score });
@@ -147,35 +147,35 @@ pub(super) fn store(
 }
 
 pub(crate) fn zrevrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    range_of(txn, args, By::Rank, true, reply)
+    legacy_range(txn, args, RangeBy::Rank, true, reply)
 }
 
 pub(crate) fn zrangebyscore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    range_of(txn, args, By::Score, false, reply)
+    legacy_range(txn, args, RangeBy::Score, false, reply)
 }
 
 pub(crate) fn zrevrangebyscore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    range_of(txn, args, By::Score, true, reply)
+    legacy_range(txn, args, RangeBy::Score, true, reply)
 }
 
 pub(crate) fn zrangebylex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    range_of(txn, args, By::Member, false, reply)
+    legacy_range(txn, args, RangeBy::Member, false, reply)
 }
 
 pub(crate) fn zrevrangebylex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    range_of(txn, args, By::Member, true, reply)
+    legacy_range(txn, args, RangeBy::Member, true, reply)
 }
 
 /// Executes a legacy range command, whose name implies the options that ZRANGE takes explicitly.
-fn range_of(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reverse: bool, reply: &mut ReplyBuf) -> CommandResult {
+fn legacy_range(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reverse: bool, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, low, high, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let options = RangeOptions { reverse, ..RangeOptions::parse(options, OptionsOf::Older(by))? };
+    let options = RangeOptions { reverse, ..RangeOptions::parse(options, RangeCommand::Legacy(by))? };
     reply_range(txn, key, (low, high), &options, reply)
 }
 
 #[derive(Debug)]
 struct RangeOptions {
-    by: By,
+    by: RangeBy,
     reverse: bool,
     /// Offset and count; a negative count means all.
     limit: Option<(i64, i64)>,
@@ -183,50 +183,50 @@ struct RangeOptions {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum OptionsOf {
+enum RangeCommand {
     Zrange,
     Zrangestore,
-    Older(By),
+    Legacy(RangeBy),
 }
 
 impl RangeOptions {
-    fn parse(mut rest: &[&[u8]], of: OptionsOf) -> Result<Self, CommandError> {
-        let (by, is_older) = if let OptionsOf::Older(by) = of { (by, true) } else { (By::Rank, false) };
+    fn parse(mut rest: &[&[u8]], command: RangeCommand) -> Result<Self, CommandError> {
+        let (by, is_legacy) = if let RangeCommand::Legacy(by) = command { (by, true) } else { (RangeBy::Rank, false) };
         let mut options = Self { by, reverse: false, limit: None, with_scores: false };
         loop {
             rest = match rest {
                 [] => break,
-                [word, behind @ ..] if of != OptionsOf::Zrangestore && is(word, "WITHSCORES") => {
+                [word, tail @ ..] if command != RangeCommand::Zrangestore && is(word, "WITHSCORES") => {
                     options.with_scores = true;
-                    behind
+                    tail
                 }
-                [word, offset, count, behind @ ..] if is(word, "LIMIT") => {
+                [word, offset, count, tail @ ..] if is(word, "LIMIT") => {
                     options.limit = Some((int(offset)?, int(count)?));
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if !is_older && is(word, "REV") => {
+                [word, tail @ ..] if !is_legacy && is(word, "REV") => {
                     options.reverse = true;
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if !is_older && is(word, "BYSCORE") => {
-                    options.by = By::Score;
-                    behind
+                [word, tail @ ..] if !is_legacy && is(word, "BYSCORE") => {
+                    options.by = RangeBy::Score;
+                    tail
                 }
-                [word, behind @ ..] if !is_older && is(word, "BYLEX") => {
-                    options.by = By::Member;
-                    behind
+                [word, tail @ ..] if !is_legacy && is(word, "BYLEX") => {
+                    options.by = RangeBy::Member;
+                    tail
                 }
                 _ => return Err(CommandError::Syntax),
             }
         }
         // As in Valkey, a LIMIT with a count of -1 is ignored for a range of ranks, whatever its offset.
-        if options.by == By::Rank && options.limit.take().is_some_and(|(_, count)| count != -1) {
+        if options.by == RangeBy::Rank && options.limit.take().is_some_and(|(_, count)| count != -1) {
             return Err(CommandError::Other(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
             ));
         }
-        if options.with_scores && options.by == By::Member {
-            return Err(if is_older {
+        if options.with_scores && options.by == RangeBy::Member {
+            return Err(if is_legacy {
                 CommandError::Syntax
             } else {
                 CommandError::Other("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
@@ -236,14 +236,14 @@ impl RangeOptions {
     }
 
     /// Parses the bounds. In reverse order, score and member bounds are given highest first, but ranks are not.
-    fn stretch<'a>(&self, first: &'a [u8], last: &'a [u8]) -> Result<Stretch<'a>, CommandError> {
-        let swapped = self.reverse && self.by != By::Rank;
+    fn spec<'a>(&self, first: &'a [u8], last: &'a [u8]) -> Result<RangeSpec<'a>, CommandError> {
+        let swapped = self.reverse && self.by != RangeBy::Rank;
         let (low, high) = if swapped { (last, first) } else { (first, last) };
-        Stretch::parse(self.by, low, high)
+        RangeSpec::parse(self.by, low, high)
     }
 
     /// Applies LIMIT to a range of ranks. In reverse order, the offset counts from the end.
-    fn cut(&self, ranks: Range<usize>) -> Range<usize> {
+    fn apply_limit(&self, ranks: Range<usize>) -> Range<usize> {
         let Some((offset, count)) = self.limit else { return ranks };
         let Ok(offset) = usize::try_from(offset) else { return 0..0 };
         let count = usize::try_from(count).unwrap_or(usize::MAX);
@@ -261,13 +261,13 @@ fn reply_range(
     options: &RangeOptions,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
-    let stretch = options.stretch(first, last)?;
+    let spec = options.spec(first, last)?;
     let key = txn.key(key);
     let Some(set) = txn.sorted_set(&key)? else {
         reply.array(0);
         return Ok(());
     };
-    let ranks = options.cut(stretch.ranks(set, options.reverse));
+    let ranks = options.apply_limit(spec.ranks(set, options.reverse));
     let members = set.range(ranks.start, ranks.end, options.reverse);
     if options.with_scores {
         reply_scored(members, ranks.len(), true, reply);
@@ -279,38 +279,38 @@ fn reply_range(
 }
 
 pub(crate) fn zcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    count(txn, args, By::Score, reply)
+    count(txn, args, RangeBy::Score, reply)
 }
 
 pub(crate) fn zlexcount(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    count(txn, args, By::Member, reply)
+    count(txn, args, RangeBy::Member, reply)
 }
 
-fn count(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reply: &mut ReplyBuf) -> CommandResult {
+fn count(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, low, high] = args else { return Err(CommandError::Syntax) };
-    let stretch = Stretch::parse(by, low, high)?;
+    let spec = RangeSpec::parse(by, low, high)?;
     let key = txn.key(key);
-    reply.count(txn.sorted_set(&key)?.map_or(0, |set| stretch.ranks(set, false).len()));
+    reply.count(txn.sorted_set(&key)?.map_or(0, |set| spec.ranks(set, false).len()));
     Ok(())
 }
 
 pub(crate) fn zremrangebyrank(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    remove(txn, args, By::Rank, reply)
+    remove(txn, args, RangeBy::Rank, reply)
 }
 
 pub(crate) fn zremrangebyscore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    remove(txn, args, By::Score, reply)
+    remove(txn, args, RangeBy::Score, reply)
 }
 
 pub(crate) fn zremrangebylex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    remove(txn, args, By::Member, reply)
+    remove(txn, args, RangeBy::Member, reply)
 }
 
-fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reply: &mut ReplyBuf) -> CommandResult {
+fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: RangeBy, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, low, high] = args else { return Err(CommandError::Syntax) };
-    let stretch = Stretch::parse(by, low, high)?;
+    let spec = RangeSpec::parse(by, low, high)?;
     let key = txn.key(key);
-    let (ranks, len) = txn.sorted_set(&key)?.map_or((0..0, 0), |set| (stretch.ranks(set, false), set.len()));
+    let (ranks, len) = txn.sorted_set(&key)?.map_or((0..0, 0), |set| (spec.ranks(set, false), set.len()));
     if ranks.len() == len && len > 1 {
         // Delete the whole key to keep the record short. Remove one member first, so that subscribers also receive the
         // removal event.
@@ -324,17 +324,17 @@ fn remove(txn: &mut Txn<'_>, args: &[&[u8]], by: By, reply: &mut ReplyBuf) -> Co
 }
 
 /// How many members are copied and removed per batch.
-const REMOVED_AT_ONCE: usize = 64;
+const REMOVAL_BATCH: usize = 64;
 
 fn remove_ranks(txn: &mut Txn<'_>, key: &Key<'_>, ranks: Range<usize>) -> CommandResult {
     let Some(set) = txn.sorted_set(key)?.filter(|_| !ranks.is_empty()) else { return Ok(()) };
     let bytes = set.range(ranks.start, ranks.end, false).map(|(member, _)| member.len()).sum();
     txn.reserve_removal(ranks.len(), bytes)?;
-    for removed in (0..ranks.len()).step_by(REMOVED_AT_ONCE) {
+    for removed in (0..ranks.len()).step_by(REMOVAL_BATCH) {
         let Some(set) = txn.sorted_set(key)? else { break };
-        let end = ranks.start + REMOVED_AT_ONCE.min(ranks.len() - removed);
-        let doomed: Vec<Vec<u8>> = set.range(ranks.start, end, false).map(|(member, _)| member.to_vec()).collect();
-        for member in &doomed {
+        let end = ranks.start + REMOVAL_BATCH.min(ranks.len() - removed);
+        let batch: Vec<Vec<u8>> = set.range(ranks.start, end, false).map(|(member, _)| member.to_vec()).collect();
+        for member in &batch {
             txn.apply(key, &Change::ZDel { member });
         }
     }

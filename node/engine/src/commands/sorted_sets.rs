@@ -1,8 +1,8 @@
 //! Sorted set commands for individual members. The range commands are in `sorted_set_ranges`.
 
-use super::options::{float, is, positive, random_count, random_pair_count};
+use super::options::{float, is, non_negative, signed_count, signed_pair_count};
 use super::{CommandError, CommandResult};
-use crate::engine::{Transient, Txn};
+use crate::engine::{CopyBudget, Txn};
 use crate::keyspace::Key;
 use crate::record::Change;
 use crate::resp::{Protocol, ReplyBuf};
@@ -21,7 +21,7 @@ impl AddOptions {
     /// Parses options up to the first word that is not an option.
     fn parse<'a, 'b>(mut rest: &'b [&'a [u8]]) -> Result<(Self, &'b [&'a [u8]]), CommandError> {
         let mut options = Self::default();
-        while let [word, behind @ ..] = rest {
+        while let [word, tail @ ..] = rest {
             match () {
                 () if is(word, "NX") => options.only_new = true,
                 () if is(word, "XX") => options.only_present = true,
@@ -31,7 +31,7 @@ impl AddOptions {
                 () if is(word, "INCR") => options.increment = true,
                 () => break,
             }
-            rest = behind;
+            rest = tail;
         }
         // A score without a member is reported before any conflict between options.
         if rest.is_empty() || !rest.len().is_multiple_of(2) {
@@ -77,7 +77,7 @@ pub(crate) fn zadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         others.iter().try_for_each(|[score, _]| float(score).map(drop))?;
     }
     if options.increment {
-        txn.name_command("zincrby");
+        txn.set_command_name("zincrby");
     }
     let key = txn.key(key);
     let (mut added, mut updated, mut last) = (0, 0, None);
@@ -120,14 +120,14 @@ pub(crate) fn zincrby(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 pub(crate) fn zrem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
-    let mut gone = 0;
+    let mut removed = 0;
     for member in members {
         if score_of(txn, &key, member)?.is_some() {
             txn.apply(&key, &Change::ZDel { member });
-            gone += 1;
+            removed += 1;
         }
     }
-    reply.integer(gone);
+    reply.integer(removed);
     Ok(())
 }
 
@@ -210,11 +210,11 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let count = match options {
         [] => None,
-        [count] => Some(positive(count)?),
+        [count] => Some(non_negative(count)?),
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
-    let popped = take(txn, &key, count.unwrap_or(1), highest, reply)?;
+    let popped = pop_members(txn, &key, count.unwrap_or(1), highest, reply)?;
     // Without a count, the reply is one flat pair. With a count, RESP3 nests the pairs.
     reply_scored(
         popped.iter().map(|(member, score)| (member.as_slice(), *score)),
@@ -226,25 +226,25 @@ fn pop(txn: &mut Txn<'_>, args: &[&[u8]], highest: bool, reply: &mut ReplyBuf) -
 }
 
 /// Removes and returns up to `count` members, lowest first or highest first.
-pub(super) fn take(
+pub(super) fn pop_members(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     count: usize,
     highest: bool,
     reply: &ReplyBuf,
 ) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
-    let mut copies = Transient::new(txn, reply);
+    let mut copies = CopyBudget::new(txn, reply);
     let popped: Vec<(Vec<u8>, f64)> = match txn.sorted_set(key)? {
         None => Vec::new(),
         Some(set) => {
-            let wanted = count.min(set.len());
-            let range = if highest { set.len() - wanted..set.len() } else { 0..wanted };
+            let amount = count.min(set.len());
+            let range = if highest { set.len() - amount..set.len() } else { 0..amount };
             let chosen = set.range(range.start, range.end, highest);
             chosen.map(|(member, score)| Ok((copies.copy(member)?, score))).collect::<Result<_, CommandError>>()?
         }
     };
     txn.reserve_removal(popped.len(), popped.iter().map(|(member, _)| member.len()).sum())?;
-    txn.name_command(if highest { "zpopmax" } else { "zpopmin" });
+    txn.set_command_name(if highest { "zpopmax" } else { "zpopmin" });
     for (member, _) in &popped {
         txn.apply(key, &Change::ZDel { member });
     }
@@ -274,8 +274,8 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let [_, key, options @ ..] = args else { return Err(CommandError::Syntax) };
     let (count, with_scores) = match options {
         [] => (None, false),
-        [count] => (Some(random_count(count)?), false),
-        [count, word] if is(word, "WITHSCORES") => (Some(random_pair_count(count)?), true),
+        [count] => (Some(signed_count(count)?), false),
+        [count, word] if is(word, "WITHSCORES") => (Some(signed_pair_count(count)?), true),
         _ => return Err(CommandError::Syntax),
     };
     let key = txn.key(key);
@@ -292,12 +292,12 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
         reply.array(0);
         return Ok(());
     };
-    let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<(&[u8], f64)> = if count < 0 {
-        let wanted = wanted.min(super::hashes::RANDOM_COUNT_MAX);
-        (0..wanted).filter_map(|_| set.sample(&mut rng)).collect()
+        let amount = amount.min(super::hashes::RANDOM_COUNT_MAX);
+        (0..amount).filter_map(|_| set.sample(&mut rng)).collect()
     } else {
-        super::sets::choose(set.iter(), |rng| set.sample(rng), (set.len(), wanted), &mut rng)
+        super::sets::choose(set.iter(), |rng| set.sample(rng), (set.len(), amount), &mut rng)
     };
     if with_scores {
         reply_scored(chosen.iter().copied(), chosen.len(), true, reply);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::options::{int, is};
 use super::stream_copies::check_pending;
-use super::stream_groups::{group_of, see_consumer};
+use super::stream_groups::{group_of, touch_consumer};
 use super::stream_options::{id, interval_start, split_ids};
 use super::streams::{change, reply_entry, reply_id};
 use super::{CommandError, CommandResult};
@@ -105,22 +105,22 @@ impl ReleaseOptions {
                     return Err(CommandError::Other("ERR syntax error, expected IDS keyword"));
                 }
                 [] => return Ok(options),
-                [word, count, behind @ ..] if is(word, "IDS") => {
-                    let (ids, behind) = split_ids(count, behind, BAD_COUNT, TOO_FEW)?;
+                [word, count, tail @ ..] if is(word, "IDS") => {
+                    let (ids, tail) = split_ids(count, tail, BAD_COUNT, TOO_FEW)?;
                     options.ids = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
-                    behind
+                    tail
                 }
-                [word, count, behind @ ..] if is(word, "RETRYCOUNT") => {
+                [word, count, tail @ ..] if is(word, "RETRYCOUNT") => {
                     let negative = |_| CommandError::Other("ERR Invalid RETRYCOUNT value, must be >= 0");
                     options.deliveries = Some(u64::try_from(int(count)?).map_err(negative)?);
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "FORCE") => {
+                [word, tail @ ..] if is(word, "FORCE") => {
                     options.force = true;
-                    behind
+                    tail
                 }
                 [word, ..] => {
-                    return Err(CommandError::Said(format!("ERR Unrecognized XNACK option '{}'", text_of(word))));
+                    return Err(CommandError::Formatted(format!("ERR Unrecognized XNACK option '{}'", text_of(word))));
                 }
             }
         }
@@ -142,41 +142,41 @@ impl ClaimOptions {
         let mut options =
             Self { delivered_ms: now, deliveries: None, force: false, only_ids: false, last_id: EntryId::MIN };
         let number = |text: &[u8], name: &str| {
-            int(text).map_err(|_| CommandError::Said(format!("ERR Invalid {name} option argument for XCLAIM")))
+            int(text).map_err(|_| CommandError::Formatted(format!("ERR Invalid {name} option argument for XCLAIM")))
         };
         // A time in the future or before 1970 is treated as now.
         let past = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms <= now).unwrap_or(now);
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [word, behind @ ..] if is(word, "FORCE") => {
+                [word, tail @ ..] if is(word, "FORCE") => {
                     options.force = true;
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "JUSTID") => {
+                [word, tail @ ..] if is(word, "JUSTID") => {
                     options.only_ids = true;
-                    behind
+                    tail
                 }
-                [word, ms, behind @ ..] if is(word, "IDLE") => {
+                [word, ms, tail @ ..] if is(word, "IDLE") => {
                     let now = i64::try_from(now).unwrap_or(i64::MAX);
                     options.delivered_ms = past(now.saturating_sub(number(ms, "IDLE")?));
-                    behind
+                    tail
                 }
-                [word, ms, behind @ ..] if is(word, "TIME") => {
+                [word, ms, tail @ ..] if is(word, "TIME") => {
                     options.delivered_ms = past(number(ms, "TIME")?);
-                    behind
+                    tail
                 }
-                [word, count, behind @ ..] if is(word, "RETRYCOUNT") => {
+                [word, count, tail @ ..] if is(word, "RETRYCOUNT") => {
                     options.deliveries = u64::try_from(number(count, "RETRYCOUNT")?).ok();
-                    behind
+                    tail
                 }
-                [word, text, behind @ ..] if is(word, "LASTID") => {
+                [word, text, tail @ ..] if is(word, "LASTID") => {
                     options.last_id = id(text, 0)?;
-                    behind
+                    tail
                 }
                 [word, ..] => {
                     let word = text_of(word);
-                    return Err(CommandError::Said(format!("ERR Unrecognized XCLAIM option '{word}'")));
+                    return Err(CommandError::Formatted(format!("ERR Unrecognized XCLAIM option '{word}'")));
                 }
             }
         }
@@ -189,8 +189,8 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let now = txn.clock.0;
     txn.count_next_lookup();
     group_of(txn, &key, name, "")?;
-    let wrong = CommandError::Other("ERR Invalid min-idle-time argument for XCLAIM");
-    let idle_ms_min = u64::try_from(int(idle).map_err(|_| wrong)?).unwrap_or(0);
+    let invalid = CommandError::Other("ERR Invalid min-idle-time argument for XCLAIM");
+    let idle_ms_min = u64::try_from(int(idle).map_err(|_| invalid)?).unwrap_or(0);
     let is_id = |text: &&&[u8]| id(text, 0).is_ok();
     let (ids, options) = rest.split_at_checked(rest.iter().take_while(is_id).count()).ok_or(CommandError::Syntax)?;
     let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
@@ -201,7 +201,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         let read = group.read;
         change(txn, &key, StreamChange::Group { group: name, last_id: options.last_id, read });
     }
-    see_consumer(txn, &key, name, consumer, false)?;
+    touch_consumer(txn, &key, name, consumer, false)?;
     let mut claimed = Vec::new();
     for id in ids {
         let (stream, group) = group_of(txn, &key, name, "")?;
@@ -224,7 +224,7 @@ pub(crate) fn xclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         claimed.push(id);
     }
     if !claimed.is_empty() {
-        see_consumer(txn, &key, name, consumer, true)?;
+        touch_consumer(txn, &key, name, consumer, true)?;
     }
     reply_claimed(txn, &key, &claimed, options.only_ids, reply)
 }
@@ -248,27 +248,27 @@ fn reply_claimed(
 }
 
 /// XAUTOCLAIM scans at most this many pending entries per entry that COUNT allows it to claim.
-const LOOKED_AT_PER_CLAIM: usize = 10;
+const ATTEMPTS_PER_CLAIM: usize = 10;
 const AUTOCLAIM_COUNT_DEFAULT: usize = 100;
 
 pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, name, consumer, idle, start, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let wrong = CommandError::Other("ERR Invalid min-idle-time argument for XAUTOCLAIM");
-    let idle_ms_min = u64::try_from(int(idle).map_err(|_| wrong)?).unwrap_or(0);
+    let invalid = CommandError::Other("ERR Invalid min-idle-time argument for XAUTOCLAIM");
+    let idle_ms_min = u64::try_from(int(idle).map_err(|_| invalid)?).unwrap_or(0);
     let start = interval_start(start)?;
     let (mut count, mut only_ids, mut rest) = (AUTOCLAIM_COUNT_DEFAULT, false, options);
     loop {
         rest = match rest {
             [] => break,
-            [word, number, behind @ ..] if is(word, "COUNT") => {
-                let wrong = || CommandError::Other("ERR COUNT must be > 0");
+            [word, number, tail @ ..] if is(word, "COUNT") => {
+                let invalid = || CommandError::Other("ERR COUNT must be > 0");
                 let number = int(number).ok().and_then(|number| usize::try_from(number).ok());
-                count = number.filter(|count| (1..=usize::MAX >> 5).contains(count)).ok_or_else(wrong)?;
-                behind
+                count = number.filter(|count| (1..=usize::MAX >> 5).contains(count)).ok_or_else(invalid)?;
+                tail
             }
-            [word, behind @ ..] if is(word, "JUSTID") => {
+            [word, tail @ ..] if is(word, "JUSTID") => {
                 only_ids = true;
-                behind
+                tail
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -278,17 +278,17 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     txn.count_next_lookup();
     let pending_count = group_of(txn, &key, name, "")?.1.pending.len();
     check_pending(txn, count.min(pending_count), (name, consumer))?;
-    see_consumer(txn, &key, name, consumer, false)?;
+    touch_consumer(txn, &key, name, consumer, false)?;
     let (stream, group) = group_of(txn, &key, name, "")?;
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
-    let mut left = count.saturating_mul(LOOKED_AT_PER_CLAIM);
+    let mut attempts = count.saturating_mul(ATTEMPTS_PER_CLAIM);
     let mut pending = group.pending.range(start..);
     let next = loop {
         let Some((&id, pending)) = pending.next() else { break EntryId::MIN };
-        if left == 0 || claimed.len() + deleted.len() == count {
+        if attempts == 0 || claimed.len() + deleted.len() == count {
             break id;
         }
-        left -= 1;
+        attempts -= 1;
         if !stream.contains(id) {
             deleted.push(id);
         } else if pending.is_idle_for(idle_ms_min, now) {
@@ -302,7 +302,7 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
         change(txn, &key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries });
     }
     if !claimed.is_empty() {
-        see_consumer(txn, &key, name, consumer, true)?;
+        touch_consumer(txn, &key, name, consumer, true)?;
     }
     reply.array(3);
     reply_id(next, reply);

@@ -4,8 +4,8 @@
 //! times. A short request can therefore need many times more memory than the bucket holds.
 
 use super::CommandResult;
-use super::stream_groups::Wanted;
-use super::stream_options::References;
+use super::stream_groups::ReadMode;
+use super::stream_options::ReferencePolicy;
 use super::streams::ReadRequest;
 use crate::engine::Txn;
 use crate::keyspace::{ELEMENT_BYTES, Entry, Fields, Key, ValueRef};
@@ -17,8 +17,8 @@ pub(super) fn check_pending(txn: &Txn<'_>, count: usize, names: (&[u8], &[u8])) 
 }
 
 /// Checks the limit for a deletion that may remove any pending entry of any group.
-pub(super) fn check_references(txn: &Txn<'_>, key: &Key<'_>, references: References) -> CommandResult {
-    if references != References::Delete {
+pub(super) fn check_references(txn: &Txn<'_>, key: &Key<'_>, references: ReferencePolicy) -> CommandResult {
+    if references != ReferencePolicy::Delete {
         return Ok(());
     }
     let Some(ValueRef::Stream(stream)) = txn.peek(key).map(Entry::value) else { return Ok(()) };
@@ -29,7 +29,7 @@ pub(super) fn check_references(txn: &Txn<'_>, key: &Key<'_>, references: Referen
 /// Checks the limit for XREADGROUP, which delivers at most `count` entries from each stream.
 pub(super) fn check_delivery<'a>(
     txn: &Txn<'_>,
-    streams: impl Iterator<Item = (&'a [u8], &'a Wanted)>,
+    streams: impl Iterator<Item = (&'a [u8], &'a ReadMode)>,
     names @ (group, consumer): (&[u8], &[u8]),
     &ReadRequest { count, claim_idle_ms, .. }: &ReadRequest<'_, '_>,
 ) -> CommandResult {
@@ -37,27 +37,27 @@ pub(super) fn check_delivery<'a>(
         return Ok(());
     }
     let entry_bytes = |(_, fields): (EntryId, Fields<'_>)| fields.map(<[u8]>::len).sum::<usize>();
-    let (each, mut bytes) = (pending_bytes(names), 0usize);
-    for (key, wanted) in streams {
+    let (overhead, mut bytes) = (pending_bytes(names), 0usize);
+    for (key, mode) in streams {
         let Some(ValueRef::Stream(stream)) = txn.peek(&txn.key(key)).map(Entry::value) else { continue };
         let Some(group) = stream.group(group) else { continue };
-        let delivered: usize = match wanted {
-            Wanted::New => {
+        let delivered: usize = match mode {
+            ReadMode::New => {
                 let new = stream.range(group.last_id.next().unwrap_or(EntryId::MAX), EntryId::MAX);
                 let idle = stream.claimable(group, claim_idle_ms, count, txn.now.0);
                 idle.into_iter()
                     .flat_map(|(id, _)| stream.range(id, id))
                     .chain(new)
                     .take(count)
-                    .map(|entry| each + entry_bytes(entry))
+                    .map(|entry| overhead + entry_bytes(entry))
                     .sum()
             }
-            Wanted::History(from) => {
+            ReadMode::History(from) => {
                 let ids = group.consumers.get(consumer).into_iter().flat_map(|known| known.pending.range(*from..));
-                ids.take(count).map(|id| each + stream.range(*id, *id).next().map_or(0, entry_bytes)).sum()
+                ids.take(count).map(|id| overhead + stream.range(*id, *id).next().map_or(0, entry_bytes)).sum()
             }
         };
-        bytes = bytes.saturating_add(each).saturating_add(delivered);
+        bytes = bytes.saturating_add(overhead).saturating_add(delivered);
         txn.check_copies(bytes)?;
     }
     Ok(())

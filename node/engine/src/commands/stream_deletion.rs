@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::options::{Words, is};
 use super::stream_copies::{check_pending, check_references};
-use super::stream_options::{References, Trim, id, split_ids};
+use super::stream_options::{ReferencePolicy, Trim, id, split_ids};
 use super::streams::change;
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
@@ -57,34 +57,32 @@ fn delete(
             }
             change(txn, key, StreamChange::PendingDelete { group, id });
         }
-        if references == References::Delete {
+        if references == ReferencePolicy::Delete {
             delete_references(txn, key, id..=id, |_, _| true)?;
         }
         let stream = txn.stream(key)?.ok_or(CommandError::NoSuchKey)?;
         reply.integer(match () {
-            () if references == References::Respect && stream.is_referenced(id) => STILL_REFERENCED,
+            () if references == ReferencePolicy::OnlyAcked && stream.is_referenced(id) => STILL_REFERENCED,
             () if stream.contains(id) && deleted.insert(id) || group.is_some() => DELETED,
             () => NOT_FOUND,
         });
     }
     // Apply the deletions last, so that they are consecutive and produce a single keyspace event.
-    txn.name_command("xdel");
+    txn.set_command_name("xdel");
     deleted.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
     Ok(())
 }
 
-fn parse<'a, 'b>(mut rest: Words<'a, 'b>) -> Result<(References, Words<'a, 'b>), CommandError> {
+fn parse<'a, 'b>(mut rest: Words<'a, 'b>) -> Result<(ReferencePolicy, Words<'a, 'b>), CommandError> {
     const BAD_COUNT: &str = "ERR Number of IDs must be a positive integer";
     const TOO_FEW: &str = "ERR The `numids` parameter must match the number of arguments";
     let (mut references, mut ids): (_, Words<'a, 'b>) = (None, &[]);
     loop {
         match rest {
             [] if !ids.is_empty() => return Ok((references.unwrap_or_default(), ids)),
-            [word, count, behind @ ..] if is(word, "IDS") => {
-                (ids, rest) = split_ids(count, behind, BAD_COUNT, TOO_FEW)?
-            }
-            [word, behind @ ..] if references.is_none() => {
-                (references, rest) = (Some(References::parse(word).ok_or(CommandError::Syntax)?), behind);
+            [word, count, tail @ ..] if is(word, "IDS") => (ids, rest) = split_ids(count, tail, BAD_COUNT, TOO_FEW)?,
+            [word, tail @ ..] if references.is_none() => {
+                (references, rest) = (Some(ReferencePolicy::parse(word).ok_or(CommandError::Syntax)?), tail);
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -97,15 +95,15 @@ pub(super) fn trim(txn: &mut Txn<'_>, key: &Key<'_>, by: &Trim) -> Result<usize,
     let Some(stream) = txn.stream(key)? else { return Ok(0) };
     let Some((index, last)) = by.surplus(stream).enumerate().last() else { return Ok(0) };
     let (count, &Stream { last_id, added, deleted_max, .. }) = (index + 1, stream);
-    let is_prefix = by.references != References::Respect || stream.range(EntryId::MIN, last).count() == count;
+    let is_prefix = by.references != ReferencePolicy::OnlyAcked || stream.range(EntryId::MIN, last).count() == count;
     let before = last.next().filter(|_| is_prefix);
     let scattered: Vec<EntryId> = if before.is_none() { by.surplus(stream).collect() } else { Vec::new() };
-    if by.references == References::Delete {
+    if by.references == ReferencePolicy::Delete {
         delete_references(txn, key, EntryId::MIN..=last, Stream::contains)?;
     }
     match before {
         Some(before) => change(txn, key, StreamChange::Trim { before }),
-        None => txn.change_as("xtrim", |txn| {
+        None => txn.with_command_name("xtrim", |txn| {
             scattered.into_iter().for_each(|id| change(txn, key, StreamChange::Delete { id }));
             // Restore `deleted_max`, since trimming must not leave a tombstone.
             change(txn, key, StreamChange::Meta { last_id, added, deleted_max });

@@ -66,7 +66,7 @@ pub(super) fn group_of<'t>(
 ) -> Result<(&'t Stream, &'t Group), CommandError> {
     let missing = || {
         let (key, name) = (text_of(key.bytes), text_of(name));
-        CommandError::Said(format!("NOGROUP No such key '{key}' or consumer group '{name}'{suffix}"))
+        CommandError::Formatted(format!("NOGROUP No such key '{key}' or consumer group '{name}'{suffix}"))
     };
     let stream = txn.stream(key)?.ok_or_else(missing)?;
     let group = stream.group(name).ok_or_else(missing)?;
@@ -74,7 +74,7 @@ pub(super) fn group_of<'t>(
 }
 
 /// Updates a consumer's seen time, and its active time if `is_active`. Creates the consumer if it is new.
-pub(super) fn see_consumer(
+pub(super) fn touch_consumer(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     group: &[u8],
@@ -82,9 +82,9 @@ pub(super) fn see_consumer(
     is_active: bool,
 ) -> Result<(), CommandError> {
     let now = txn.clock.0;
-    let asks_again = txn.asks_again;
+    let is_retry = txn.is_retry;
     let known = txn.stream(key)?.and_then(|stream| stream.group(group)?.consumers.get(consumer));
-    if asks_again && !is_active && known.is_some() {
+    if is_retry && !is_active && known.is_some() {
         // The seen time was updated when the consumer blocked. When many consumers are blocked and one is served, the
         // retries of the others should not each write a record.
         return Ok(());
@@ -93,7 +93,7 @@ pub(super) fn see_consumer(
     let seen = StreamChange::Consumer { group, consumer, seen_ms: now, active_ms };
     match known {
         Some(_) => change(txn, key, seen),
-        None => txn.change_as("xgroup-createconsumer", |txn| change(txn, key, seen)),
+        None => txn.with_command_name("xgroup-createconsumer", |txn| change(txn, key, seen)),
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let stream = txn.stream(&key)?;
     let (exists, last_id) = (stream.is_some(), stream.map_or(EntryId::MIN, |stream| stream.last_id));
     let group = stream.and_then(|stream| stream.group(name));
-    if !exists && !options.make {
+    if !exists && !options.create_stream {
         return Err(CommandError::Other(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the \
              MKSTREAM option to create an empty stream automatically.",
@@ -120,9 +120,9 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     }
     if group.is_none() && !is_create && !is_destroy {
         let (key, name) = (text_of(key.bytes), text_of(name));
-        return Err(CommandError::Said(format!("NOGROUP No such consumer group '{name}' for key name '{key}'")));
+        return Err(CommandError::Formatted(format!("NOGROUP No such consumer group '{name}' for key name '{key}'")));
     }
-    let is_there = group.is_some();
+    let has_group = group.is_some();
     let consumer = rest.first().copied().unwrap_or_default();
     let known = group.and_then(|group| group.consumers.get(consumer)).map(|consumer| consumer.pending.len());
     match () {
@@ -132,29 +132,29 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
                 text if is_create => id(text, 0)?,
                 text => id_or_end(text, 0)?,
             };
-            if is_create && is_there {
+            if is_create && has_group {
                 return Err(CommandError::Other("BUSYGROUP Consumer Group name already exists"));
             }
-            txn.name_command(if is_create { "xgroup-create" } else { "xgroup-setid" });
+            txn.set_command_name(if is_create { "xgroup-create" } else { "xgroup-setid" });
             change(txn, &key, StreamChange::Group { group: name, last_id, read: options.read });
             reply.ok();
         }
         () if is_destroy => {
-            if is_there {
-                txn.name_command("xgroup-destroy");
+            if has_group {
+                txn.set_command_name("xgroup-destroy");
                 change(txn, &key, StreamChange::GroupDelete { group: name });
             }
-            reply.integer(i64::from(is_there));
+            reply.integer(i64::from(has_group));
         }
         () if is(subcommand, "CREATECONSUMER") => {
             if known.is_none() {
-                see_consumer(txn, &key, name, consumer, false)?;
+                touch_consumer(txn, &key, name, consumer, false)?;
             }
             reply.integer(i64::from(known.is_none()));
         }
         () => {
             if known.is_some() {
-                txn.name_command("xgroup-delconsumer");
+                txn.set_command_name("xgroup-delconsumer");
                 change(txn, &key, StreamChange::ConsumerDelete { group: name, consumer });
             }
             reply.count(known.unwrap_or(0));
@@ -165,7 +165,7 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 
 #[derive(Debug, Default)]
 struct GroupOptions {
-    make: bool,
+    create_stream: bool,
     read: Option<u64>,
 }
 
@@ -175,11 +175,11 @@ impl GroupOptions {
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [word, behind @ ..] if is_create && is(word, "MKSTREAM") => {
-                    options.make = true;
-                    behind
+                [word, tail @ ..] if is_create && is(word, "MKSTREAM") => {
+                    options.create_stream = true;
+                    tail
                 }
-                [word, number, behind @ ..] if is(word, "ENTRIESREAD") => {
+                [word, number, tail @ ..] if is(word, "ENTRIESREAD") => {
                     options.read = match int(number)? {
                         -1 => None,
                         read => Some(
@@ -187,7 +187,7 @@ impl GroupOptions {
                                 .map_err(|_| CommandError::Other("ERR value for ENTRIESREAD must be positive or -1"))?,
                         ),
                     };
-                    behind
+                    tail
                 }
                 _ => return Err(SubcommandError::arguments(args).into()),
             }
@@ -209,7 +209,7 @@ const XGROUP_HELP: [&str; 10] = [
 ];
 
 /// Which entries XREADGROUP reads from one stream.
-pub(super) enum Wanted {
+pub(super) enum ReadMode {
     New,
     /// The consumer's pending entries, starting at this ID.
     History(EntryId),
@@ -218,13 +218,13 @@ pub(super) enum Wanted {
 pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let request = ReadRequest::parse(args, true)?;
     let (group, consumer) = request.group.ok_or(CommandError::Syntax)?;
-    let mut wanted = Vec::with_capacity(request.keys.len());
+    let mut modes = Vec::with_capacity(request.keys.len());
     for (key, text) in request.keys.iter().zip(request.ids) {
         let key = txn.key(key);
         txn.count_next_lookup();
         group_of(txn, &key, group, " in XREADGROUP with GROUP option")?;
-        wanted.push(match *text {
-            b">" => Wanted::New,
+        modes.push(match *text {
+            b">" => ReadMode::New,
             b"$" => {
                 return Err(CommandError::Other(
                     "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
@@ -239,32 +239,32 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
                      return an empty result set.",
                 ));
             }
-            text => Wanted::History(id(text, 0)?.next().unwrap_or(EntryId::MAX)),
+            text => ReadMode::History(id(text, 0)?.next().unwrap_or(EntryId::MAX)),
         });
     }
-    check_delivery(txn, request.keys.iter().copied().zip(&wanted), (group, consumer), &request)?;
+    check_delivery(txn, request.keys.iter().copied().zip(&modes), (group, consumer), &request)?;
     let now = txn.now.0;
     // Buffer the reply, because the number of streams with entries is known only at the end: a stream may be named
     // twice.
     let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
-    for (name, wanted) in request.keys.iter().zip(wanted) {
+    for (name, mode) in request.keys.iter().zip(modes) {
         let key = txn.key(name);
         txn.count_next_lookup();
         let (stream, found) = group_of(txn, &key, group, "")?;
         let has_new = stream.last_entry_id().is_some_and(|last| last > found.last_id);
-        let is_new = matches!(wanted, Wanted::New);
+        let is_new = matches!(mode, ReadMode::New);
         let claimed = stream.claimable(found, request.claim_idle_ms.filter(|_| is_new), request.count, now);
         // A consumer is active once an entry becomes pending for it.
-        see_consumer(txn, &key, group, consumer, is_new && has_new && !request.noack || !claimed.is_empty())?;
+        touch_consumer(txn, &key, group, consumer, is_new && has_new && !request.noack || !claimed.is_empty())?;
         if is_new && !has_new && claimed.is_empty() {
             continue;
         }
         served += 1;
         begin_stream(name, &mut streams);
-        match wanted {
-            Wanted::New => deliver(txn, &key, (group, consumer), &request, claimed, &mut streams)?,
-            Wanted::History(from) => {
-                deliver_again(txn, &key, (group, consumer), from, request.count, &mut streams)?;
+        match mode {
+            ReadMode::New => deliver(txn, &key, (group, consumer), &request, claimed, &mut streams)?,
+            ReadMode::History(from) => {
+                redeliver(txn, &key, (group, consumer), from, request.count, &mut streams)?;
             }
         }
     }
@@ -338,7 +338,7 @@ fn deliver(
 }
 
 /// Redelivers the consumer's unacknowledged entries. For an entry that has since been deleted, only the ID is returned.
-fn deliver_again(
+fn redeliver(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     (name, consumer): (&[u8], &[u8]),
@@ -352,12 +352,12 @@ fn deliver_again(
     let ids: Vec<EntryId> =
         pending.into_iter().flat_map(|pending| pending.range(from..)).take(count).copied().collect();
     reply.array(ids.len());
-    let mut again = Vec::with_capacity(ids.len());
+    let mut redelivered = Vec::with_capacity(ids.len());
     for id in ids {
         match stream.range(id, id).next() {
             Some((id, fields)) => {
                 reply_entry(id, fields, reply);
-                again.push((id, group.pending.get(&id).map_or(1, |pending| pending.deliveries + 1)));
+                redelivered.push((id, group.pending.get(&id).map_or(1, |pending| pending.deliveries + 1)));
             }
             None => {
                 reply.array(2);
@@ -366,7 +366,7 @@ fn deliver_again(
             }
         }
     }
-    for (id, deliveries) in again {
+    for (id, deliveries) in redelivered {
         change(txn, key, StreamChange::Pending { group: name, consumer, id, delivered_ms: now, deliveries });
     }
     Ok(())
@@ -400,7 +400,7 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
         [] => (0, None),
         // Arguments after the consumer are ignored, as in Valkey.
         _ if !(3..=6).contains(&rest.len()) => return Err(CommandError::Syntax),
-        [word, idle, behind @ ..] if is(word, "IDLE") => (int(idle)?, Some(behind)),
+        [word, idle, tail @ ..] if is(word, "IDLE") => (int(idle)?, Some(tail)),
         _ => (0, Some(rest)),
     };
     let listing = match rest {
@@ -419,10 +419,10 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
         reply_pending_summary(group, reply);
         return Ok(());
     };
-    let of_consumer = |pending: &Pending| consumer.is_none_or(|consumer| *pending.consumer == **consumer);
+    let matches_consumer = |pending: &Pending| consumer.is_none_or(|consumer| *pending.consumer == **consumer);
     let range = (from <= to).then(|| group.pending.range(from..=to)).into_iter().flatten();
     let found: Vec<(&EntryId, &Pending)> = range
-        .filter(|(_, pending)| of_consumer(pending) && pending.is_idle_for(idle_ms_min, now))
+        .filter(|(_, pending)| matches_consumer(pending) && pending.is_idle_for(idle_ms_min, now))
         .take(count)
         .collect();
     reply.array(found.len());

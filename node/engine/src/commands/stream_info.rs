@@ -26,27 +26,27 @@ pub(crate) fn xinfo(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         _ if is(subcommand, "STREAM") => {
             let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;
             match options {
-                [] => brief(stream, reply),
-                [word] if is(word, "FULL") => full(stream, FULL_COUNT_DEFAULT, reply),
+                [] => reply_stream_summary(stream, reply),
+                [word] if is(word, "FULL") => reply_stream_full(stream, FULL_COUNT_DEFAULT, reply),
                 [word, count, number] if is(word, "FULL") && is(count, "COUNT") => {
                     let count = match int(number)? {
                         0 => usize::MAX,
                         count => usize::try_from(count).unwrap_or(FULL_COUNT_DEFAULT),
                     };
-                    full(stream, count, reply);
+                    reply_stream_full(stream, count, reply);
                 }
                 _ => return Err(SubcommandError::arguments(args).into()),
             }
         }
         // GROUPS takes no further argument, while CONSUMERS takes a group name.
-        [] => groups(txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?, reply),
+        [] => reply_groups(txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?, reply),
         [name, ..] => {
             let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;
             let missing = || {
                 let (key, name) = (text_of(key.bytes), text_of(name));
-                CommandError::Said(format!("NOGROUP No such consumer group '{name}' for key name '{key}'"))
+                CommandError::Formatted(format!("NOGROUP No such consumer group '{name}' for key name '{key}'"))
             };
-            consumers(stream.group(name).ok_or_else(missing)?, now, reply);
+            reply_consumers(stream.group(name).ok_or_else(missing)?, now, reply);
         }
     }
     Ok(())
@@ -61,19 +61,19 @@ const XINFO_HELP: [&str; 6] = [
     "    Show information about the stream.",
 ];
 
-fn unsigned(value: u64, reply: &mut ReplyBuf) {
+fn reply_u64(value: u64, reply: &mut ReplyBuf) {
     reply.integer(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
-fn count_or_null(value: Option<u64>, reply: &mut ReplyBuf) {
+fn reply_optional(value: Option<u64>, reply: &mut ReplyBuf) {
     match value {
-        Some(value) => unsigned(value, reply),
+        Some(value) => reply_u64(value, reply),
         None => reply.null(),
     }
 }
 
 /// The seven fields that both forms of XINFO STREAM begin with.
-fn head(stream: &Stream, reply: &mut ReplyBuf) {
+fn reply_stream_header(stream: &Stream, reply: &mut ReplyBuf) {
     let leaves = stream.len().div_ceil(ENTRIES_PER_LEAF);
     reply.bulk(b"length");
     reply.count(stream.len());
@@ -86,14 +86,14 @@ fn head(stream: &Stream, reply: &mut ReplyBuf) {
     reply.bulk(b"max-deleted-entry-id");
     reply_id(stream.deleted_max, reply);
     reply.bulk(b"entries-added");
-    unsigned(stream.added, reply);
+    reply_u64(stream.added, reply);
     reply.bulk(b"recorded-first-entry-id");
     reply_id(stream.first_id().unwrap_or(EntryId::MIN), reply);
 }
 
-fn brief(stream: &Stream, reply: &mut ReplyBuf) {
+fn reply_stream_summary(stream: &Stream, reply: &mut ReplyBuf) {
     reply.map(10);
-    head(stream, reply);
+    reply_stream_header(stream, reply);
     reply.bulk(b"groups");
     reply.count(stream.groups().len());
     let mut entries = stream.range(EntryId::MIN, EntryId::MAX);
@@ -108,9 +108,9 @@ fn brief(stream: &Stream, reply: &mut ReplyBuf) {
     }
 }
 
-fn full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
+fn reply_stream_full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
     reply.map(9);
-    head(stream, reply);
+    reply_stream_header(stream, reply);
     reply.bulk(b"entries");
     let entries: Vec<_> = stream.range(EntryId::MIN, EntryId::MAX).take(count).collect();
     reply.array(entries.len());
@@ -125,7 +125,7 @@ fn full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
         reply.bulk(b"last-delivered-id");
         reply_id(*last_id, reply);
         reply.bulk(b"entries-read");
-        count_or_null(*read, reply);
+        reply_optional(*read, reply);
         reply.bulk(b"lag");
         match stream.lag(group) {
             Some(lag) => reply.integer(lag),
@@ -139,24 +139,24 @@ fn full(stream: &Stream, count: usize, reply: &mut ReplyBuf) {
             reply.array(4);
             reply_id(*id, reply);
             reply.bulk(entry.owner().unwrap_or_default());
-            unsigned(*delivered_ms, reply);
-            unsigned(*deliveries, reply);
+            reply_u64(*delivered_ms, reply);
+            reply_u64(*deliveries, reply);
         }
         reply.bulk(b"consumers");
         reply.array(group.visible_consumers().count());
         for (name, consumer) in group.visible_consumers() {
-            full_consumer(name, consumer, group, count, reply);
+            reply_consumer_full(name, consumer, group, count, reply);
         }
     }
 }
 
-fn full_consumer(name: &[u8], consumer: &Consumer, group: &Group, count: usize, reply: &mut ReplyBuf) {
+fn reply_consumer_full(name: &[u8], consumer: &Consumer, group: &Group, count: usize, reply: &mut ReplyBuf) {
     let Consumer { seen_ms, active_ms, pending } = consumer;
     reply.map(5);
     reply.bulk(b"name");
     reply.bulk(name);
     reply.bulk(b"seen-time");
-    unsigned(*seen_ms, reply);
+    reply_u64(*seen_ms, reply);
     reply.bulk(b"active-time");
     reply.integer(active_ms.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX)));
     reply.bulk(b"pel-count");
@@ -168,12 +168,12 @@ fn full_consumer(name: &[u8], consumer: &Consumer, group: &Group, count: usize, 
             group.pending.get(id).map_or((0, 0), |pending| (pending.delivered_ms, pending.deliveries));
         reply.array(3);
         reply_id(*id, reply);
-        unsigned(delivered_ms, reply);
-        unsigned(deliveries, reply);
+        reply_u64(delivered_ms, reply);
+        reply_u64(deliveries, reply);
     }
 }
 
-fn groups(stream: &Stream, reply: &mut ReplyBuf) {
+fn reply_groups(stream: &Stream, reply: &mut ReplyBuf) {
     reply.array(stream.groups().len());
     for (name, group) in stream.groups() {
         reply.map(6);
@@ -186,7 +186,7 @@ fn groups(stream: &Stream, reply: &mut ReplyBuf) {
         reply.bulk(b"last-delivered-id");
         reply_id(group.last_id, reply);
         reply.bulk(b"entries-read");
-        count_or_null(group.read, reply);
+        reply_optional(group.read, reply);
         reply.bulk(b"lag");
         match stream.lag(group) {
             Some(lag) => reply.integer(lag),
@@ -195,7 +195,7 @@ fn groups(stream: &Stream, reply: &mut ReplyBuf) {
     }
 }
 
-fn consumers(group: &Group, now: u64, reply: &mut ReplyBuf) {
+fn reply_consumers(group: &Group, now: u64, reply: &mut ReplyBuf) {
     reply.array(group.visible_consumers().count());
     for (name, consumer) in group.visible_consumers() {
         reply.map(4);
@@ -204,7 +204,7 @@ fn consumers(group: &Group, now: u64, reply: &mut ReplyBuf) {
         reply.bulk(b"pending");
         reply.count(consumer.pending.len());
         reply.bulk(b"idle");
-        unsigned(now.saturating_sub(consumer.seen_ms), reply);
+        reply_u64(now.saturating_sub(consumer.seen_ms), reply);
         reply.bulk(b"inactive");
         let inactive = consumer.active_ms.map(|active| now.saturating_sub(active));
         reply.integer(inactive.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX)));

@@ -64,19 +64,19 @@ pub(super) fn split_ids<'a, 'b>(
 
 /// How a deletion treats an entry that consumer groups refer to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum References {
+pub(super) enum ReferencePolicy {
     /// KEEPREF: the entry's ID stays in the groups' pending lists.
     #[default]
     Keep,
     /// DELREF: the entry is also removed from every group's pending list.
     Delete,
     /// ACKED: the entry is deleted only if all groups have read and acknowledged it.
-    Respect,
+    OnlyAcked,
 }
 
-impl References {
+impl ReferencePolicy {
     pub(super) fn parse(word: &[u8]) -> Option<Self> {
-        let names = [("KEEPREF", Self::Keep), ("DELREF", Self::Delete), ("ACKED", Self::Respect)];
+        let names = [("KEEPREF", Self::Keep), ("DELREF", Self::Delete), ("ACKED", Self::OnlyAcked)];
         names.into_iter().find(|(name, _)| is(word, name)).map(|(_, references)| references)
     }
 }
@@ -125,7 +125,7 @@ enum Threshold {
 pub(super) struct Trim {
     threshold: Threshold,
     limit: usize,
-    pub(super) references: References,
+    pub(super) references: ReferencePolicy,
 }
 
 impl Trim {
@@ -135,7 +135,7 @@ impl Trim {
             Threshold::EntriesMax(max) => (stream.len().saturating_sub(max).min(self.limit), None),
             Threshold::IdMin(min) => (self.limit, Some(min)),
         };
-        let only_acked = self.references == References::Respect;
+        let only_acked = self.references == ReferencePolicy::OnlyAcked;
         let read_by_all = if only_acked { stream.groups().map(|(_, group)| group.last_id).min() } else { None };
         let ids = stream.range(EntryId::MIN, read_by_all.unwrap_or(EntryId::MAX)).map(|(id, _)| id);
         ids.take_while(move |id| min.is_none_or(|min| *id < min))
@@ -148,7 +148,7 @@ impl Trim {
 #[derive(Debug)]
 pub(super) struct AddOrTrim<'a, 'b> {
     pub(super) trim: Option<Trim>,
-    pub(super) make: bool,
+    pub(super) create_stream: bool,
     pub(super) id: NewId,
     /// The arguments after the ID.
     pub(super) rest: &'b [&'a [u8]],
@@ -156,13 +156,13 @@ pub(super) struct AddOrTrim<'a, 'b> {
 
 impl<'a, 'b> AddOrTrim<'a, 'b> {
     pub(super) fn parse(mut rest: &'b [&'a [u8]], is_add: bool) -> Result<Self, CommandError> {
-        let (mut threshold, mut approximate, mut limit, mut make) = (None, false, None, true);
+        let (mut threshold, mut approximate, mut limit, mut create_stream) = (None, false, None, true);
         let (mut id, mut references) = (NewId::Auto, None);
-        while let [word, behind @ ..] = rest {
+        while let [word, tail @ ..] = rest {
             let is_threshold = is(word, "MAXLEN") || is(word, "MINID");
-            rest = match behind {
+            rest = match tail {
                 _ if is_add && *word == b"*" => {
-                    rest = behind;
+                    rest = tail;
                     break;
                 }
                 [_, ..] if is_threshold => {
@@ -171,36 +171,36 @@ impl<'a, 'b> AddOrTrim<'a, 'b> {
                             "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
                         ));
                     }
-                    let (sign, behind) = match behind {
-                        [sign, behind @ ..] if !behind.is_empty() && matches!(*sign, b"~" | b"=") => (*sign, behind),
-                        _ => (&b""[..], behind),
+                    let (sign, tail) = match tail {
+                        [sign, tail @ ..] if !tail.is_empty() && matches!(*sign, b"~" | b"=") => (*sign, tail),
+                        _ => (&b""[..], tail),
                     };
                     approximate = sign == b"~";
-                    let [value, behind @ ..] = behind else { return Err(CommandError::Syntax) };
+                    let [value, tail @ ..] = tail else { return Err(CommandError::Syntax) };
                     threshold = Some(if is(word, "MAXLEN") {
                         let negative = |_| CommandError::Other("ERR The MAXLEN argument must be >= 0.");
                         Threshold::EntriesMax(usize::try_from(int(value)?).map_err(negative)?)
                     } else {
                         Threshold::IdMin(self::id(value, 0)?)
                     });
-                    behind
+                    tail
                 }
-                [value, behind @ ..] if is(word, "LIMIT") => {
+                [value, tail @ ..] if is(word, "LIMIT") => {
                     let negative = |_| CommandError::Other("ERR The LIMIT argument must be >= 0.");
                     limit = Some(usize::try_from(int(value)?).map_err(negative)?);
-                    behind
+                    tail
                 }
                 _ if is_add && is(word, "NOMKSTREAM") => {
-                    make = false;
-                    behind
+                    create_stream = false;
+                    tail
                 }
-                _ if references.is_none() && References::parse(word).is_some() => {
-                    references = References::parse(word);
-                    behind
+                _ if references.is_none() && ReferencePolicy::parse(word).is_some() => {
+                    references = ReferencePolicy::parse(word);
+                    tail
                 }
                 _ if is_add => {
                     id = NewId::parse(word)?;
-                    rest = behind;
+                    rest = tail;
                     break;
                 }
                 _ => return Err(CommandError::Syntax),
@@ -224,7 +224,7 @@ impl<'a, 'b> AddOrTrim<'a, 'b> {
             None => usize::MAX,
         };
         let references = references.unwrap_or_default();
-        Ok(Self { trim: threshold.map(|threshold| Trim { threshold, limit, references }), make, id, rest })
+        Ok(Self { trim: threshold.map(|threshold| Trim { threshold, limit, references }), create_stream, id, rest })
     }
 }
 
@@ -233,13 +233,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_the_field_reads_them() {
+    fn ids_are_parsed_as_in_redis() {
         let of = |ms, seq| Ok(EntryId { ms, seq });
         assert_eq!(id(b"5-3", 9), of(5, 3));
         assert_eq!(id(b"5", 9), of(5, 9));
         assert_eq!(id_or_end(b"+", 0), Ok(EntryId::MAX));
-        for wrong in ["", "-", "+", "5-", "-5", "a-1", "1-2-3", "1-*", "18446744073709551616"] {
-            assert_eq!(id(wrong.as_bytes(), 0), Err(INVALID_ID), "{wrong}");
+        for invalid in ["", "-", "+", "5-", "-5", "a-1", "1-2-3", "1-*", "18446744073709551616"] {
+            assert_eq!(id(invalid.as_bytes(), 0), Err(INVALID_ID), "{invalid}");
         }
         assert_eq!(interval_start(b"(5-3"), of(5, 4));
         assert_eq!(interval_end(b"(5-0"), of(4, u64::MAX));
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_id_is_behind_the_last() {
+    fn a_new_id_is_greater_than_the_last() {
         let last = EntryId { ms: 7, seq: 3 };
         assert_eq!(NewId::Auto.resolve(last, 9), Some(EntryId { ms: 9, seq: 0 }));
         assert_eq!(NewId::Auto.resolve(last, 5), Some(EntryId { ms: 7, seq: 4 }));

@@ -9,7 +9,7 @@ use super::stream_copies::check_references;
 use super::stream_deletion::trim;
 use super::stream_options::{AddOrTrim, id, interval_end, interval_start};
 use super::{CommandError, CommandResult};
-use crate::engine::{Txn, Wait};
+use crate::engine::{Txn, WaitSpec};
 use crate::keyspace::{Fields, Key, Kind};
 use crate::record::{Change, write_bytes};
 use crate::resp::ReplyBuf;
@@ -27,7 +27,7 @@ pub(crate) fn xadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let key = txn.key(key);
     let now_ms = txn.now.0;
     let stream = txn.stream(&key)?;
-    if stream.is_none() && !options.make {
+    if stream.is_none() && !options.create_stream {
         reply.null();
         return Ok(());
     }
@@ -74,14 +74,14 @@ pub(crate) fn xdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         return Ok(());
     }
     let ids: Vec<EntryId> = ids.iter().map(|text| id(text, 0)).collect::<Result<_, _>>()?;
-    let mut gone = 0;
+    let mut deleted = 0;
     for id in ids {
         if txn.stream(&key)?.is_some_and(|stream| stream.contains(id)) {
             change(txn, &key, StreamChange::Delete { id });
-            gone += 1;
+            deleted += 1;
         }
     }
-    reply.integer(gone);
+    reply.integer(deleted);
     Ok(())
 }
 
@@ -92,12 +92,12 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     loop {
         rest = match rest {
             [] => break,
-            [word, value, behind @ ..] if is(word, "ENTRIESADDED") => {
+            [word, value, tail @ ..] if is(word, "ENTRIESADDED") => {
                 let negative = |_| CommandError::Other("ERR entries_added must be positive");
                 added = Some(u64::try_from(int(value)?).map_err(negative)?);
-                behind
+                tail
             }
-            [word, value, behind @ ..] if is(word, "MAXDELETEDID") => {
+            [word, value, tail @ ..] if is(word, "MAXDELETEDID") => {
                 let deleted = id(value, 0)?;
                 if last_id < deleted {
                     return Err(CommandError::Other(
@@ -105,7 +105,7 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
                     ));
                 }
                 deleted_max = Some(deleted);
-                behind
+                tail
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -125,8 +125,8 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    let (added, kept) = (added.unwrap_or(stream.added), stream.deleted_max);
-    let deleted_max = deleted_max.filter(|deleted| *deleted != EntryId::MIN).unwrap_or(kept);
+    let (added, old_deleted_max) = (added.unwrap_or(stream.added), stream.deleted_max);
+    let deleted_max = deleted_max.filter(|deleted| *deleted != EntryId::MIN).unwrap_or(old_deleted_max);
     change(txn, &key, StreamChange::Meta { last_id, added, deleted_max });
     reply.ok();
     Ok(())
@@ -148,9 +148,9 @@ fn range(txn: &mut Txn<'_>, args: &[&[u8]], reverse: bool, reply: &mut ReplyBuf)
     loop {
         rest = match rest {
             [] => break,
-            [word, number, behind @ ..] if is(word, "COUNT") => {
+            [word, number, tail @ ..] if is(word, "COUNT") => {
                 count = usize::try_from(int(number)?).unwrap_or(0);
-                behind
+                tail
             }
             _ => return Err(CommandError::Syntax),
         }
@@ -188,65 +188,65 @@ pub(super) struct ReadRequest<'a, 'b> {
 }
 
 impl<'a, 'b> ReadRequest<'a, 'b> {
-    pub(super) fn parse(args: &'b [&'a [u8]], of_group: bool) -> Result<Self, CommandError> {
+    pub(super) fn parse(args: &'b [&'a [u8]], is_xreadgroup: bool) -> Result<Self, CommandError> {
         let (mut count, mut block, mut group, mut noack) = (usize::MAX, None, None, false);
         let mut rest = args.get(1..).unwrap_or_default();
         let mut claim_idle_ms = None;
         let streams = loop {
             rest = match rest {
-                [word, ms, behind @ ..] if is(word, "BLOCK") => {
-                    let wrong = CommandError::Other("ERR timeout is not an integer or out of range");
-                    let Ok(ms) = u64::try_from(int(ms).map_err(|_| wrong)?) else {
+                [word, ms, tail @ ..] if is(word, "BLOCK") => {
+                    let invalid = CommandError::Other("ERR timeout is not an integer or out of range");
+                    let Ok(ms) = u64::try_from(int(ms).map_err(|_| invalid)?) else {
                         return Err(CommandError::Other("ERR timeout is negative"));
                     };
                     block = Some((ms > 0).then(|| Duration::from_millis(ms)));
-                    behind
+                    tail
                 }
-                [word, number, behind @ ..] if is(word, "COUNT") => {
+                [word, number, tail @ ..] if is(word, "COUNT") => {
                     count = usize::try_from(int(number)?).ok().filter(|count| *count > 0).unwrap_or(usize::MAX);
-                    behind
+                    tail
                 }
-                [word, behind @ ..] if is(word, "STREAMS") && !behind.is_empty() => break behind,
-                [word, group_name, consumer, behind @ ..] if is(word, "GROUP") => {
-                    if !of_group {
+                [word, tail @ ..] if is(word, "STREAMS") && !tail.is_empty() => break tail,
+                [word, group_name, consumer, tail @ ..] if is(word, "GROUP") => {
+                    if !is_xreadgroup {
                         return Err(CommandError::Other(
                             "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
                         ));
                     }
                     group = Some((*group_name, *consumer));
-                    behind
+                    tail
                 }
-                [word, ms, behind @ ..] if is(word, "CLAIM") => {
-                    if !of_group {
+                [word, ms, tail @ ..] if is(word, "CLAIM") => {
+                    if !is_xreadgroup {
                         return Err(CommandError::Other(
                             "ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.",
                         ));
                     }
-                    let wrong = |_| CommandError::Other("ERR min-idle-time is not an integer or out of range");
+                    let invalid = |_| CommandError::Other("ERR min-idle-time is not an integer or out of range");
                     let negative = |_| CommandError::Other("ERR min-idle-time must be a positive integer");
-                    claim_idle_ms = Some(u64::try_from(int(ms).map_err(wrong)?).map_err(negative)?);
-                    behind
+                    claim_idle_ms = Some(u64::try_from(int(ms).map_err(invalid)?).map_err(negative)?);
+                    tail
                 }
-                [word, behind @ ..] if is(word, "NOACK") => {
-                    if !of_group {
+                [word, tail @ ..] if is(word, "NOACK") => {
+                    if !is_xreadgroup {
                         return Err(CommandError::Other(
                             "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",
                         ));
                     }
                     noack = true;
-                    behind
+                    tail
                 }
                 _ => return Err(CommandError::Syntax),
             };
         };
         if !streams.len().is_multiple_of(2) {
-            return Err(CommandError::Other(if of_group {
+            return Err(CommandError::Other(if is_xreadgroup {
                 "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be specified."
             } else {
                 "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified."
             }));
         }
-        if of_group && group.is_none() {
+        if is_xreadgroup && group.is_none() {
             return Err(CommandError::Other("ERR Missing GROUP option for XREADGROUP"));
         }
         let (keys, ids) = streams.split_at_checked(streams.len() / 2).ok_or(CommandError::Syntax)?;
@@ -255,14 +255,14 @@ impl<'a, 'b> ReadRequest<'a, 'b> {
 
     /// Returns the `Wait` that blocks the request, or `None` without BLOCK. `ids` replace the request's IDs when it is
     /// retried.
-    pub(super) fn wait(&self, args: &[&[u8]], ids: Vec<Vec<u8>>) -> Option<Wait> {
+    pub(super) fn wait(&self, args: &[&[u8]], ids: Vec<Vec<u8>>) -> Option<WaitSpec> {
         let end = args.len() - self.ids.len();
         let before = args.get(..end).unwrap_or_default().iter().map(|arg| arg.to_vec());
-        Some(Wait {
+        Some(WaitSpec {
             kind: Kind::Stream,
             keys: end - self.keys.len()..end,
             timeout: self.block?,
-            instead: Some(before.chain(ids).collect()),
+            retry_args: Some(before.chain(ids).collect()),
         })
     }
 }
@@ -276,7 +276,7 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let key = txn.key(key);
         txn.count_next_lookup();
         let stream = txn.stream(&key)?;
-        let behind = match *text {
+        let start = match *text {
             b"$" => {
                 let last = stream.map_or(EntryId::MIN, |stream| stream.last_id);
                 ids.push(last.to_string().into());
@@ -294,8 +294,8 @@ pub(crate) fn xread(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         if *text != b"$" {
             ids.push(text.to_vec());
         }
-        let is_served = stream.and_then(|stream| stream.last_entry_id());
-        from.push(behind.filter(|behind| is_served.is_some_and(|last| last >= *behind)));
+        let last_entry = stream.and_then(|stream| stream.last_entry_id());
+        from.push(start.filter(|start| last_entry.is_some_and(|last| last >= *start)));
     }
     // Valkey counts two lookups per stream: one to resolve its ID, and one to read its entries.
     for key in request.keys {

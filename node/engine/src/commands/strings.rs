@@ -39,7 +39,7 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
         None => true,
         Some(Condition::Absent) => txn.peek(&key).is_none(),
         Some(Condition::Present) => txn.peek(&key).is_some(),
-        Some(Condition::Compared(comparison)) => {
+        Some(Condition::Comparison(comparison)) => {
             let old = txn.peek(&key).map(|entry| entry.value().string().ok_or(CommandError::WrongType));
             comparison.holds_for(old.transpose()?)?
         }
@@ -56,7 +56,7 @@ pub(crate) fn set(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> Co
             let extension = Extension { tags: &options.tags, ..Extension::default() };
             txn.apply(&key, &Change::PutExtended { value, expires_at, extension });
         }
-    } else if matches!(options.condition, Some(Condition::Present | Condition::Compared(_))) {
+    } else if matches!(options.condition, Some(Condition::Present | Condition::Comparison(_))) {
         txn.void_tokens(&key);
     }
     match (options.get, holds) {
@@ -188,12 +188,12 @@ pub(crate) fn msetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         _ => None,
     };
     let (pairs, _) = pairs.as_chunks::<2>();
-    let is_there = |[key, _]: &[&[u8]; 2]| txn.peek(&txn.key(key)).is_some();
+    let exists = |[key, _]: &[&[u8]; 2]| txn.peek(&txn.key(key)).is_some();
     let holds = match condition {
         None => true,
-        Some(Condition::Absent) => !pairs.iter().any(is_there),
-        Some(Condition::Present) => pairs.iter().all(is_there),
-        Some(Condition::Compared(_) | Condition::Token(_)) => return Err(CommandError::Syntax),
+        Some(Condition::Absent) => !pairs.iter().any(exists),
+        Some(Condition::Present) => pairs.iter().all(exists),
+        Some(Condition::Comparison(_) | Condition::Token(_)) => return Err(CommandError::Syntax),
     };
     if !holds && matches!(condition, Some(Condition::Present)) {
         pairs.iter().for_each(|[key, _]| txn.void_tokens(&txn.key(key)));
@@ -319,27 +319,27 @@ struct SetOptions<'a> {
 enum Condition<'a> {
     Absent,
     Present,
-    Compared(Comparison<'a>),
+    Comparison(Comparison<'a>),
     Token(Token),
 }
 
 impl<'a> SetOptions<'a> {
     fn parse(mut rest: &[&'a [u8]]) -> Result<Self, CommandError> {
         let mut options = Self::default();
-        while let [word, behind @ ..] = rest {
-            let condition = match behind {
-                _ if is(word, "NX") => Some((Condition::Absent, behind)),
-                _ if is(word, "XX") => Some((Condition::Present, behind)),
-                [token, behind @ ..] if is(word, "IFTOKEN") => {
+        while let [word, tail @ ..] = rest {
+            let condition = match tail {
+                _ if is(word, "NX") => Some((Condition::Absent, tail)),
+                _ if is(word, "XX") => Some((Condition::Present, tail)),
+                [token, tail @ ..] if is(word, "IFTOKEN") => {
                     let token = Token::parse(token).ok_or(CommandError::Other("ERR invalid refill token"))?;
-                    Some((Condition::Token(token), behind))
+                    Some((Condition::Token(token), tail))
                 }
-                [operand, behind @ ..] => {
-                    Comparison::parse(word, operand).map(|comparison| (Condition::Compared(comparison), behind))
+                [operand, tail @ ..] => {
+                    Comparison::parse(word, operand).map(|comparison| (Condition::Comparison(comparison), tail))
                 }
                 [] => None,
             };
-            rest = if let Some((condition, behind)) = condition {
+            rest = if let Some((condition, tail)) = condition {
                 let is_repeated = matches!(
                     (&options.condition, &condition),
                     (Some(Condition::Absent), Condition::Absent) | (Some(Condition::Present), Condition::Present)
@@ -347,20 +347,20 @@ impl<'a> SetOptions<'a> {
                 if options.condition.replace(condition).is_some() && !is_repeated {
                     return Err(CommandError::Syntax);
                 }
-                behind
+                tail
             } else if is(word, "GET") {
                 options.get = true;
-                behind
+                tail
             } else if is(word, "TAGS") && options.tags.is_empty() {
-                let (names, behind) = split_tags(behind)?;
+                let (names, tail) = split_tags(tail)?;
                 options.tags = names.iter().map(|name| tag_of(name)).collect();
-                behind
+                tail
             } else {
-                let (expiry, behind) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
+                let (expiry, tail) = ExpiryOption::parse(rest).ok_or(CommandError::Syntax)?;
                 if expiry == ExpiryOption::Persist || options.expiry.replace(expiry).is_some() {
                     return Err(CommandError::Syntax);
                 }
-                behind
+                tail
             };
         }
         Ok(options)
@@ -371,7 +371,7 @@ impl<'a> SetOptions<'a> {
 fn split_tags<'a, 'b>(words: Words<'a, 'b>) -> Result<(Words<'a, 'b>, Words<'a, 'b>), CommandError> {
     let (count, rest) = words.split_first().ok_or(CommandError::Syntax)?;
     let count = usize::try_from(int(count)?).ok().filter(|count| *count <= TAGS_MAX);
-    let count = count.ok_or_else(|| CommandError::Said(format!("ERR a key may have 0 to {TAGS_MAX} tags")))?;
+    let count = count.ok_or_else(|| CommandError::Formatted(format!("ERR a key may have 0 to {TAGS_MAX} tags")))?;
     rest.split_at_checked(count).ok_or(CommandError::Syntax)
 }
 
@@ -419,7 +419,7 @@ fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandR
 /// Returns the key's current expiry for KEEPTTL. Also renames the command, so that observers do not report the expiry
 /// as new.
 fn kept_expiry(txn: &mut Txn<'_>, key: &Key<'_>) -> Option<UnixMs> {
-    txn.name_command("set-keepttl");
+    txn.set_command_name("set-keepttl");
     txn.peek(key)?.expires_at()
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use ringmaster_ring::{Database, Seq};
 
-use super::{Access, Ctx, Engine, Executed, Lanes, Permit, Txn, run};
+use super::{Access, Ctx, Engine, ExecOutcome, Lanes, Permit, Txn, run};
 use crate::keyspace::{Key, Kind, lane_of};
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
@@ -35,8 +35,8 @@ const RETRY_DELAY_MS_MAX: u64 = 1_000;
 
 /// The outcome of a request that may block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attempt {
-    Done(Executed),
+pub enum BlockingOutcome {
+    Done(ExecOutcome),
     /// There is no data for the request yet. Its waiter is queued, and no reply was written. Without a timeout it waits
     /// forever.
     Waiting {
@@ -54,25 +54,25 @@ pub struct Waiter {
     /// Called once the waiter is served, while lanes are held: it must neither block nor call the engine.
     wake: Box<dyn Fn() + Send + Sync>,
     /// Called with the arguments before the waiter is served, under the same conditions as `wake`.
-    is_permitted: Box<Permission>,
+    is_permitted: Box<PermissionFn>,
     /// The request was no longer permitted when its data arrived, so it is never served.
     is_refused: AtomicBool,
 }
 
-type Permission = dyn Fn(&[&[u8]]) -> bool + Send + Sync;
+type PermissionFn = dyn Fn(&[&[u8]]) -> bool + Send + Sync;
 
 #[derive(Debug)]
 enum State {
     /// Not queued yet.
     New,
     Waiting(Kind),
-    Served(Served),
-    Over,
+    Served(WaiterReply),
+    Finished,
 }
 
 /// The reply to a served waiter. Like any reply, it must not be sent until the record `after` is replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
+pub struct WaiterReply {
     pub reply: Vec<u8>,
     pub after: Seq,
     pub wrote: bool,
@@ -81,14 +81,14 @@ pub struct Served {
 /// What a command that found no data would block on. Where blocking is not allowed, the reply that the command has
 /// already written is sent instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wait {
+pub(crate) struct WaitSpec {
     pub(crate) kind: Kind,
     /// The positions of the arguments that are the keys to wait for.
     pub(crate) keys: std::ops::Range<usize>,
     pub(crate) timeout: Option<Duration>,
     /// The arguments to execute once there is data, if they differ from the original ones: `$` is replaced by the
     /// stream's current last ID.
-    pub(crate) instead: Option<Vec<Vec<u8>>>,
+    pub(crate) retry_args: Option<Vec<Vec<u8>>>,
 }
 
 impl Waiter {
@@ -127,14 +127,14 @@ impl Waiter {
     }
 
     /// Takes the reply, if the waiter was served. Later calls return `None`.
-    pub fn take(&self) -> Option<Served> {
+    pub fn take(&self) -> Option<WaiterReply> {
         let mut state = self.state();
         if !matches!(*state, State::Served(_)) {
             return None;
         }
-        match std::mem::replace(&mut *state, State::Over) {
+        match std::mem::replace(&mut *state, State::Finished) {
             State::Served(served) => Some(served),
-            State::New | State::Waiting(_) | State::Over => None,
+            State::New | State::Waiting(_) | State::Finished => None,
         }
     }
 
@@ -153,15 +153,15 @@ impl Waiter {
         self.spec.flags.has(Flags::WAIT_OPTION)
     }
 
-    fn waits_for(&self) -> Option<Kind> {
+    fn awaited_kind(&self) -> Option<Kind> {
         match *self.state() {
             State::Waiting(kind) => Some(kind),
-            State::New | State::Served(_) | State::Over => None,
+            State::New | State::Served(_) | State::Finished => None,
         }
     }
 
-    fn is_over(&self) -> bool {
-        matches!(*self.state(), State::Over | State::Served(_))
+    fn is_finished(&self) -> bool {
+        matches!(*self.state(), State::Finished | State::Served(_))
     }
 }
 
@@ -186,21 +186,21 @@ impl Engine {
         args: &[&[u8]],
         ctx: &Ctx<'_>,
         reply: &mut ReplyBuf,
-        make: impl FnOnce(&[&[u8]]) -> Arc<Waiter>,
-    ) -> Attempt {
+        new_waiter: impl FnOnce(&[&[u8]]) -> Arc<Waiter>,
+    ) -> BlockingOutcome {
         let start = reply.len();
         let mut txn = match self.prepare(None, spec, args, ctx, reply) {
             Ok(txn) => txn,
-            Err(executed) => return Attempt::Done(executed),
+            Err(outcome) => return BlockingOutcome::Done(outcome),
         };
-        if !self.attempt(spec, args, &mut txn, reply) {
-            return Attempt::Done(self.put_off(txn));
+        if !self.try_run(spec, args, &mut txn, reply) {
+            return BlockingOutcome::Done(self.defer(txn));
         }
-        let Some(wait) = txn.wait.take() else { return Attempt::Done(self.end(&mut txn)) };
+        let Some(wait) = txn.wait.take() else { return BlockingOutcome::Done(self.finish(&mut txn)) };
         reply.truncate(start);
-        let waiter = match &wait.instead {
-            Some(instead) => make(&instead.iter().map(Vec::as_slice).collect::<Vec<_>>()),
-            None => make(args),
+        let waiter = match &wait.retry_args {
+            Some(retry_args) => new_waiter(&retry_args.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+            None => new_waiter(args),
         };
         *waiter.state() = State::Waiting(wait.kind);
         for key in args.get(wait.keys.clone()).unwrap_or_default() {
@@ -210,22 +210,22 @@ impl Engine {
             }
         }
         // The execution may have deleted expired keys or evicted others, which still needs a record.
-        let _nothing_replied = self.end(&mut txn);
-        Attempt::Waiting { timeout: wait.timeout }
+        let _nothing_replied = self.finish(&mut txn);
+        BlockingOutcome::Waiting { timeout: wait.timeout }
     }
 
     /// Ends a wait, so that the waiter is never served afterwards. Returns its reply if it was already served and the
     /// reply has not been taken.
-    pub fn withdraw(&self, waiter: &Waiter) -> Option<Served> {
-        let before = std::mem::replace(&mut *waiter.state(), State::Over);
+    pub fn cancel_wait(&self, waiter: &Waiter) -> Option<WaiterReply> {
+        let before = std::mem::replace(&mut *waiter.state(), State::Finished);
         let served = match before {
             State::Served(served) => Some(served),
-            State::New | State::Waiting(_) | State::Over => None,
+            State::New | State::Waiting(_) | State::Finished => None,
         };
         for key in &waiter.args {
             // Removing is harmless for an argument that is not a key. If a suspended script holds the lane, a later
             // execution removes the waiter from it.
-            if let Ok(mut lane) = self.hold_unless_busy(lane_of(waiter.db.slot_of(key))) {
+            if let Ok(mut lane) = self.lock_unless_busy(lane_of(waiter.db.slot_of(key))) {
                 lane.waiting.remove(waiter.db, key, waiter);
             }
         }
@@ -233,91 +233,91 @@ impl Engine {
     }
 
     /// How many requests wait for data, for INFO. A request that waits for several keys counts for each.
-    pub fn waiting(&self) -> u64 {
+    pub fn waiter_count(&self) -> u64 {
         self.sum_over_lanes(|lane, _| lane.waiting.len())
     }
 
     /// Serves the requests that are blocked on the written keys, while the lanes are held. Returns the keys whose first
     /// waiter also needs other lanes.
     pub(super) fn serve_waiters(&self, txn: &mut Txn<'_>) -> Vec<(Database, Box<[u8]>)> {
-        let mut apart = Vec::new();
+        let mut cross_lane = Vec::new();
         if !txn.request_access(Access::Write) {
             // The lease or the slot was lost meanwhile. It may return without another write, so schedule a retry.
-            while let Some(key) = txn.take_touched() {
-                self.leave_for_later(key);
+            while let Some(key) = txn.take_ready_key() {
+                self.schedule_retry(key);
             }
-            return apart;
+            return cross_lane;
         }
-        while let Some((db, bytes)) = txn.take_touched() {
+        while let Some((db, bytes)) = txn.take_ready_key() {
             let key = Key::new(self.seed, db, &bytes);
-            let mut place = 0;
-            while let Some(waiter) = txn.held_mut(lane_of(key.slot)).and_then(|lane| lane.waiting.get(&key, place)) {
-                if waiter.is_over() {
+            let mut index = 0;
+            while let Some(waiter) = txn.held_mut(lane_of(key.slot)).and_then(|lane| lane.waiting.get(&key, index)) {
+                if waiter.is_finished() {
                     if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
                         lane.waiting.remove(db, &bytes, &waiter);
                     }
                     continue;
                 }
-                if !self.may_serve(txn, &key, &waiter) {
-                    place += 1;
+                if !self.can_serve(txn, &key, &waiter) {
+                    index += 1;
                     if txn.peek(&key).is_none() {
-                        let Some(next) = next_without_data(txn, &key, place) else { break };
-                        place = next;
+                        let Some(next) = next_without_data(txn, &key, index) else { break };
+                        index = next;
                     }
                     continue;
                 }
                 let lanes = self.lanes_of(waiter.db, waiter.spec, &waiter.args());
                 if lanes.is_ok_and(|lanes| lanes.numbers().all(|number| txn.held_mut(number).is_some())) {
                     if !self.serve(txn, &waiter) {
-                        place += 1;
+                        index += 1;
                     }
                 } else {
-                    apart.push((db, bytes));
+                    cross_lane.push((db, bytes));
                     break;
                 }
             }
         }
-        apart
+        cross_lane
     }
 
     /// Retries the requests that could not be served when their data arrived, because a suspended script held their
     /// lanes or the permit was refused. Call it periodically.
-    pub fn serve_left_waiters(&self, now: UnixMs, permit: Permit<'_>) {
+    pub fn retry_waiters(&self, now: UnixMs, permit: Permit<'_>) {
         let mut keys = Vec::new();
         self.retries().retain(|key, at| {
             keys.extend((*at <= now).then(|| key.clone()));
             *at > now
         });
         if !keys.is_empty() {
-            self.serve_apart(keys, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
+            self.lock_and_serve(keys, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
         }
     }
 
-    fn leave_for_later(&self, key: (Database, Box<[u8]>)) {
+    fn schedule_retry(&self, key: (Database, Box<[u8]>)) {
         self.retries().insert(key, UnixMs(0));
     }
 
     pub(super) fn retries(&self) -> MutexGuard<'_, Retries> {
-        self.left_waiters.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiter_retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Serves the requests that are blocked on `keys`, each in a new execution that locks all the lanes that it needs.
-    pub(super) fn serve_apart(&self, keys: Vec<(Database, Box<[u8]>)>, ctx: &Ctx<'_>) {
+    pub(super) fn lock_and_serve(&self, keys: Vec<(Database, Box<[u8]>)>, ctx: &Ctx<'_>) {
         let mut keys = std::collections::VecDeque::from(keys);
         while let Some((db, bytes)) = keys.pop_front() {
             let key = Key::new(self.seed, db, &bytes);
-            let mut place = 0;
+            let mut index = 0;
             loop {
-                let Ok(lane) = self.hold_unless_busy(lane_of(key.slot)) else {
-                    self.leave_for_later((db, bytes));
+                let Ok(lane) = self.lock_unless_busy(lane_of(key.slot)) else {
+                    self.schedule_retry((db, bytes));
                     break;
                 };
-                let Some(waiter) = lane.waiting.get(&key, place) else { break };
+                let Some(waiter) = lane.waiting.get(&key, index) else { break };
                 drop(lane);
                 let Ok(lanes) = self.lanes_of(waiter.db, waiter.spec, &waiter.args()) else { break };
                 let lanes = Lanes::many(lanes.numbers().chain([lane_of(key.slot)]).collect());
                 let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else {
-                    self.leave_for_later((db, bytes));
+                    self.schedule_retry((db, bytes));
                     break;
                 };
                 let state = self.slots.of(key.slot);
@@ -325,18 +325,18 @@ impl Engine {
                     break;
                 }
                 if state == SlotState::Parked || !txn.request_access(Access::Write) {
-                    self.leave_for_later((db, bytes));
+                    self.schedule_retry((db, bytes));
                     break;
                 }
                 if txn.peek(&key).is_none() {
-                    let Some(next) = next_without_data(&mut txn, &key, place) else { break };
-                    if next > place {
-                        place = next;
+                    let Some(next) = next_without_data(&mut txn, &key, index) else { break };
+                    if next > index {
+                        index = next;
                         continue;
                     }
                 }
-                if !self.may_serve(&mut txn, &key, &waiter) || !self.serve(&mut txn, &waiter) {
-                    place += 1;
+                if !self.can_serve(&mut txn, &key, &waiter) || !self.serve(&mut txn, &waiter) {
+                    index += 1;
                 }
                 // The request may have moved data to another key (BLMOVE) that other requests wait for.
                 let (more, appended) = (self.serve_waiters(&mut txn), txn.appended);
@@ -351,15 +351,15 @@ impl Engine {
 
     /// Whether a waiter is still blocked, and the key holds the type that it waits for. A consumer group's reader is
     /// served in any case, so that it gets an error if the group was deleted.
-    fn may_serve(&self, txn: &mut Txn<'_>, key: &Key<'_>, waiter: &Waiter) -> bool {
-        let there = txn.peek(key).map(|entry| entry.value().kind());
-        match waiter.waits_for() {
+    fn can_serve(&self, txn: &mut Txn<'_>, key: &Key<'_>, waiter: &Waiter) -> bool {
+        let stored_kind = txn.peek(key).map(|entry| entry.value().kind());
+        match waiter.awaited_kind() {
             None => false,
             // A key of a migrated slot looks absent here, even if its new shard has it.
             Some(_) if waiter.awaits_refill() => {
-                self.slots.of(key.slot) == SlotState::Served && (there.is_some() || !txn.is_refill_held(key))
+                self.slots.of(key.slot) == SlotState::Served && (stored_kind.is_some() || !txn.is_refill_held(key))
             }
-            awaited if awaited == there => true,
+            awaited if awaited == stored_kind => true,
             Some(_) => waiter.reads_group(),
         }
     }
@@ -378,37 +378,37 @@ impl Engine {
             (waiter.wake)();
             return false;
         }
-        let present_db = std::mem::replace(&mut txn.db, waiter.db);
+        let saved_db = std::mem::replace(&mut txn.db, waiter.db);
         txn.wait = None;
-        let touched = txn.touched();
-        txn.asks_again = true;
+        let ready_counts = txn.ready_counts();
+        txn.is_retry = true;
         let result = run(waiter.spec, &args, txn, &mut reply);
-        txn.asks_again = false;
+        txn.is_retry = false;
         if let Err(error) = &result {
             reply.clear();
             reply.error(&error.to_string());
         }
-        let waits_on = result.is_ok() && txn.wait.take().is_some();
+        let still_waits = result.is_ok() && txn.wait.take().is_some();
         let keys: Vec<Key<'_>> = args.iter().skip(1).map(|arg| txn.key(arg)).collect();
-        txn.db = present_db;
-        if waits_on {
+        txn.db = saved_db;
+        if still_waits {
             // The retry itself may change the key (XREADGROUP updates the consumer's last-seen time), but adds no data.
             // If that change made the key ready again, the command would be retried forever.
-            txn.forget_touched_after(&touched);
+            txn.truncate_ready_keys(&ready_counts);
             txn.commit();
             return false;
         }
         let (after, wrote) = txn.commit();
         if waiter.reads_group() {
             // Reading from a group adds no data for other waiters.
-            txn.forget_touched_after(&touched);
+            txn.truncate_ready_keys(&ready_counts);
         }
         for key in keys {
             if let Some(lane) = txn.held_mut(lane_of(key.slot)) {
                 lane.waiting.remove(key.db, key.bytes, waiter);
             }
         }
-        *state = State::Served(Served { reply: reply.take(), after, wrote });
+        *state = State::Served(WaiterReply { reply: reply.take(), after, wrote });
         drop(state);
         (waiter.wake)();
         true
@@ -426,7 +426,7 @@ impl Txn<'_> {
 }
 
 /// The queue index, from `index` on, of the next waiter that can be served although its key is absent.
-fn next_without_data(txn: &mut Txn<'_>, key: &Key<'_>, place: usize) -> Option<usize> {
+fn next_without_data(txn: &mut Txn<'_>, key: &Key<'_>, index: usize) -> Option<usize> {
     let is_held = txn.is_refill_held(key);
-    txn.lane(key).waiting.next_without_data(key, place, is_held)
+    txn.lane(key).waiting.next_without_data(key, index, is_held)
 }

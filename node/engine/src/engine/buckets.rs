@@ -22,7 +22,7 @@ use crate::time::UnixMs;
 const EVICTIONS_PER_WRITE_MAX: usize = 2_000;
 /// The default TTL is shortened at random by up to 1/this, so that keys that were written together do not expire
 /// together.
-const EARLY_DIVISOR: u64 = 10;
+const TTL_JITTER_DIVISOR: u64 = 10;
 /// The shares leave 1/this of a member's memory free, because a bucket evicts only once it exceeds its share.
 const HEADROOM_DIVISOR: u64 = 10;
 /// One request may copy this multiple of the bucket's share: SORT holds elements, weights and values at once.
@@ -37,7 +37,7 @@ pub struct BucketLimits {
     pub ttl_max_ms: Option<u64>,
     pub placement: BucketPlacement,
     /// All keys of the bucket are on another shard, so this shard reserves no memory for it.
-    pub is_elsewhere: bool,
+    pub is_on_other_shard: bool,
     /// Above `bytes_max`, the bucket rejects writes instead of evicting.
     pub rejects_when_full: bool,
 }
@@ -46,16 +46,16 @@ pub struct BucketLimits {
 /// does not exist.
 #[derive(Debug)]
 pub(super) struct BucketStates {
-    limits: [Limits; 256],
+    limits: [BucketState; 256],
     /// The sum of all `bytes_max`.
-    promised_bytes: AtomicU64,
+    reserved_bytes: AtomicU64,
     /// The memcached counters and the eviction queue of the databases outside buckets.
     memcached: Counters,
     victims: VictimQueue,
 }
 
 #[derive(Debug, Default)]
-struct Limits {
+struct BucketState {
     bytes_max: AtomicU64,
     ttl_default_ms: AtomicU64,
     ttl_max_ms: AtomicU64,
@@ -73,8 +73,8 @@ struct Limits {
 impl Default for BucketStates {
     fn default() -> Self {
         Self {
-            limits: std::array::from_fn(|_| Limits::default()),
-            promised_bytes: AtomicU64::new(0),
+            limits: std::array::from_fn(|_| BucketState::default()),
+            reserved_bytes: AtomicU64::new(0),
             memcached: Counters::default(),
             victims: VictimQueue::default(),
         }
@@ -82,13 +82,13 @@ impl Default for BucketStates {
 }
 
 impl BucketStates {
-    fn of(&self, db: Database) -> Option<&Limits> {
+    fn get(&self, db: Database) -> Option<&BucketState> {
         self.limits.get(usize::from(db.account()))
     }
 
     /// Database 0 of every possible bucket, whether or not the bucket exists.
     pub(super) fn all(&self) -> impl Iterator<Item = Database> {
-        BUCKET_DATABASES.map(Database::from_byte).map(|db| match self.of(db) {
+        BUCKET_DATABASES.map(Database::from_byte).map(|db| match self.get(db) {
             Some(limits) if limits.is_on_one_shard.load(Ordering::Relaxed) => {
                 Database::of_bucket(db.account(), BucketPlacement::OneShard)
             }
@@ -97,44 +97,46 @@ impl BucketStates {
     }
 
     fn bytes_max(&self, db: Database) -> Option<u64> {
-        read_limit(&self.of(db)?.bytes_max)
+        read_limit(&self.get(db)?.bytes_max)
     }
 
     /// The default and the maximum TTL.
     fn ttls_ms(&self, db: Database) -> (Option<u64>, Option<u64>) {
-        self.of(db).map_or((None, None), |limits| (read_limit(&limits.ttl_default_ms), read_limit(&limits.ttl_max_ms)))
+        self.get(db).map_or((None, None), |limits| (read_limit(&limits.ttl_default_ms), read_limit(&limits.ttl_max_ms)))
     }
 
     pub(super) fn next_cas_count(&self, db: Database) -> u64 {
-        self.of(db).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
+        self.get(db).map_or(0, |limits| limits.cas_count.fetch_add(1, Ordering::Relaxed))
     }
 
     fn memcached(&self, db: Database) -> &Counters {
-        self.of(db).filter(|_| is_bucket(db)).map_or(&self.memcached, |limits| &limits.memcached)
+        self.get(db).filter(|_| is_bucket(db)).map_or(&self.memcached, |limits| &limits.memcached)
     }
 
     pub(super) fn victims(&self, db: Database) -> &VictimQueue {
-        self.of(db).filter(|_| is_bucket(db)).map_or(&self.victims, |limits| &limits.victims)
+        self.get(db).filter(|_| is_bucket(db)).map_or(&self.victims, |limits| &limits.victims)
     }
 
     fn former_bytes_max(&self, db: Database) -> u64 {
-        self.of(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
+        self.get(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
     }
 }
 
 impl Engine {
     /// Replaces the set of buckets, which are given by number. Writes to any other bucket are refused from now on.
     pub fn set_buckets(&self, buckets: &BTreeMap<u8, BucketLimits>) {
-        let here = buckets.values().filter(|given| !given.is_elsewhere);
-        let promised_bytes = here.map(|given| given.bytes_max).fold(0, u64::saturating_add);
-        self.buckets.promised_bytes.store(promised_bytes, Ordering::Relaxed);
+        let local = buckets.values().filter(|config| !config.is_on_other_shard);
+        let reserved_bytes = local.map(|config| config.bytes_max).fold(0, u64::saturating_add);
+        self.buckets.reserved_bytes.store(reserved_bytes, Ordering::Relaxed);
         for (db, limits) in (0..=u8::MAX).zip(&self.buckets.limits) {
-            let given = buckets.get(&db);
-            limits.ttl_default_ms.store(given.and_then(|given| given.ttl_default_ms).unwrap_or(0), Ordering::Relaxed);
-            limits.ttl_max_ms.store(given.and_then(|given| given.ttl_max_ms).unwrap_or(0), Ordering::Relaxed);
-            limits.is_on_one_shard.store(given.is_some_and(|given| !given.placement.is_spread()), Ordering::Relaxed);
-            limits.rejects_when_full.store(given.is_some_and(|given| given.rejects_when_full), Ordering::Relaxed);
-            let bytes_max = given.map_or(0, |given| given.bytes_max.max(1));
+            let config = buckets.get(&db);
+            limits
+                .ttl_default_ms
+                .store(config.and_then(|config| config.ttl_default_ms).unwrap_or(0), Ordering::Relaxed);
+            limits.ttl_max_ms.store(config.and_then(|config| config.ttl_max_ms).unwrap_or(0), Ordering::Relaxed);
+            limits.is_on_one_shard.store(config.is_some_and(|config| !config.placement.is_spread()), Ordering::Relaxed);
+            limits.rejects_when_full.store(config.is_some_and(|config| config.rejects_when_full), Ordering::Relaxed);
+            let bytes_max = config.map_or(0, |config| config.bytes_max.max(1));
             let before = limits.bytes_max.load(Ordering::Relaxed);
             if before == 0 && BUCKET_DATABASES.contains(&db) {
                 // A deleted bucket may have had this number.
@@ -162,7 +164,7 @@ impl Engine {
     /// This member's keys and bytes in all databases of a bucket, including migrating slots. Waits for no lane.
     pub fn bucket_use(&self, bucket: u8) -> BucketUse {
         let db = Database::from_byte(bucket);
-        BucketUse { keys: self.common.tallies.keys(db), bytes: self.common.tallies.bytes(db) }
+        BucketUse { keys: self.shared.tallies.keys(db), bytes: self.shared.tallies.bytes(db) }
     }
 
     /// The usage of every bucket that has keys.
@@ -173,7 +175,7 @@ impl Engine {
     /// Evicts up to about `budget` keys from each bucket that exceeds its share, and logs the deletions. Primaries
     /// only. Returns how many keys were evicted.
     pub fn evict_in_buckets(&self, now: UnixMs, budget: usize, permit: Permit<'_>) -> usize {
-        self.end_former_shares();
+        self.apply_reduced_shares();
         self.evict_in_background(now, permit, |txn| {
             self.buckets.all().map(|db| self.evict_from_bucket(txn, db, None, budget)).sum()
         })
@@ -192,61 +194,61 @@ impl Engine {
             self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit, fetches: None })
             && txn.request_access(Access::Write)
         {
-            txn.name_command("flushdb");
+            txn.set_command_name("flushdb");
             txn.flush(None);
-            self.end(&mut txn);
+            self.finish(&mut txn);
         }
     }
 
     /// A bucket's share of this member's memory; 0 if there is no such bucket. If the member is too small for all
     /// shares, they shrink in proportion.
     pub fn bucket_bytes_max(&self, db: Database) -> usize {
-        self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, bytes_max))
+        self.buckets.bytes_max(db).map_or(0, |bytes_max| self.scale_to_member(db, bytes_max))
     }
 
     /// Whether a bucket rejects writes above its share, instead of evicting.
     pub(super) fn rejects_when_full(&self, db: Database) -> bool {
-        self.buckets.of(db).is_some_and(|limits| limits.rejects_when_full.load(Ordering::Relaxed))
+        self.buckets.get(db).is_some_and(|limits| limits.rejects_when_full.load(Ordering::Relaxed))
     }
 
     /// The eviction policy that applies in a bucket.
     pub fn bucket_eviction(&self, db: Database) -> Eviction {
-        if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().in_buckets() }
+        if self.rejects_when_full(db) { Eviction::NoEviction } else { self.eviction().for_buckets() }
     }
 
     /// How many bytes a bucket may hold before it evicts: its share, or its former larger share while that still
     /// applies.
-    pub(super) fn kept_bytes_max(&self, db: Database) -> u64 {
-        let kept = |bytes_max: u64| bytes_max.max(self.buckets.former_bytes_max(db));
-        self.buckets.bytes_max(db).map_or(0, |bytes_max| self.fit_into_member(db, kept(bytes_max)) as u64)
+    pub(super) fn effective_share(&self, db: Database) -> u64 {
+        let or_former = |bytes_max: u64| bytes_max.max(self.buckets.former_bytes_max(db));
+        self.buckets.bytes_max(db).map_or(0, |bytes_max| self.scale_to_member(db, or_former(bytes_max)) as u64)
     }
 
     /// Starts to enforce reduced shares, once the usage counters cover only the shard's own slots.
-    fn end_former_shares(&self) {
+    fn apply_reduced_shares(&self) {
         let former = self.buckets.all().map(|db| (db, self.buckets.former_bytes_max(db)));
         let former: Vec<(Database, u64)> = former.filter(|(_, bytes_max)| *bytes_max > 0).collect();
         let has_only_own = |number| {
             let own = self.slots.own_in(number);
-            own.is_all() || self.hold_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
+            own.is_all() || self.lock_unless_busy(number).is_ok_and(|lane| lane.len_among(own) == lane.len())
         };
         // Slots are parked before they migrate away, and a new ring may update the share before the slots' states.
         if former.is_empty() || self.slots.has_parked() || !(0..LANE_COUNT).all(has_only_own) {
             return;
         }
         for (db, seen) in former {
-            if let Some(Limits { former_bytes_max, .. }) = self.buckets.of(db) {
-                let _unless_raised = former_bytes_max.compare_exchange(seen, 0, Ordering::Relaxed, Ordering::Relaxed);
+            if let Some(BucketState { former_bytes_max, .. }) = self.buckets.get(db) {
+                let _unless_changed = former_bytes_max.compare_exchange(seen, 0, Ordering::Relaxed, Ordering::Relaxed);
             }
         }
     }
 
-    fn fit_into_member(&self, db: Database, bytes_max: u64) -> usize {
-        let promised = self.buckets.promised_bytes.load(Ordering::Relaxed);
+    fn scale_to_member(&self, db: Database, bytes_max: u64) -> usize {
+        let reserved = self.buckets.reserved_bytes.load(Ordering::Relaxed);
         let room_in = |limit: u64| limit - limit / HEADROOM_DIVISOR;
         let scaled =
             |bytes: u64, part: u64, whole: u64| u128::from(bytes) * u128::from(part) / u128::from(whole.max(1));
         let share_of = |limit: u64| match room_in(limit) {
-            room if limit > 0 && promised > room => scaled(bytes_max, room, promised),
+            room if limit > 0 && reserved > room => scaled(bytes_max, room, reserved),
             _ => u128::from(bytes_max),
         };
         let (limit, configured) = (self.maxmemory_bytes(), self.configured_bytes.load(Ordering::Relaxed));
@@ -254,7 +256,7 @@ impl Engine {
         if limit != configured {
             // The container is short of memory. Buckets give up only the missing amount, and may keep using memory that
             // other buckets leave unused.
-            let by_use = scaled(self.common.tallies.bytes(db), room_in(limit), self.used_bytes());
+            let by_use = scaled(self.shared.tallies.bytes(db), room_in(limit), self.used_bytes());
             share = share.max(by_use.min(share_of(configured)));
         }
         usize::try_from(share).unwrap_or(usize::MAX).max(1)
@@ -266,7 +268,7 @@ impl Engine {
         &self,
         txn: &mut Txn<'_>,
         args: &[&[u8]],
-        written: Option<&[u8]>,
+        written_key: Option<&[u8]>,
     ) -> Result<(), CommandError> {
         let (db, bytes) = (txn.db, stored_bytes(args));
         self.check_fits(db, bytes)?;
@@ -278,16 +280,16 @@ impl Engine {
         if self.rejects_when_full(db) {
             return Err(CommandError::BucketFull);
         }
-        let spared = written.map(|key| txn.key(key));
-        let gone = self.evict_from_bucket(txn, db, spared.as_ref(), EVICTIONS_PER_WRITE_MAX);
-        txn.appended |= gone > 0;
-        self.check_tolerated(db)
+        let protected = written_key.map(|key| txn.key(key));
+        let evicted = self.evict_from_bucket(txn, db, protected.as_ref(), EVICTIONS_PER_WRITE_MAX);
+        txn.appended |= evicted > 0;
+        self.check_overshoot(db)
     }
 
     /// Refuses a write that does not fit into its bucket, in the middle of a transaction, where nothing can be evicted.
     pub(super) fn check_room_in_transaction(&self, db: Database, args: &[&[u8]]) -> Result<(), CommandError> {
         self.check_fits(db, stored_bytes(args))?;
-        self.check_tolerated(db)
+        self.check_overshoot(db)
     }
 
     pub(super) fn check_fits(&self, db: Database, bytes: usize) -> Result<(), CommandError> {
@@ -300,24 +302,24 @@ impl Engine {
 
     /// Allows writes up to twice the share: other threads write at the same time, and each write may be as large as the
     /// share.
-    fn check_tolerated(&self, db: Database) -> Result<(), CommandError> {
-        let tolerated = self.kept_bytes_max(db).saturating_mul(2);
-        if self.common.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
+    fn check_overshoot(&self, db: Database) -> Result<(), CommandError> {
+        let tolerated = self.effective_share(db).saturating_mul(2);
+        if self.shared.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
     }
 
     pub(super) fn is_over_share(&self, db: Database) -> bool {
-        let bytes_max = self.kept_bytes_max(db);
-        bytes_max > 0 && self.common.tallies.bytes(db) > bytes_max
+        let bytes_max = self.effective_share(db);
+        bytes_max > 0 && self.shared.tallies.bytes(db) > bytes_max
     }
 
     /// Evicts at most `budget` keys of a bucket while it exceeds its share. Returns how many were evicted.
-    fn evict_from_bucket(&self, txn: &mut Txn<'_>, db: Database, spared: Option<&Key<'_>>, budget: usize) -> usize {
+    fn evict_from_bucket(&self, txn: &mut Txn<'_>, db: Database, protected: Option<&Key<'_>>, budget: usize) -> usize {
         let evicts = |_: &usize| {
-            let (bytes, bytes_max) = (self.common.tallies.bytes(db), self.kept_bytes_max(db));
+            let (bytes, bytes_max) = (self.shared.tallies.bytes(db), self.effective_share(db));
             let is_urgent = bytes > bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR);
             (1..bytes).contains(&bytes_max)
                 && !self.rejects_when_full(db)
-                && self.evict_one(txn, EvictionRequest { db, spared, is_urgent })
+                && self.evict_one(txn, EvictionRequest { db, protected, is_urgent })
         };
         (0..budget).take_while(evicts).count()
     }
@@ -351,8 +353,8 @@ impl Txn<'_> {
     }
 
     pub(crate) fn check_copies(&self, bytes: usize) -> Result<(), CommandError> {
-        let is_beyond = self.copied_bytes_max().is_some_and(|bytes_max| bytes > bytes_max);
-        if is_beyond { Err(CommandError::LargerThanBucket) } else { Ok(()) }
+        let is_too_large = self.copied_bytes_max().is_some_and(|bytes_max| bytes > bytes_max);
+        if is_too_large { Err(CommandError::LargerThanBucket) } else { Ok(()) }
     }
 
     /// Changes a key of a bucket, and applies the bucket's default and maximum TTL.
@@ -360,26 +362,27 @@ impl Txn<'_> {
     pub(super) fn apply_in_bucket(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let (ttl_default_ms, ttl_max_ms) = self.engine.buckets.ttls_ms(key.db);
         let UnixMs(now_ms) = self.now;
-        let Some(ttl_ms) = ttl_default_ms.or(ttl_max_ms) else { return self.apply_as_given(key, change) };
-        let early_ms = self.lane_mut(key).rng.next() % (ttl_ms / EARLY_DIVISOR + 1);
+        let Some(ttl_ms) = ttl_default_ms.or(ttl_max_ms) else { return self.apply_verbatim(key, change) };
+        let jitter_ms = self.lane_mut(key).rng.next() % (ttl_ms / TTL_JITTER_DIVISOR + 1);
         let latest = ttl_max_ms.map(|ttl_ms| UnixMs(now_ms.saturating_add(ttl_ms)));
         let limited = |at: Option<UnixMs>| at.into_iter().chain(latest).min();
-        let of_new = |at: Option<UnixMs>| limited(at.or(Some(UnixMs(now_ms.saturating_add(ttl_ms - early_ms)))));
+        let new_key_expiry =
+            |at: Option<UnixMs>| limited(at.or(Some(UnixMs(now_ms.saturating_add(ttl_ms - jitter_ms)))));
         let mut change = *change;
         match &mut change {
             Change::Put { expires_at, .. } | Change::PutExtended { expires_at, .. } => {
-                *expires_at = of_new(*expires_at)
+                *expires_at = new_key_expiry(*expires_at)
             }
             Change::Expire { at } => *at = limited(*at),
             _ if self.peek(key).is_none() => {
-                self.apply_as_given(key, &change);
+                self.apply_verbatim(key, &change);
                 if self.peek(key).is_some() {
-                    self.write(key, &Change::Expire { at: of_new(None) });
+                    self.write(key, &Change::Expire { at: new_key_expiry(None) });
                 }
                 return;
             }
             _ => {}
         }
-        self.apply_as_given(key, &change);
+        self.apply_verbatim(key, &change);
     }
 }

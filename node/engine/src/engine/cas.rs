@@ -18,7 +18,7 @@ const TOKEN_BITS: u32 = 60;
 /// The kind of item for which a client got a token-derived CAS value. It is a part of that value: tokens survive an
 /// item that expires, is evicted or has a tag flushed, but the item's CAS value must not.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Shown {
+pub(crate) enum ItemKind {
     StoredItem = 1,
     /// The placeholder item that `mg` with `N` returns for an absent key.
     EmptyItem = 2,
@@ -48,27 +48,27 @@ impl Txn<'_> {
     }
 
     /// A CAS value that is valid for as long as the key's current refill tokens are. `None` if the key has none.
-    pub(crate) fn cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> Option<u64> {
-        if let (Shown::EmptyItem, Some(cas @ 1..)) = (shown, self.tokens(key).chosen_cas(key).copied()) {
+    pub(crate) fn token_cas(&mut self, key: &Key<'_>, kind: ItemKind) -> Option<u64> {
+        if let (ItemKind::EmptyItem, Some(cas @ 1..)) = (kind, self.tokens(key).chosen_cas(key).copied()) {
             return Some(cas);
         }
         let first = self.tokens(key).first(key)?;
-        Some(self.engine.token(key, first).seal >> (u64::BITS - TOKEN_BITS) & !3 | shown as u64)
+        Some(self.engine.token(key, first).signature >> (u64::BITS - TOKEN_BITS) & !3 | kind as u64)
     }
 
     /// Like [`Txn::token_cas`], but issues a token if the key has none. That token does not delay any client's refill.
-    pub(crate) fn give_cas_of_tokens(&mut self, key: &Key<'_>, shown: Shown) -> u64 {
+    pub(crate) fn ensure_token_cas(&mut self, key: &Key<'_>, kind: ItemKind) -> u64 {
         let (engine, now) = (self.engine, self.now);
         if self.tokens(key).first(key).is_none() {
             // The hold ends slightly in the past, because other threads may have read the clock earlier than this one.
-            self.tokens(key).give(key, UnixMs(now.0.saturating_sub(1_000)), engine.token_keys_max());
+            self.tokens(key).issue(key, UnixMs(now.0.saturating_sub(1_000)), engine.token_keys_max());
             engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         }
-        self.cas_of_tokens(key, shown).unwrap_or(0)
+        self.token_cas(key, kind).unwrap_or(0)
     }
 
     /// Sets a client-chosen CAS value for the placeholder item of the key's current tokens.
-    pub(crate) fn choose_cas_of_tokens(&mut self, key: &Key<'_>, cas: u64) {
+    pub(crate) fn set_token_cas(&mut self, key: &Key<'_>, cas: u64) {
         if let Some(chosen) = self.tokens(key).chosen_cas(key) {
             *chosen = cas;
         }
@@ -80,11 +80,11 @@ impl Txn<'_> {
 
     /// Like [`Txn::apply`], but keeps the key's tokens. For changes that do not make a pending refill's value stale.
     pub(crate) fn apply_keeping_tokens(&mut self, key: &Key<'_>, change: &Change<'_>) {
-        let given = self.tokens(key).set_aside(key);
+        let issued = self.tokens(key).set_aside(key);
         self.apply(key, change);
-        if let Some(given) = given {
+        if let Some(issued) = issued {
             // If a new tenure has begun meanwhile, the next access voids these tokens.
-            self.lane_mut(key).tokens.put_back(key, given);
+            self.lane_mut(key).tokens.put_back(key, issued);
         }
     }
 }

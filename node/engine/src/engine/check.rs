@@ -33,7 +33,7 @@ pub struct CheckCursor {
     first_lane: usize,
     lanes_done: usize,
     /// The slot's index in its lane.
-    place: usize,
+    slot_index: usize,
     /// The hash of the next key.
     hash: u64,
     /// The encoded part of that key that comes next. Empty if the key has not been started.
@@ -75,7 +75,7 @@ pub enum Comparison {
 }
 
 /// A decoded item of a probe, with its slot and key at the replica.
-struct Expected<'a> {
+struct ExpectedItem<'a> {
     item: Item<'a>,
     slot: Slot,
     /// The key that the probe named last.
@@ -86,20 +86,20 @@ struct Expected<'a> {
 impl Engine {
     /// Digests about `bytes_max` bytes of one lane, from the cursor on. Returns `None` if the lane is busy.
     pub fn probe(&self, from: &CheckCursor, bytes_max: usize) -> Option<Probe> {
-        let lane = self.try_hold((from.first_lane + from.lanes_done) % LANE_COUNT)?;
+        let lane = self.try_lock_lane((from.first_lane + from.lanes_done) % LANE_COUNT)?;
         let (at, bytes_max) = (self.end_of_log().seq, bytes_max.clamp(1, PROBE_BYTES_MAX));
         let mut probe = Probe { at, items: Vec::new(), data_bytes: 0, next: from.clone(), budget_bytes: bytes_max };
-        let mut countable = COUNTED_ENTRIES_MAX;
-        while let Some(slot) = slot_at(lane.number, probe.next.place) {
+        let mut count_budget = COUNTED_ENTRIES_MAX;
+        while let Some(slot) = slot_at(lane.number, probe.next.slot_index) {
             if !self.probe_keys(&lane, slot, bytes_max, &mut probe) {
                 return Some(probe);
             }
-            if let Some(count) = self.count_unflushed(&lane, slot, &mut countable) {
+            if let Some(count) = self.count_unflushed(&lane, slot, &mut count_budget) {
                 probe.push(Item::KeyCount(slot), count);
             }
-            probe.next = CheckCursor { place: probe.next.place + 1, hash: 0, part: Vec::new(), ..probe.next };
+            probe.next = CheckCursor { slot_index: probe.next.slot_index + 1, hash: 0, part: Vec::new(), ..probe.next };
         }
-        (probe.next.lanes_done, probe.next.place) = (from.lanes_done + 1, 0);
+        (probe.next.lanes_done, probe.next.slot_index) = (from.lanes_done + 1, 0);
         Some(probe)
     }
 
@@ -109,9 +109,9 @@ impl Engine {
     }
 
     /// For tests: replaces a value by a string without logging it, so that this copy differs. Returns whether it did.
-    pub fn alter_copy(&self, db: Database, key: &[u8], now: UnixMs) -> bool {
+    pub fn corrupt_for_test(&self, db: Database, key: &[u8], now: UnixMs) -> bool {
         let key = Key::new(self.seed, db, key);
-        let Ok(mut lane) = self.hold_unless_busy(lane_of(key.slot)) else { return false };
+        let Ok(mut lane) = self.lock_unless_busy(lane_of(key.slot)) else { return false };
         let Some(entry) = lane.entry(&key) else { return false };
         let value = format!("altered-{:x}", entry.digest());
         let change = Change::Put { value: value.as_bytes(), expires_at: entry.expires_at() };
@@ -158,13 +158,14 @@ impl Engine {
     }
 
     fn compare_items(&self, items: &[u8]) -> Option<Comparison> {
-        let mut countable = COUNTED_ENTRIES_MAX;
+        let mut count_budget = COUNTED_ENTRIES_MAX;
         // The primary may run a version that maps slots to lanes differently.
-        for of_lane in self.decode(items)?.chunk_by(|a, b| lane_of(a.slot) == lane_of(b.slot)) {
-            let lane = self.try_hold(lane_of(of_lane.first()?.slot))?;
-            for batch in of_lane.chunks(PREFETCH_MAX) {
+        for lane_items in self.decode(items)?.chunk_by(|a, b| lane_of(a.slot) == lane_of(b.slot)) {
+            let lane = self.try_lock_lane(lane_of(lane_items.first()?.slot))?;
+            for batch in lane_items.chunks(PREFETCH_MAX) {
                 self.prefetch_expected(&lane, batch);
-                if let Some(differing) = batch.iter().find(|expected| !self.matches(&lane, expected, &mut countable)) {
+                if let Some(differing) = batch.iter().find(|expected| !self.matches(&lane, expected, &mut count_budget))
+                {
                     return Some(Comparison::Differs(differing.slot));
                 }
             }
@@ -172,7 +173,7 @@ impl Engine {
         Some(Comparison::Equal)
     }
 
-    fn decode<'a>(&self, mut items: &'a [u8]) -> Option<Vec<Expected<'a>>> {
+    fn decode<'a>(&self, mut items: &'a [u8]) -> Option<Vec<ExpectedItem<'a>>> {
         let (mut decoded, mut key) = (Vec::new(), None);
         while !items.is_empty() {
             let (item, digest) = (Item::take(&mut items)?, take_u64(&mut items)?);
@@ -181,36 +182,36 @@ impl Engine {
                 Item::WholeKey(db, name) | Item::KeyHeader(db, name) => key.insert(Key::new(self.seed, db, name)).slot,
                 Item::Part(_) => key?.slot,
             };
-            decoded.push(Expected { item, slot, key, digest });
+            decoded.push(ExpectedItem { item, slot, key, digest });
         }
         Some(decoded)
     }
 
     /// The items are in the primary's hash order, so without prefetching each lookup here would miss the CPU cache.
-    fn prefetch_expected(&self, lane: &Lane, batch: &[Expected<'_>]) {
+    fn prefetch_expected(&self, lane: &Lane, batch: &[ExpectedItem<'_>]) {
         let (mut keys, mut elements) = (Vec::new(), Vec::new());
         for expected in batch {
             match (expected.item, expected.key) {
                 (Item::WholeKey(..), Some(key)) => keys.push(key),
                 (Item::Part(Part::Element(name)), Some(key)) => {
-                    let value = lane.likely_entry(key.db, key.slot, key.hash).and_then(Entry::value_apart);
+                    let value = lane.likely_entry(key.db, key.slot, key.hash).and_then(Entry::heap_value);
                     elements.extend(value.map(|value| (value, self.seed.hash(name))));
                 }
                 _ => {}
             }
         }
         for step in 0..PREFETCH_STEPS {
-            keys.iter().for_each(|key| _ = lane.prefetch_place(key.db, key.slot, key.hash, step));
-            elements.iter().for_each(|(value, hash)| _ = value.prefetch_place(*hash, step));
+            keys.iter().for_each(|key| _ = lane.prefetch_lookup(key.db, key.slot, key.hash, step));
+            elements.iter().for_each(|(value, hash)| _ = value.prefetch_lookup(*hash, step));
         }
         keys.iter().filter_map(|key| lane.likely_entry(key.db, key.slot, key.hash)).for_each(|entry| entry.prefetch(2));
         elements.iter().for_each(|(value, hash)| value.prefetch_element(*hash));
     }
 
-    fn matches(&self, lane: &Lane, expected: &Expected<'_>, countable: &mut usize) -> bool {
+    fn matches(&self, lane: &Lane, expected: &ExpectedItem<'_>, count_budget: &mut usize) -> bool {
         let entry = || lane.entry(expected.key.as_ref()?);
         let found = match expected.item {
-            Item::KeyCount(slot) => self.count_unflushed(lane, slot, countable).or(Some(expected.digest)),
+            Item::KeyCount(slot) => self.count_unflushed(lane, slot, count_budget).or(Some(expected.digest)),
             Item::WholeKey(..) => entry().filter(|it| value_bytes(it) <= WHOLE_BYTES_MAX).map(Entry::digest),
             Item::KeyHeader(..) => entry().map(parts::header_digest),
             Item::Part(part) => entry().and_then(|it| parts::digest(self.seed, it.value(), part)).map(|it| it.hash),
@@ -220,12 +221,12 @@ impl Engine {
 
     /// Counts the keys of a slot, except those with flushed tags, which each member frees at its own pace. Returns
     /// `None` if that would visit more than `count_budget` entries.
-    fn count_unflushed(&self, lane: &Lane, slot: Slot, countable: &mut usize) -> Option<u64> {
+    fn count_unflushed(&self, lane: &Lane, slot: Slot, count_budget: &mut usize) -> Option<u64> {
         let (count, _) = lane.keys_and_bytes(slot);
         if !lane.tagged().contains(slot) || self.has_freed_flushed_keys() {
             return Some(count);
         }
-        *countable = countable.checked_sub(count as usize)?;
+        *count_budget = count_budget.checked_sub(count as usize)?;
         Some(lane.in_hash_order(slot, 0).filter(|(_, entry)| !lane.is_flushed(entry)).count() as u64)
     }
 }

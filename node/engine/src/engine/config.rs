@@ -66,13 +66,13 @@ impl Eviction {
 
     /// Whether the policy may evict any key (`allkeys-*`). If so, writes continue however full memory is.
     #[must_use]
-    pub fn takes_any_key(self) -> bool {
+    pub fn is_all_keys(self) -> bool {
         self != Self::NoEviction && !self.is_volatile()
     }
 
     /// The policy that buckets use: the `allkeys-*` policy that ranks by the same usage data as this one.
     #[must_use]
-    pub fn in_buckets(self) -> Self {
+    pub fn for_buckets(self) -> Self {
         match self {
             Self::AllKeysLfu | Self::VolatileLfu => Self::AllKeysLfu,
             Self::AllKeysS3Fifo | Self::AllKeysDensity => self,

@@ -50,14 +50,14 @@ impl Engine {
     }
 
     /// How many keys of a database have an expiry in the slots that the shard owns.
-    pub fn volatile_in(&self, db: Database) -> u64 {
+    pub fn volatile_count_in(&self, db: Database) -> u64 {
         self.sum_over_lanes(|lane, own| lane.volatile_of_db(db, own))
     }
 
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
     pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
         let (mut sum_ms, mut count) = (0u128, 0);
-        for lane in (0..LANE_COUNT).filter_map(|number| self.hold_unless_busy(number).ok()) {
+        for lane in (0..LANE_COUNT).filter_map(|number| self.lock_unless_busy(number).ok()) {
             for at in lane.some_expiries(db, self.slots.own_in(lane.number), SAMPLES_PER_LANE).filter(|at| *at > now) {
                 (sum_ms, count) = (sum_ms + u128::from(at.0 - now.0), count + 1);
             }
@@ -67,21 +67,21 @@ impl Engine {
 
     /// How many keys a database has in a slot; none if another shard owns it.
     pub fn count_keys_in_slot(&self, db: Database, slot: Slot) -> Result<u64, LaneBusy> {
-        let lane = self.hold_unless_busy(lane_of(slot))?;
-        Ok(lane.len_of_db(db, self.if_own(slot)) as u64)
+        let lane = self.lock_unless_busy(lane_of(slot))?;
+        Ok(lane.len_of_db(db, self.slot_if_owned(slot)) as u64)
     }
 
     /// The first `count` keys of a database in a slot, in hash order.
     pub fn keys_in_slot(&self, db: Database, slot: Slot, count: usize) -> Result<Vec<Vec<u8>>, LaneBusy> {
-        let lane = self.hold_unless_busy(lane_of(slot))?;
-        let entries = lane.entries_with(db, self.if_own(slot)).filter(|entry| entry.db() == db);
+        let lane = self.lock_unless_busy(lane_of(slot))?;
+        let entries = lane.entries_with(db, self.slot_if_owned(slot)).filter(|entry| entry.db() == db);
         Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
     }
 
     /// An order-independent digest of every (database, key, value, expiry) of a slot: equal slots have equal digests on
     /// all members. Blocks until the slot's lane is free, so do not call it on threads that serve clients.
     pub fn slot_digest(&self, slot: Slot) -> u64 {
-        self.hold(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
+        self.lock_lane(lane_of(slot)).map_or(0, |lane| lane.digest(slot))
     }
 
     /// An estimate of the memory that the data and the scripts take, in bytes.
@@ -92,7 +92,7 @@ impl Engine {
             .saturating_add(self.libraries.bytes())
     }
 
-    fn if_own(&self, slot: Slot) -> LaneSlots {
+    fn slot_if_owned(&self, slot: Slot) -> LaneSlots {
         let number = lane_of(slot);
         LaneSlots::of_ranges(number, &[SlotRange { first: slot, last: slot }]).and(self.slots.own_in(number))
     }
@@ -100,7 +100,7 @@ impl Engine {
     /// Sums `count` over all lanes. It is called with each lane and the slots in it that the shard owns.
     pub(super) fn sum_over_lanes(&self, count: impl Fn(&Lane, LaneSlots) -> usize) -> u64 {
         // Lanes that a suspended script holds are skipped.
-        let lanes = (0..LANE_COUNT).filter_map(|number| self.hold_unless_busy(number).ok());
+        let lanes = (0..LANE_COUNT).filter_map(|number| self.lock_unless_busy(number).ok());
         lanes.map(|lane| count(&lane, self.slots.own_in(lane.number)) as u64).sum()
     }
 }

@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{Database, Feature};
 
-use super::{Cause, Changed, Engine, Txn, What};
+use super::{Cause, Engine, KeyChange, KeyEvent, Txn};
 use crate::commands::{CommandError, parse_database};
 use crate::keyspace::{Entry, Key, Lane};
 use crate::record::{Change, Effect};
@@ -28,7 +28,7 @@ impl Engine {
 
     /// Whether the ring's feature level allows keys in a database.
     pub fn has_database(&self, db: Database) -> bool {
-        db.number() == 0 || !self.cluster_mode && db.bucket().is_none() || self.has(Feature::OneServer)
+        db.number() == 0 || !self.cluster_mode && db.bucket().is_none() || self.has_feature(Feature::OneServer)
     }
 }
 
@@ -40,7 +40,7 @@ impl Txn<'_> {
     pub(crate) fn swap(&mut self, a: Database, b: Database) -> Result<(), CommandError> {
         let (now, clock, seed) = (self.now, self.clock, self.engine.seed);
         if self.engine.has_tier() {
-            self.warm_databases([a, b])?;
+            self.load_databases([a, b])?;
         }
         let bytes = self.held().flat_map(|lane| entries_of(lane, [a, b])).map(Entry::bytes).sum();
         self.reserve_record(bytes)?;
@@ -49,43 +49,49 @@ impl Txn<'_> {
             lane.tokens.void_where(|db, _| db == a || db == b);
             let names: Vec<(Database, Box<[u8]>)> =
                 entries_of(lane, [a, b]).map(|entry| (entry.db(), entry.key().into())).collect();
-            let mut taken = Vec::with_capacity(names.len());
+            let mut removed = Vec::with_capacity(names.len());
             for (db, name) in &names {
                 let key = Key::new(seed, *db, name);
                 let entry = self.held_mut(number).and_then(|lane| lane.take(&key, now));
-                self.note(&Effect::Keyed { db: *db, key: name, change: Change::Del });
-                taken.extend(entry.filter(|entry| !entry.is_expired(now)));
+                self.log_effect(&Effect::Keyed { db: *db, key: name, change: Change::Del });
+                removed.extend(entry.filter(|entry| !entry.is_expired(now)));
             }
-            for entry in taken {
+            for entry in removed {
                 let (db, name) = (if entry.db() == a { b } else { a }, entry.key().to_vec());
                 let entry = entry.renamed(db, &name);
-                entry.describe(|change| self.note(&Effect::Keyed { db, key: &name, change }));
+                entry.describe(|change| self.log_effect(&Effect::Keyed { db, key: &name, change }));
                 if let Some(lane) = self.held_mut(number) {
                     lane.put(&Key::new(seed, db, &name), entry, clock);
                 }
             }
         }
-        if self.engine.observed.is_on() {
+        if self.engine.notifier.is_on() {
             for db in [a, b] {
                 let cause = Cause::Command("swapdb");
-                self.engine.observed.tell(&Changed { db, key: None, cause, what: What::Other, is_gone: true });
+                self.engine.notifier.notify(&KeyChange {
+                    db,
+                    key: None,
+                    cause,
+                    event: KeyEvent::Other,
+                    is_deleted: true,
+                });
             }
         }
         Ok(())
     }
 
     /// Loads all cold values of two databases into memory, if they fit.
-    fn warm_databases(&mut self, databases: [Database; 2]) -> Result<(), CommandError> {
+    fn load_databases(&mut self, databases: [Database; 2]) -> Result<(), CommandError> {
         let cold = || self.held().flat_map(|lane| entries_of(lane, databases)).filter(|entry| entry.cold().is_some());
         let saved_bytes = cold().filter_map(Entry::cold).map(|cold| cold.saved_bytes()).sum();
         if self.engine.lacks_memory_for_copies(saved_bytes) {
             return Err(CommandError::OutOfMemory);
         }
         let names: Vec<(Database, Box<[u8]>)> = cold().map(|entry| (entry.db(), entry.key().into())).collect();
-        let keys = self.cold_among(names.iter().map(|(db, name)| self.key_in(*db, name)));
+        let keys = self.cold_keys(names.iter().map(|(db, name)| self.key_in(*db, name)));
         if !keys.is_empty() {
-            self.admit_warming()?;
+            self.admit_load()?;
         }
-        self.warm(&keys).map(drop)
+        self.load_cold(&keys).map(drop)
     }
 }

@@ -10,9 +10,9 @@ use std::ops::ControlFlow;
 use ringmaster_ring::Database;
 use sha1::{Digest, Sha1};
 
-use super::{Access, Ctx, Engine, Eviction, Executed, Lanes, Unreadable};
+use super::{Access, Ctx, Engine, Eviction, ExecOutcome, Lanes, UnreadableValue};
 use crate::commands::CommandError;
-use crate::keyspace::{Entry, Key, Kind, Lane, LaneCommons, Tokens, ValueRef};
+use crate::keyspace::{Entry, Key, Kind, Lane, LaneShared, Tokens, ValueRef};
 use crate::rdb;
 use crate::record::{Change, Effect, RecordWriter, effects};
 use crate::resp::ReplyBuf;
@@ -23,9 +23,9 @@ const FOOTER_BYTES: usize = 11;
 
 /// SHA-1 hashes, combined either in an order-dependent way ([`Sha1Sum::mix`]) or not ([`Sha1Sum::add`]).
 #[derive(Clone, Copy, Default)]
-struct Sum([u8; 20]);
+struct Sha1Sum([u8; 20]);
 
-impl Sum {
+impl Sha1Sum {
     fn add(&mut self, bytes: &[u8]) {
         let hash: [u8; 20] = Sha1::digest(bytes).into();
         self.0.iter_mut().zip(hash).for_each(|(sum, byte)| *sum ^= byte);
@@ -46,7 +46,7 @@ impl Sum {
         sum
     }
 
-    fn text(self) -> String {
+    fn to_hex(self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
@@ -67,7 +67,7 @@ impl Sum {
             ValueRef::List(list) => list.range(0, usize::MAX).for_each(|element| self.mix(element)),
             ValueRef::Set(set) => set.iter().for_each(|member| self.add(member)),
             ValueRef::SortedSet(set) => set.iter().for_each(|(member, score)| {
-                self.add(&Self::of(&[member, shortest(score).as_bytes()]).0);
+                self.add(&Self::of(&[member, format_score(score).as_bytes()]).0);
             }),
             ValueRef::Hash(hash) => hash.iter().for_each(|(field, value)| self.add(&Self::of(&[field, value]).0)),
             ValueRef::Stream(stream) => {
@@ -87,18 +87,18 @@ impl Sum {
 
 impl Engine {
     /// `DEBUG DIGEST`: a point-in-time digest of all databases outside buckets.
-    pub fn debug_digest(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), ctx) else { return Executed::NotPermitted };
+    pub fn debug_digest(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
+        let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), ctx) else { return ExecOutcome::NotPermitted };
         if !(ctx.permit)(Access::Read) {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
-        let mut databases: BTreeMap<u8, Sum> = BTreeMap::new();
+        let mut databases: BTreeMap<u8, Sha1Sum> = BTreeMap::new();
         let mut is_unreadable = false;
         let visited = txn.visit_lanes(0, |number, lane| {
             for entry in
                 lane.entries_with(Database::ZERO, self.slots.own_in(number)).filter(|entry| !entry.is_expired(ctx.now))
             {
-                let mut sum = Sum::of(&[entry.key()]);
+                let mut sum = Sha1Sum::of(&[entry.key()]);
                 is_unreadable = self.with_value(entry, |entry| sum.add_value(entry)).is_err();
                 if is_unreadable {
                     return ControlFlow::Break(());
@@ -107,48 +107,48 @@ impl Engine {
             }
             ControlFlow::Continue(())
         });
-        let mut all = Sum::default();
+        let mut all = Sha1Sum::default();
         for (db, sum) in databases {
             all.mix(&u32::from(db).to_be_bytes());
             all.combine(sum);
         }
         if visited.is_err() {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
         if is_unreadable {
             reply.error(&CommandError::Unreadable.to_string());
         } else {
-            reply.simple(&all.text());
+            reply.simple(&all.to_hex());
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     /// `DEBUG DIGEST-VALUE key…`: the digest of each value, or zeros for an absent key.
-    pub fn debug_digests_of(&self, keys: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
+    pub fn debug_digest_values(&self, keys: &[&[u8]], ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
         let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(ctx.db, keys), ctx) else {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         };
         if txn.holds_lanes() && !(ctx.permit)(Access::Read) {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
         reply.array(keys.len());
         for key in keys {
-            let mut sum = Sum::default();
+            let mut sum = Sha1Sum::default();
             match txn.peek(&txn.key(key)).map(|entry| self.with_value(entry, |entry| sum.add_value(entry))) {
-                Some(Err(Unreadable)) => reply.error(&CommandError::Unreadable.to_string()),
-                Some(Ok(())) | None => reply.simple(&sum.text()),
+                Some(Err(UnreadableValue)) => reply.error(&CommandError::Unreadable.to_string()),
+                Some(Ok(())) | None => reply.simple(&sum.to_hex()),
             }
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     /// `DEBUG OBJECT key [FAST]`. With `fast`, the serialized length is omitted.
-    pub fn debug_object(&self, key: &[u8], fast: bool, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
+    pub fn debug_object(&self, key: &[u8], fast: bool, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
         let Ok(mut txn) = self.begin_unless_busy(super::script::lanes_of_keys(ctx.db, &[key]), ctx) else {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         };
         if !(ctx.permit)(Access::Read) {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
         let describe = |entry: &Entry| {
             let value = entry.value();
@@ -164,39 +164,39 @@ impl Engine {
         match txn.peek(&txn.key(key)).map(|entry| self.with_value(entry, describe)) {
             None => reply.error(NO_SUCH_KEY),
             Some(Ok(description)) => reply.simple(&description),
-            Some(Err(Unreadable)) => reply.error(&CommandError::Unreadable.to_string()),
+            Some(Err(UnreadableValue)) => reply.error(&CommandError::Unreadable.to_string()),
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     /// `DEBUG RELOAD`: serializes every value like DUMP, and restores it like RESTORE into a scratch lane. The data is
     /// not changed.
-    pub fn debug_reload(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
-        let Ok(mut txn) = self.begin_unless_busy(Lanes::None, ctx) else { return Executed::NotPermitted };
-        let mut other = None;
+    pub fn debug_reload(&self, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
+        let Ok(mut txn) = self.begin_unless_busy(Lanes::None, ctx) else { return ExecOutcome::NotPermitted };
+        let mut failed_key = None;
         let visited = txn.visit_lanes(0, |number, lane| {
             let mut scratch =
-                Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneCommons::default());
+                Lane::new(self.seed, Eviction::NoEviction, number, Tokens::default(), &LaneShared::default());
             let mut entries = lane.entries_with(Database::ZERO, self.slots.own_in(number));
-            let mut survives = |entry| self.with_value(entry, |entry| self.survives(entry, &mut scratch, ctx));
-            other = entries.find(|entry| survives(entry) != Ok(true)).map(|e| e.key().to_vec());
-            if other.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            let mut round_trips = |entry| self.with_value(entry, |entry| self.round_trips(entry, &mut scratch, ctx));
+            failed_key = entries.find(|entry| round_trips(entry) != Ok(true)).map(|e| e.key().to_vec());
+            if failed_key.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         if visited.is_err() {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
-        match other {
+        match failed_key {
             None => reply.ok(),
             Some(key) => {
                 let key = String::from_utf8_lossy(&key).into_owned();
                 reply.error(&format!("ERR the value of '{key}' is another one once it was written and read again"));
             }
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     /// Whether a value is unchanged after DUMP and RESTORE.
-    fn survives(&self, entry: &Entry, scratch: &mut Lane, ctx: &Ctx<'_>) -> bool {
+    fn round_trips(&self, entry: &Entry, scratch: &mut Lane, ctx: &Ctx<'_>) -> bool {
         let key = Key::new(self.seed, entry.db(), entry.key());
         let mut description = RecordWriter::default();
         let payload = rdb::dump(entry.value());
@@ -215,7 +215,7 @@ impl Engine {
 
 /// Formats a score as Valkey 9 does for digests: with the fewest digits that round-trip, and with an exponent where
 /// that is much shorter.
-fn shortest(number: f64) -> String {
+fn format_score(number: f64) -> String {
     let scientific = format!("{:e}", number.abs());
     let sign = if number.is_sign_negative() { "-" } else { "" };
     let Some((mantissa, exponent)) = scientific.split_once('e') else { return format!("{sign}{scientific}") };
@@ -229,8 +229,8 @@ fn shortest(number: f64) -> String {
         Ok(zeros) if magnitude < count + 7 => format!("{digits}{}", "0".repeat(zeros)),
         Err(_) if zeros > -7 || magnitude < 4 => match usize::try_from(count + zeros) {
             Ok(whole) if whole > 0 => {
-                let (whole, behind) = digits.split_at_checked(whole).unwrap_or((&digits, ""));
-                format!("{whole}.{behind}")
+                let (whole, fraction) = digits.split_at_checked(whole).unwrap_or((&digits, ""));
+                format!("{whole}.{fraction}")
             }
             _ => format!("0.{}{digits}", "0".repeat((count + zeros).unsigned_abs() as usize)),
         },
@@ -262,7 +262,7 @@ mod tests {
             (f64::INFINITY, "inf"),
             (f64::NEG_INFINITY, "-inf"),
         ] {
-            assert_eq!(shortest(number), text);
+            assert_eq!(format_score(number), text);
         }
     }
 }

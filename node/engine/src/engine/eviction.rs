@@ -15,7 +15,7 @@ use crate::time::UnixMs;
 const EVICTIONS_PER_WRITE_MAX: usize = 16;
 /// The most keys that one write evicts while memory is far over the limit. Background eviction removes the rest, and
 /// writes are refused meanwhile.
-const EVICTIONS_AT_ONCE_MAX: usize = 20_000;
+const URGENT_EVICTIONS_MAX: usize = 20_000;
 /// With a policy that evicts, writes may exceed the limit by 1/this while eviction catches up.
 pub(super) const OVERSHOOT_DIVISOR: u64 = 16;
 
@@ -27,7 +27,7 @@ impl Engine {
             let evicts = |_: &usize| {
                 let is_urgent = self.counted_bytes() > self.tolerated_bytes();
                 self.is_over_limit()
-                    && self.evict_one(txn, EvictionRequest { db: Database::ZERO, spared: None, is_urgent })
+                    && self.evict_one(txn, EvictionRequest { db: Database::ZERO, protected: None, is_urgent })
             };
             (0..budget).take_while(evicts).count()
         })
@@ -46,16 +46,16 @@ impl Engine {
             return 0;
         }
         let ctx = Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None };
-        let gone = evict(&mut Txn::with(self, None, Vec::new(), &ctx));
-        if gone > 0 {
+        let evicted = evict(&mut Txn::with(self, None, Vec::new(), &ctx));
+        if evicted > 0 {
             self.log.notify();
         }
-        gone
+        evicted
     }
 
     /// Evicts before a write that needs memory, or refuses the write.
     pub(super) fn make_room(&self, txn: &mut Txn<'_>, spec: &CommandSpec, args: &[&[u8]]) -> Result<(), CommandError> {
-        self.check_container()?;
+        self.check_container_memory()?;
         // A request without keys holds no lane, and so has no permit. Its command rejects the arguments.
         if txn.write_permit().is_none() {
             return Ok(());
@@ -63,19 +63,19 @@ impl Engine {
         // Estimate the record's length from the request. Commands with longer records reserve more themselves.
         let bytes = args.iter().map(|arg| arg.len()).sum();
         // Avoid evicting the key that is being written.
-        let written = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
+        let written_key = || spec.keys_of(args).ok().and_then(|mut keys| keys.next());
         if is_bucket(txn.db) {
-            self.make_room_in_bucket(txn, args, written())?;
+            self.make_room_in_bucket(txn, args, written_key())?;
         }
         if self.has_tier() {
-            txn.await_room()?;
+            txn.defer_if_full()?;
         }
         txn.reserve_record(bytes)?;
         if !self.is_over_limit() {
             return Ok(());
         }
-        let spared = written().map(|key| txn.key(key));
-        self.evict_for(txn, spared.as_ref())
+        let protected = written_key().map(|key| txn.key(key));
+        self.evict_for_write(txn, protected.as_ref())
     }
 
     /// Like `make_room`, before a script starts. Nothing is evicted during a script, because its record is not in the
@@ -84,11 +84,11 @@ impl Engine {
         if is_bucket(txn.db) {
             self.make_room_in_bucket(txn, &[], first_key)?;
         }
-        self.check_container()?;
+        self.check_container_memory()?;
         if !self.is_over_limit() {
             return Ok(());
         }
-        self.evict_for(txn, None)
+        self.evict_for_write(txn, None)
     }
 
     /// Checks that there is memory for a script in a transaction. It evicts nothing, because earlier commands may have
@@ -100,15 +100,15 @@ impl Engine {
                 return Err(CommandError::BucketFull);
             }
         }
-        self.check_container()?;
-        if self.is_over_limit() { self.refuse_beyond(self.tolerated_bytes()) } else { Ok(()) }
+        self.check_container_memory()?;
+        if self.is_over_limit() { self.check_memory_limit(self.tolerated_bytes()) } else { Ok(()) }
     }
 
-    pub(super) fn check_container(&self) -> Result<(), CommandError> {
+    pub(super) fn check_container_memory(&self) -> Result<(), CommandError> {
         if self.is_out_of_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
-    fn refuse_beyond(&self, tolerated_bytes: u64) -> Result<(), CommandError> {
+    fn check_memory_limit(&self, tolerated_bytes: u64) -> Result<(), CommandError> {
         if self.counted_bytes() > tolerated_bytes { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
@@ -118,18 +118,18 @@ impl Engine {
         if self.eviction() == Eviction::NoEviction { limit } else { limit.saturating_add(limit / OVERSHOOT_DIVISOR) }
     }
 
-    fn evict_for(&self, txn: &mut Txn<'_>, spared: Option<&Key<'_>>) -> Result<(), CommandError> {
+    fn evict_for_write(&self, txn: &mut Txn<'_>, protected: Option<&Key<'_>>) -> Result<(), CommandError> {
         let tolerated = self.tolerated_bytes();
-        for evicted in 0..EVICTIONS_AT_ONCE_MAX {
+        for evicted in 0..URGENT_EVICTIONS_MAX {
             // A few evictions per write are enough, unless the evicted keys are much smaller than the written ones.
             let is_urgent = self.counted_bytes() > tolerated;
             let is_needed = is_urgent || evicted < EVICTIONS_PER_WRITE_MAX && self.is_over_limit();
-            if !is_needed || !self.evict_one(txn, EvictionRequest { db: Database::ZERO, spared, is_urgent }) {
+            if !is_needed || !self.evict_one(txn, EvictionRequest { db: Database::ZERO, protected, is_urgent }) {
                 break;
             }
             txn.appended = true;
         }
-        self.refuse_beyond(tolerated)
+        self.check_memory_limit(tolerated)
     }
 
     fn is_over_limit(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::time::UnixMs;
 impl Txn<'_> {
     /// Refuses an extension that replicas could not read.
     pub(crate) fn check_extensions(&self) -> Result<(), CommandError> {
-        if self.engine.has(Feature::Extensions) { Ok(()) } else { Err(CommandError::ExtensionsTooNew) }
+        if self.engine.has_feature(Feature::Extensions) { Ok(()) } else { Err(CommandError::ExtensionsTooNew) }
     }
 
     /// Sets a key to a string with the given marks, replacing any previous value.
@@ -45,7 +45,7 @@ impl Txn<'_> {
 
     /// Clears the CAS value of an entry that was copied or renamed from another key. It could equal a CAS value that a
     /// client holds for this key.
-    pub(super) fn forget_cas(&mut self, key: &Key<'_>) {
+    pub(super) fn clear_cas(&mut self, key: &Key<'_>) {
         if let Some(marks) = self.peek(key).map(|entry| entry.marks()).filter(|marks| marks.cas != 0) {
             self.write(key, &Change::Mark { marks: Marks { cas: 0, ..marks } });
         }

@@ -22,13 +22,13 @@ pub trait ColdStore: Send + Sync {
     /// Queues a read of one value.
     fn fetch(&self, fetch: Fetch);
     /// Signals that a caller is waiting for values to be moved from memory to disk.
-    fn hurry(&self);
+    fn request_offload(&self);
 }
 
 /// The disk did not return a value as it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a value cannot be read from the disk tier")]
-pub struct Unreadable;
+pub struct UnreadableValue;
 
 /// A request to read one value. If it is dropped without [`Fetch::finish`], the value counts as unreadable.
 #[derive(Debug)]
@@ -37,8 +37,8 @@ pub struct Fetch {
     /// A client waits for the value, as opposed to a keyspace scan.
     pub is_urgent: bool,
     /// The client waits asynchronously, and its thread serves other clients meanwhile.
-    pub is_for_parked: bool,
-    group: Weak<Group>,
+    pub is_async: bool,
+    group: Weak<FetchGroup>,
     /// Allocated by the requester. Otherwise the allocator would cache blocks of every size for each reader thread.
     payload: Vec<u8>,
     is_read: bool,
@@ -62,9 +62,9 @@ impl Drop for Fetch {
         let Some(group) = self.group.upgrade() else { return };
         let mut state = group.state();
         let Some(outcome @ None) = state.values.get_mut(&self.locator.id()) else { return };
-        *outcome = Some(if self.is_read { Ok(std::mem::take(&mut self.payload).into()) } else { Err(Unreadable) });
-        state.open -= 1;
-        if state.open == 0 {
+        *outcome = Some(if self.is_read { Ok(std::mem::take(&mut self.payload).into()) } else { Err(UnreadableValue) });
+        state.pending -= 1;
+        if state.pending == 0 {
             let waker = state.waker.clone();
             drop(state);
             waker.map_or_else(|| group.arrived.notify_all(), Waker::wake);
@@ -74,10 +74,10 @@ impl Drop for Fetch {
 
 /// The cold values that one client, replication stream or keyspace scan has requested. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Fetches(Arc<Group>);
+pub struct Fetches(Arc<FetchGroup>);
 
 #[derive(Default)]
-struct Group {
+struct FetchGroup {
     state: Mutex<State>,
     arrived: Condvar,
     has_waited: AtomicBool,
@@ -86,14 +86,14 @@ struct Group {
 #[derive(Default)]
 struct State {
     /// `None` while the value is being read.
-    values: BTreeMap<(u64, u32), Option<Result<Bytes, Unreadable>>>,
-    open: usize,
+    values: BTreeMap<(u64, u32), Option<Result<Bytes, UnreadableValue>>>,
+    pending: usize,
     bytes: usize,
     /// If `None`, the requester blocks on `arrived` instead.
     waker: Option<Waker>,
 }
 
-impl Group {
+impl FetchGroup {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -101,7 +101,7 @@ impl Group {
 
 impl fmt::Debug for Fetches {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fetches").field("open", &self.0.state().open).finish_non_exhaustive()
+        f.debug_struct("Fetches").field("open", &self.0.state().pending).finish_non_exhaustive()
     }
 }
 
@@ -109,7 +109,7 @@ impl Fetches {
     /// Creates the fetches of a client. `waker` is woken when a request that was deferred for the disk tier should be
     /// retried.
     #[must_use]
-    pub fn waking(waker: Waker) -> Self {
+    pub fn with_waker(waker: Waker) -> Self {
         let fetches = Self::default();
         fetches.0.state().waker = Some(waker);
         fetches
@@ -137,30 +137,30 @@ impl Fetches {
     }
 
     /// Requests a value, unless it was requested before. Returns whether its result has arrived.
-    pub(crate) fn want(&self, store: &dyn ColdStore, locator: &Locator, is_urgent: bool) -> bool {
+    pub(crate) fn request(&self, store: &dyn ColdStore, locator: &Locator, is_urgent: bool) -> bool {
         let mut state = self.0.state();
         match state.values.entry(locator.id()) {
             Entry::Occupied(known) => return known.get().is_some(),
             Entry::Vacant(unknown) => drop(unknown.insert(None)),
         }
-        (state.open, state.bytes) = (state.open + 1, state.bytes + locator.len as usize);
-        let is_for_parked = is_urgent && state.waker.is_some();
+        (state.pending, state.bytes) = (state.pending + 1, state.bytes + locator.len as usize);
+        let is_async = is_urgent && state.waker.is_some();
         drop(state);
         let (group, payload) = (Arc::downgrade(&self.0), Vec::with_capacity(locator.len as usize));
-        store.fetch(Fetch { locator: locator.clone(), is_urgent, is_for_parked, group, payload, is_read: false });
+        store.fetch(Fetch { locator: locator.clone(), is_urgent, is_async, group, payload, is_read: false });
         false
     }
 
     /// The bytes of a fetched value. A value that has not arrived counts as unreadable.
-    pub(crate) fn payload(&self, locator: &Locator) -> Result<Bytes, Unreadable> {
-        self.0.state().values.get(&locator.id()).cloned().flatten().unwrap_or(Err(Unreadable))
+    pub(crate) fn payload(&self, locator: &Locator) -> Result<Bytes, UnreadableValue> {
+        self.0.state().values.get(&locator.id()).cloned().flatten().unwrap_or(Err(UnreadableValue))
     }
 
     pub(crate) fn is_reading(&self) -> bool {
-        self.0.state().open > 0
+        self.0.state().pending > 0
     }
 
-    pub(crate) fn note_wait(&self) {
+    pub(crate) fn record_wait(&self) {
         self.0.has_waited.store(true, Ordering::Relaxed);
     }
 
@@ -171,7 +171,7 @@ impl Fetches {
     /// Ready once no value is being read.
     pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.0.state();
-        if state.open == 0 {
+        if state.pending == 0 {
             return Poll::Ready(());
         }
         state.waker = Some(cx.waker().clone());
@@ -179,9 +179,9 @@ impl Fetches {
     }
 
     /// Blocks until no value is being read, or until the timeout.
-    pub(crate) fn wait(&self, limit: Duration) {
+    pub(crate) fn wait(&self, timeout: Duration) {
         let mut state = self.0.state();
         state.waker = None;
-        drop(self.0.arrived.wait_timeout_while(state, limit, |state| state.open > 0));
+        drop(self.0.arrived.wait_timeout_while(state, timeout, |state| state.pending > 0));
     }
 }

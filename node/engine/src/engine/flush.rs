@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{Database, Slot, SlotRange};
 
-use super::{Cause, Changed, Txn};
+use super::{Cause, KeyChange, Txn};
 use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
 use crate::record::Effect;
 use crate::slots::{self, LaneSlots};
@@ -13,46 +13,46 @@ impl Txn<'_> {
     /// are either being imported, or stale data that is removed separately.
     pub(crate) fn flush(&mut self, db: Option<Database>) {
         let (engine, now, bucket) = (self.engine, self.now, Some(self.db).filter(|own| is_bucket(*own)));
-        if engine.observed.is_on() {
-            self.announce(&Changed::all_of(db.or(bucket), Cause::Command(self.command)));
+        if engine.notifier.is_on() {
+            self.notify_or_buffer(&KeyChange::all_keys(db.or(bucket), Cause::Command(self.command)));
         }
         let flushed = match (db, bucket) {
             (None, Some(own)) => own.siblings().filter(|db| engine.has_database(*db)).map(Some).collect(),
             _ => vec![db],
         };
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));
-        flushed.iter().for_each(|db| engine.hit_curves.note_flush(*db));
-        let (mut own, mut has_others) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
+        flushed.iter().for_each(|db| engine.hit_curves.record_flush(*db));
+        let (mut own, mut has_foreign_keys) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
         for lane in self.all_held_mut() {
-            let Some(among) = own.get_mut(lane.number) else { continue };
-            *among = engine.slots.own_in(lane.number);
-            has_others |= lane.len_among(*among) < lane.len();
-            flushed.iter().for_each(|db| lane.flush(*db, *among, now));
+            let Some(owned) = own.get_mut(lane.number) else { continue };
+            *owned = engine.slots.own_in(lane.number);
+            has_foreign_keys |= lane.len_among(*owned) < lane.len();
+            flushed.iter().for_each(|db| lane.flush(*db, *owned, now));
         }
-        let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|among| among.contains(*slot));
+        let was_flushed = |slot: &Slot| own.get(lane_of(*slot)).is_some_and(|owned| owned.contains(*slot));
         let only = db.or(bucket).and_then(Database::slot).map(|slot| SlotRange { first: slot, last: slot });
         let ranges = slots::ranges_of(slots::slots_of(&only.unwrap_or(SlotRange::ALL)).filter(was_flushed));
         for db in flushed {
             self.remember_flush(db, &ranges);
-            if has_others {
-                ranges.iter().for_each(|&slots| self.note(&Effect::FlushSlots { db, slots }));
+            if has_foreign_keys {
+                ranges.iter().for_each(|&slots| self.log_effect(&Effect::FlushSlots { db, slots }));
             } else {
-                self.note(&Effect::Flush { db });
+                self.log_effect(&Effect::Flush { db });
             }
         }
     }
 
     /// Like `flush`, but only in the given slots, whose lanes must be held.
     pub(super) fn flush_slots(&mut self, db: Option<Database>, ranges: &[SlotRange]) {
-        if self.engine.observed.is_on() {
-            self.announce(&Changed::all_of(db, Cause::Command(self.command)));
+        if self.engine.notifier.is_on() {
+            self.notify_or_buffer(&KeyChange::all_keys(db, Cause::Command(self.command)));
         }
-        self.engine.hit_curves.note_flush(db);
+        self.engine.hit_curves.record_flush(db);
         let now = self.now;
         for lane in self.all_held_mut() {
-            let among = LaneSlots::of_ranges(lane.number, ranges);
-            lane.flush(db, among, now);
+            let selected = LaneSlots::of_ranges(lane.number, ranges);
+            lane.flush(db, selected, now);
         }
-        ranges.iter().for_each(|slots| self.note(&Effect::FlushSlots { db, slots: *slots }));
+        ranges.iter().for_each(|slots| self.log_effect(&Effect::FlushSlots { db, slots: *slots }));
     }
 }

@@ -34,7 +34,7 @@ const SHOWN_BYTES_MAX: usize = 100;
 pub enum FollowError {
     /// Nothing was done.
     #[error("the shard is not at the position that the piece continues")]
-    OtherPosition,
+    PositionMismatch,
     /// The steps before the command were applied, so the position is invalid now.
     #[error("{command} failed: {error}")]
     Command { command: String, error: String, is_temporary: bool },
@@ -58,25 +58,27 @@ impl Engine {
         let FollowPiece { from, to, steps } = piece;
         steps.iter().try_for_each(|step| self.check_step(step))?;
         self.set_now(now);
-        let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.hold(number));
+        let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.lock_lane(number));
         let mut txn = Txn::new(self, lanes, &Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None });
-        if !self.has(Feature::Following) || !txn.request_access(Access::Write) {
+        if !self.has_feature(Feature::Following) || !txn.request_access(Access::Write) {
             return Ok(None);
         }
         if to.is_among(&self.lock_sources()) {
             return Ok(Some(self.log.end().seq));
         }
         if from.as_ref().is_some_and(|from| !from.is_among(&self.lock_sources())) {
-            return Err(FollowError::OtherPosition);
+            return Err(FollowError::PositionMismatch);
         }
         txn.now = UnixMs(0);
         let reply = &mut ReplyBuf::new(Protocol::Resp2);
         let outcome = steps.iter().try_for_each(|step| match step {
             Step::Effects(content) => txn.follow_effects(content).map_err(|bad| FollowError::Bad(bad.into())),
-            Step::Command(db, args) => txn.follow_command(*db, args, reply).map_err(|error| failed(args, &error)),
+            Step::Command(db, args) => {
+                txn.follow_command(*db, args, reply).map_err(|error| command_failure(args, &error))
+            }
         });
         let state = if outcome.is_ok() { to.state } else { SourceState::Invalid };
-        txn.reach(SourcePosition { state, ..to.clone() });
+        txn.log_source_position(SourcePosition { state, ..to.clone() });
         let (seq, _) = txn.commit();
         txn.all_held_mut().for_each(|lane| lane.waiting.forget_touched());
         drop(txn);
@@ -87,15 +89,15 @@ impl Engine {
     /// Returns the source positions, the number of keys in `counted`, and the sequence that must be replicated before
     /// they are reported.
     pub fn source_progress(&self, counted: &[SlotRange]) -> (SourceProgress, Seq) {
-        let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.hold(number));
+        let lanes = (0..LANE_COUNT).filter(|_| !counted.is_empty()).filter_map(|number| self.lock_lane(number));
         let keys = lanes.map(|lane| lane.len_among(LaneSlots::of_ranges(lane.number, counted)) as u64).sum();
-        let _first = self.hold(0);
+        let _first = self.lock_lane(0);
         let positions = self.lock_sources().clone();
         (SourceProgress { positions, keys, cluster_mode: self.cluster_mode }, self.log.end().seq)
     }
 
     /// Stores a source position. It replaces all other positions for its slots.
-    pub(super) fn note_source(&self, position: SourcePosition) {
+    pub(super) fn set_source_position(&self, position: SourcePosition) {
         let mut sources = self.lock_sources();
         sources.retain_mut(|other| {
             other.slots = SlotRange::difference(&other.slots, &position.slots);
@@ -122,7 +124,7 @@ impl Engine {
 
 impl SourcePosition {
     /// The position of a shard that was emptied.
-    pub(super) fn nowhere() -> Self {
+    pub(super) fn invalid() -> Self {
         Self { slots: vec![SlotRange::ALL], ..Self::default() }
     }
 }
@@ -156,24 +158,24 @@ impl Txn<'_> {
 
     fn follow_effects(&mut self, content: &[u8]) -> Result<(), BadRecord> {
         let engine = self.engine;
-        let outcome = self.with_lanes(|lanes| engine.carry_out(content, lanes, false));
+        let outcome = self.with_lanes(|lanes| engine.apply_effects(content, lanes, false));
         if outcome.is_err() {
             // Some effects may have been applied. Replicas receive none of them, so all data must be flushed.
             self.flush_slots(None, &[SlotRange::ALL]);
-            self.reach(SourcePosition::nowhere());
+            self.log_source_position(SourcePosition::invalid());
         } else if let Some(first) = &mut self.first {
             first.record.push_content(content);
         }
         outcome
     }
 
-    fn reach(&mut self, position: SourcePosition) {
-        self.note(&Effect::Source { position: &position.encode() });
-        self.engine.note_source(position);
+    fn log_source_position(&mut self, position: SourcePosition) {
+        self.log_effect(&Effect::Source { position: &position.encode() });
+        self.engine.set_source_position(position);
     }
 }
 
-fn failed(args: &[&[u8]], error: &CommandError) -> FollowError {
+fn command_failure(args: &[&[u8]], error: &CommandError) -> FollowError {
     let shown = args.iter().take(2).map(|word| word.get(..SHOWN_BYTES_MAX).unwrap_or(word).escape_ascii().to_string());
     let is_temporary =
         matches!(error, CommandError::OutOfMemory | CommandError::Unreadable | CommandError::NotPermitted);

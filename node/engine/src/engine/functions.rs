@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use ringmaster_ring::Feature;
 
-use super::{Ctx, Engine, Executed, QueuedScript, ScriptId, Txn, script_id};
+use super::{Ctx, Engine, ExecOutcome, QueuedScript, ScriptId, Txn, script_id};
 use crate::commands::CommandError;
 use crate::record::{BadRecord, Effect, take_bytes, take_u8, take_varint, write_bytes, write_varint};
 use crate::resp::ReplyBuf;
@@ -67,7 +67,7 @@ impl LibraryChange {
                 vec![delete]
             }
             Self::Put { libraries, flush, .. } => {
-                flush.then(|| vec![op::FLUSH]).into_iter().chain(libraries.iter().map(put)).collect()
+                flush.then(|| vec![op::FLUSH]).into_iter().chain(libraries.iter().map(encode_put)).collect()
             }
         }
     }
@@ -100,16 +100,16 @@ impl Libraries {
 
     /// Encodes each library as a change that adds it.
     pub(crate) fn describe(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.all().into_iter().map(|library| put(&library))
+        self.all().into_iter().map(|library| encode_put(&library))
     }
 
     /// Whether an encoded change adds or replaces a library.
-    pub(crate) fn adds(change: &[u8]) -> bool {
+    pub(crate) fn is_put(change: &[u8]) -> bool {
         change.first() == Some(&op::PUT)
     }
 
     pub(crate) fn clear(&self) {
-        self.change(BTreeMap::clear);
+        self.modify(BTreeMap::clear);
     }
 
     /// Applies an encoded change from a record.
@@ -119,20 +119,20 @@ impl Libraries {
             op::FLUSH => self.clear(),
             op::DELETE => {
                 let name = take_text(rest).ok_or(BadRecord::Short)?;
-                self.change(|libraries| drop(libraries.remove(&name)));
+                self.modify(|libraries| drop(libraries.remove(&name)));
             }
             op::PUT => {
                 let library = take_library(rest).ok_or(BadRecord::Short)?;
-                self.change(|libraries| drop(libraries.insert(library.name.clone(), Arc::new(library))));
+                self.modify(|libraries| drop(libraries.insert(library.name.clone(), Arc::new(library))));
             }
             other => return Err(BadRecord::Operation(other)),
         }
         Ok(())
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Arc<Library>>)) {
+    fn modify(&self, modify: impl FnOnce(&mut BTreeMap<String, Arc<Library>>)) {
         let mut libraries = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
-        change(&mut libraries);
+        modify(&mut libraries);
         let bytes = libraries.values().map(|library| library.code.len() as u64).sum();
         self.bytes.store(bytes, Ordering::Relaxed);
     }
@@ -156,16 +156,16 @@ impl Libraries {
             LibraryChange::Delete { .. } => Err("ERR Library not found".into()),
             LibraryChange::Put { libraries, flush, replace } => {
                 let is_new = |name: &String| libraries.iter().any(|library| library.name == *name);
-                let stay = || known.values().filter(|library| !(*flush || *replace && is_new(&library.name)));
+                let retained = || known.values().filter(|library| !(*flush || *replace && is_new(&library.name)));
                 for (at, library) in libraries.iter().enumerate() {
-                    let others = || stay().map(|known| &**known).chain(libraries.iter().take(at));
+                    let others = || retained().map(|known| &**known).chain(libraries.iter().take(at));
                     if others().any(|other| other.name == library.name) {
                         return Err(format!("ERR Library '{}' already exists", library.name));
                     }
-                    let taken = |name: &str| {
+                    let is_taken = |name: &str| {
                         others().flat_map(|other| &other.functions).any(|other| other.name.eq_ignore_ascii_case(name))
                     };
-                    if let Some(function) = library.functions.iter().find(|function| taken(&function.name)) {
+                    if let Some(function) = library.functions.iter().find(|function| is_taken(&function.name)) {
                         return Err(format!("ERR Function {} already exists", function.name));
                     }
                 }
@@ -175,7 +175,7 @@ impl Libraries {
     }
 }
 
-fn put(library: &Library) -> Vec<u8> {
+fn encode_put(library: &Library) -> Vec<u8> {
     let Library { name, code, functions } = library;
     let mut out = vec![op::PUT];
     write_bytes(name.as_bytes(), &mut out);
@@ -222,13 +222,13 @@ impl Engine {
     }
 
     /// Changes the libraries, and replicates the change in a record. Replies with an error if the change is refused.
-    pub fn change_libraries(&self, change: &LibraryChange, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> Executed {
+    pub fn change_libraries(&self, change: &LibraryChange, ctx: &Ctx<'_>, reply: &mut ReplyBuf) -> ExecOutcome {
         self.change_scripts(ctx, |txn| self.change_libraries_in(txn, change, reply))
     }
 
     fn change_libraries_in(&self, txn: &mut Txn<'_>, change: &LibraryChange, reply: &mut ReplyBuf) {
         let is_put = matches!(change, LibraryChange::Put { .. });
-        if is_put && !self.has(Feature::Functions) {
+        if is_put && !self.has_feature(Feature::Functions) {
             return reply.error(&CommandError::FunctionsTooNew.to_string());
         }
         if let Err(error) = self.libraries.check(change) {
@@ -246,7 +246,7 @@ impl Engine {
             // the log.
             let applied = self.libraries.apply(change);
             debug_assert!(applied.is_ok(), "what was written is read");
-            txn.note(&Effect::Libraries { change });
+            txn.log_effect(&Effect::Libraries { change });
         }
     }
 }
@@ -276,10 +276,10 @@ mod tests {
     }
 
     #[test]
-    fn libraries_travel_in_records() {
+    fn libraries_round_trip_through_records() {
         let (one, other) = (Libraries::default(), Libraries::default());
         for library in [library("a", &["f", "long"]), library("b", &[])] {
-            one.apply(&put(&library)).unwrap();
+            one.apply(&encode_put(&library)).unwrap();
         }
         one.describe().for_each(|change| other.apply(&change).unwrap());
         assert_eq!((one.all(), one.bytes()), (other.all(), 2));
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn no_two_libraries_have_a_function_of_the_same_name() {
         let known = Libraries::default();
-        known.apply(&put(&library("a", &["f"]))).unwrap();
+        known.apply(&encode_put(&library("a", &["f"]))).unwrap();
         let check = |libraries: &[Library], flush, replace| {
             let error = known.check(&LibraryChange::Put { libraries: libraries.to_vec(), flush, replace }).err();
             error.unwrap_or_default()

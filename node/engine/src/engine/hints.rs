@@ -13,7 +13,7 @@ use crate::time::UnixMs;
 impl Engine {
     /// The next batch of hints for another copy. The engine collects hints only while this is called regularly.
     pub fn next_hints(&self, cursor: &mut HintCursor, now: UnixMs) -> Option<Bytes> {
-        self.has(Feature::UsageHints).then(|| self.common.hints.next(cursor, now))?
+        self.has_feature(Feature::UsageHints).then(|| self.shared.hints.next(cursor, now))?
     }
 
     /// At a replica: adopts the usage data that keys have at the primary.
@@ -31,7 +31,7 @@ impl Engine {
         for effect in record::effects(hints) {
             if let Ok(Effect::Usage { db, key, hint }) = effect {
                 let key = Key::new(self.seed, db, key);
-                if let Some(mut lane) = self.try_hold(lane_of(key.slot)) {
+                if let Some(mut lane) = self.try_lock_lane(lane_of(key.slot)) {
                     apply(&mut lane, &key, hint);
                 }
             }

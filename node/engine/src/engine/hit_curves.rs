@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ringmaster_ring::{BUCKET_DATABASES, Database, HitCurve};
 
-use self::miniature::{Miniature, Setup};
+use self::miniature::{Miniature, ReplayParams};
 use super::{Engine, Eviction};
 use crate::keyspace::{Entry, Key};
 use crate::resp::Lookups;
@@ -55,7 +55,7 @@ struct Estimator {
     totals: Lookups,
     /// The lookups and writes replayed since the last update.
     events: usize,
-    new: Replayed,
+    since_update: ReplayCounts,
     /// The seconds with lookups since the sampling rate last rose.
     active_s: f64,
     /// For how many seconds there have been few sampled keys and events.
@@ -65,7 +65,7 @@ struct Estimator {
 
 /// The results of replaying lookups in the miniatures.
 #[derive(Clone, Copy, Debug, Default)]
-struct Replayed {
+struct ReplayCounts {
     lookups: f64,
     /// How many more misses each other size had than the current size, scaled to all keys.
     extra_misses: [f64; 3],
@@ -79,7 +79,7 @@ struct Window {
     hits: f64,
     /// The real lookups during the time that `replayed` covers.
     covered_lookups: f64,
-    replayed: Replayed,
+    replayed: ReplayCounts,
     /// The size of the largest miniature, scaled to all keys, and its recent growth.
     largest_bytes: f64,
     growth_bytes: f64,
@@ -99,7 +99,7 @@ impl Engine {
         let keys_max = (KEYS_OF_ALL_BUCKETS / buckets.max(1)).clamp(KEYS_MIN, KEYS_MAX);
         let mut in_buckets = 0_u64;
         for db in self.buckets.all() {
-            let used_bytes = self.common.tallies.bytes(db);
+            let used_bytes = self.shared.tallies.bytes(db);
             in_buckets = in_buckets.saturating_add(used_bytes);
             let policy = self.bucket_eviction(db);
             let pool = PoolState { capacity_bytes: self.bucket_bytes_max(db) as u64, used_bytes, policy, keys_max };
@@ -133,7 +133,7 @@ struct PoolState {
 impl HitCurves {
     /// Replays a lookup that counts as a hit or a miss.
     #[inline]
-    pub(super) fn note_lookup(&self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {
+    pub(super) fn record_lookup(&self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {
         if self.is_sampled(key) {
             self.replay(key, &mut |estimator| estimator.look_up(key, found, now));
         }
@@ -141,17 +141,17 @@ impl HitCurves {
 
     /// Replays a change of a key other than an eviction. `entry` returns the key's state after the change.
     #[inline]
-    pub(super) fn note_write<'e>(&self, key: &Key<'_>, entry: impl Fn() -> Option<&'e Entry>, now: UnixMs) {
+    pub(super) fn record_write<'e>(&self, key: &Key<'_>, entry: impl Fn() -> Option<&'e Entry>, now: UnixMs) {
         if self.is_sampled(key) {
             self.replay(key, &mut |estimator| {
                 let entry = entry();
-                estimator.with_setups(now).for_each(|(miniature, setup)| miniature.write(key, entry, setup));
+                estimator.with_params(now).for_each(|(miniature, params)| miniature.write(key, entry, params));
             });
         }
     }
 
     /// Replays the flush of a database, or of all.
-    pub(super) fn note_flush(&self, db: Option<Database>) {
+    pub(super) fn record_flush(&self, db: Option<Database>) {
         let flushed = pools().filter(|pool| db.is_none_or(|db| index_of(db) == index_of(*pool)));
         for mut estimator in flushed.filter_map(|pool| self.lock(pool)) {
             for miniature in estimator.iter_mut().flat_map(|estimator| &mut estimator.miniatures) {
@@ -233,7 +233,7 @@ impl Estimator {
             updated_at: now,
             totals,
             events: 0,
-            new: Replayed::default(),
+            since_update: ReplayCounts::default(),
             active_s: 0.0,
             sparse_s: 0.0,
             window: Window::default(),
@@ -248,20 +248,20 @@ impl Estimator {
         self.miniatures.iter().map(Miniature::len).sum()
     }
 
-    fn with_setups(&mut self, now: UnixMs) -> impl Iterator<Item = (&mut Miniature, Setup)> {
+    fn with_params(&mut self, now: UnixMs) -> impl Iterator<Item = (&mut Miniature, ReplayParams)> {
         let (bytes, policy) = (self.pool.capacity_bytes as f64 * self.rate(), self.pool.policy);
         let factors = std::iter::once(1.0).chain(HitCurve::MEMORY_FACTORS);
-        self.miniatures.iter_mut().zip(factors.map(move |factor| Setup::new(bytes, factor, policy, now)))
+        self.miniatures.iter_mut().zip(factors.map(move |factor| ReplayParams::new(bytes, factor, policy, now)))
     }
 
     fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {
         let (mut hits, weight) = ([0.0; 4], 1.0 / self.rate());
-        for ((miniature, setup), hit) in self.with_setups(now).zip(&mut hits) {
-            *hit = if miniature.look_up(key, found, setup) { weight } else { 0.0 };
+        for ((miniature, params), hit) in self.with_params(now).zip(&mut hits) {
+            *hit = if miniature.look_up(key, found, params) { weight } else { 0.0 };
         }
         let [present, others @ ..] = hits;
-        self.new.lookups += 1.0;
-        self.new.extra_misses.iter_mut().zip(others).for_each(|(extra, other)| *extra += present - other);
+        self.since_update.lookups += 1.0;
+        self.since_update.extra_misses.iter_mut().zip(others).for_each(|(extra, other)| *extra += present - other);
     }
 
     /// Drops expired keys, and halves the sampling rate if that is not enough.
@@ -281,7 +281,7 @@ impl Estimator {
         let mut before = std::mem::replace(&mut self.totals, totals);
         if totals.hits < before.hits || totals.misses < before.misses {
             // `CONFIG RESETSTAT` starts a new measurement, with warm miniatures.
-            (before, self.new) = Default::default();
+            (before, self.since_update) = Default::default();
             self.window = Window { largest_bytes: self.window.largest_bytes, ..Window::default() };
         }
         let hits = (totals.hits - before.hits) as f64;
@@ -289,8 +289,9 @@ impl Estimator {
         self.active_s += if lookups > 0.0 { seconds } else { 0.0 };
         // A new member has keys that the miniatures have not seen. Keys that no client requests soon do not matter.
         let [present, .., largest] = self.miniatures.each_ref().map(|it| it.bytes() as f64 / self.rate());
-        let knows_the_data = present >= pool.used_bytes as f64 / 2.0;
-        let replayed = Some(std::mem::take(&mut self.new)).filter(|_| knows_the_data || self.active_s >= WINDOW_S);
+        let covers_data = present >= pool.used_bytes as f64 / 2.0;
+        let replayed =
+            Some(std::mem::take(&mut self.since_update)).filter(|_| covers_data || self.active_s >= WINDOW_S);
         self.window.add(seconds, (lookups, hits), replayed, largest);
 
         let is_sparse = std::mem::take(&mut self.events) < EVENTS_MAX / 4 && self.keys() < self.pool.keys_max / 4;
@@ -302,7 +303,7 @@ impl Estimator {
 }
 
 impl Window {
-    fn add(&mut self, seconds: f64, (lookups, hits): (f64, f64), replayed: Option<Replayed>, largest_bytes: f64) {
+    fn add(&mut self, seconds: f64, (lookups, hits): (f64, f64), replayed: Option<ReplayCounts>, largest_bytes: f64) {
         let weight = (-seconds / WINDOW_S).exp();
         let add = |sum: &mut f64, new: f64| *sum = *sum * weight + new;
         add(&mut self.lookups, lookups);
@@ -311,7 +312,7 @@ impl Window {
         add(&mut self.growth_bytes, largest_bytes - std::mem::replace(&mut self.largest_bytes, largest_bytes));
         add(&mut self.hits, hits);
         add(&mut self.covered_lookups, replayed.map_or(0.0, |_| lookups));
-        let Replayed { lookups, extra_misses } = replayed.unwrap_or_default();
+        let ReplayCounts { lookups, extra_misses } = replayed.unwrap_or_default();
         add(&mut self.replayed.lookups, lookups);
         self.replayed.extra_misses.iter_mut().zip(extra_misses).for_each(|(sum, new)| add(sum, new));
     }

@@ -16,7 +16,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use ringmaster_ring::{Database, Position, RingEpoch, Rule, Seq, ShardId, Slot, SlotRange};
 
-use super::{Ctx, Engine, Executed, HeldLane, Libraries, Permit, WritePermit};
+use super::{Ctx, Engine, ExecOutcome, LaneGuard, Libraries, Permit, WritePermit};
 use crate::keyspace::{lane_of, prefetch_bytes};
 use crate::log::Batch;
 use crate::record::{self, BadRecord, Effect, RecordWriter};
@@ -30,13 +30,13 @@ const CHUNK_PREFETCH_BYTES: usize = 256 << 10;
 pub struct Import {
     pub slots: SlotRange,
     /// The ring epoch in which the migration started. An import is resumed only for the same migration.
-    pub begun: RingEpoch,
+    pub started_in: RingEpoch,
     pub from: ShardId,
     /// The last record of the source shard's log that the complete slots reflect.
     pub position: Position,
     /// How many slots, from the first on, have arrived completely. If the import is interrupted, the others must be
     /// sent again.
-    pub whole: u16,
+    pub slots_done: u16,
     /// The latest ring epoch that the target shard's primary knew.
     pub ring: RingEpoch,
 }
@@ -45,7 +45,7 @@ impl Import {
     /// The slots that have not arrived completely.
     #[must_use]
     pub fn missing(&self) -> Option<SlotRange> {
-        let first = self.slots.first.number().checked_add(self.whole).and_then(Slot::new)?;
+        let first = self.slots.first.number().checked_add(self.slots_done).and_then(Slot::new)?;
         (first <= self.slots.last).then_some(SlotRange { first, ..self.slots })
     }
 }
@@ -65,37 +65,37 @@ impl Engine {
     /// record, or `None` if the write is not permitted. In that case some of these slots may have been emptied, as if
     /// the import had been interrupted.
     pub fn begin_import(&self, import: &Import, permit: Permit<'_>) -> Option<Seq> {
-        if import.whole == 0 && !self.forget_libraries_unless_known(permit) {
+        if import.slots_done == 0 && !self.clear_stale_libraries(permit) {
             return None;
         }
         let first = lane_of(import.slots.first);
         let emptied = import.missing().filter(|_| Rule::ImportEmptiesFirst.holds());
-        let mut begun = None;
+        let mut last_seq = None;
         // The first slot's lane comes last, and always gets a record, so the import is logged even if all slots were
         // empty.
         for number in emptied.iter().flat_map(lanes_of).filter(|number| *number != first).chain([first]) {
-            let Some(mut lane) = self.hold(number) else { continue };
-            let among = LaneSlots::of_ranges(number, emptied.as_slice());
-            let logged = lane.slots_with_keys(among);
+            let Some(mut lane) = self.lock_lane(number) else { continue };
+            let selected = LaneSlots::of_ranges(number, emptied.as_slice());
+            let logged = lane.slots_with_keys(selected);
             if number != first && logged == LaneSlots::NONE {
                 // Empty the slots anyway: they may return before their stale data was removed, and absent keys can have
                 // tokens and watchers too.
-                lane.empty(among);
+                lane.clear_slots(selected);
                 continue;
             }
             let Some(permit) = WritePermit::request(permit) else {
-                begun = None;
+                last_seq = None;
                 break;
             };
             let mut record = RecordWriter::default();
-            lane.empty(among);
-            self.note_emptied(logged.slots(number), &mut record);
+            lane.clear_slots(selected);
+            self.log_emptied(logged.slots(number), &mut record);
             record.push(&Effect::Import(*import));
-            self.note_import(import);
-            begun = Some(self.append_apart(permit, vec![lane], record));
+            self.store_import(import);
+            last_seq = Some(self.append_and_unlock(permit, vec![lane], record));
         }
         self.log.notify();
-        begun
+        last_seq
     }
 
     /// Applies a chunk that [`scan_slots`](Self::scan_slots) wrote at the source. `import` is the progress including
@@ -104,7 +104,7 @@ impl Engine {
     /// # Errors
     /// The chunk is malformed or does not match the data. Everything imported so far is invalid, and the import must
     /// restart.
-    pub fn import_walk(&self, import: &Import, chunk: &[u8], permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
+    pub fn import_chunk(&self, import: &Import, chunk: &[u8], permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
         // Another thread received the chunk. Decoding jumps from value to value, and would miss the CPU cache at each.
         prefetch_bytes(chunk, CHUNK_PREFETCH_BYTES);
         self.import(import, &[chunk], permit)
@@ -118,11 +118,11 @@ impl Engine {
     /// As for [`import_chunk`](Self::import_chunk).
     pub fn import_log(&self, import: &Import, batch: &Batch, permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
         let (mut rest, mut contents) = (&batch.bytes[..], Vec::new());
-        while let Some((content, behind)) = record::split_frame(rest) {
+        while let Some((content, tail)) = record::split_frame(rest) {
             if !content.is_empty() {
                 contents.push(content);
             }
-            rest = behind;
+            rest = tail;
         }
         if !rest.is_empty() {
             return Err(BadRecord::Short);
@@ -140,25 +140,26 @@ impl Engine {
         numbers.dedup();
         let mut last = None;
         for number in numbers {
-            let Some(mut lane) = self.hold(number) else { continue };
-            let among = LaneSlots::of_ranges(number, slots);
-            let is_noted = |import: &Import| LaneSlots::of_ranges(number, &[import.slots]).overlaps(among);
+            let Some(mut lane) = self.lock_lane(number) else { continue };
+            let selected = LaneSlots::of_ranges(number, slots);
+            let overlaps_lane = |import: &Import| LaneSlots::of_ranges(number, &[import.slots]).overlaps(selected);
             // A lane's slots are not adjacent, so each needs its own effect. Log only slots that have keys or an
             // import.
-            let logged = if self.lock_imports().iter().any(is_noted) { among } else { lane.slots_with_keys(among) };
+            let logged =
+                if self.lock_imports().iter().any(overlaps_lane) { selected } else { lane.slots_with_keys(selected) };
             if logged == LaneSlots::NONE {
                 // No record is needed, but clients that watch a key in these slots must still be notified.
-                lane.empty(among);
+                lane.clear_slots(selected);
                 continue;
             }
             let Some(permit) = WritePermit::request(permit) else { break };
             let mut record = RecordWriter::default();
             record.push(&Effect::KnownRing(ring));
-            self.slots.note_ring(ring);
-            lane.empty(among);
-            self.note_emptied(logged.slots(number), &mut record);
+            self.slots.require_ring(ring);
+            lane.clear_slots(selected);
+            self.log_emptied(logged.slots(number), &mut record);
             last = Some(if Rule::EmptyByLog.holds() {
-                self.append_apart(permit, vec![lane], record)
+                self.append_and_unlock(permit, vec![lane], record)
             } else {
                 self.log.end().seq
             });
@@ -172,14 +173,14 @@ impl Engine {
     /// Removes the keys of one database, or of all, in some slots of this shard. This completes a flush that a client
     /// sent to the shard that owned the slots a moment ago. Skips slots that a client has flushed here since they
     /// arrived. Not permitted unless all of the slots are served.
-    pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> Executed {
-        let Some(mut txn) = self.begin_write_in(slots, ctx) else { return Executed::NotPermitted };
+    pub fn flush_slots(&self, slots: &[SlotRange], db: Option<Database>, ctx: &Ctx<'_>) -> ExecOutcome {
+        let Some(mut txn) = self.begin_write_in(slots, ctx) else { return ExecOutcome::NotPermitted };
         let unflushed = self.slots.flushed.unflushed(db, slots);
         if !unflushed.is_empty() {
-            txn.name_command("flushall");
+            txn.set_command_name("flushall");
             txn.flush_slots(db, &unflushed);
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     fn import(&self, import: &Import, contents: &[&[u8]], permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
@@ -188,20 +189,20 @@ impl Engine {
         }
         let numbers = lanes_of_import(import, contents)?;
         // Changes of libraries always lock the first lane.
-        let rewritten = if numbers.first() == Some(&0) { self.sparing_own_libraries(contents)? } else { None };
+        let rewritten = if numbers.first() == Some(&0) { self.without_library_deletions(contents)? } else { None };
         let rewritten = rewritten.as_ref().map(|writer| [writer.content()]);
         let contents = rewritten.as_ref().map_or(contents, |contents| &contents[..]);
-        let mut lanes = self.hold_together(&numbers);
+        let mut lanes = self.lock_lanes(&numbers);
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
-        if let Err(bad) = contents.iter().try_for_each(|content| self.carry_out(content, &mut lanes, false)) {
+        if let Err(bad) = contents.iter().try_for_each(|content| self.apply_effects(content, &mut lanes, false)) {
             // Some effects may have been applied. Replicas have received none of them, so the slots must be emptied.
-            self.empty(&mut lanes, &[import.slots], &mut record);
-            self.append_apart(permit, lanes, record);
+            self.empty_ranges(&mut lanes, &[import.slots], &mut record);
+            self.append_and_unlock(permit, lanes, record);
             self.log.notify();
             return Err(bad);
         }
-        self.note_import(import);
+        self.store_import(import);
         let seq = self.log.number_unless_kept(permit).unwrap_or_else(|| {
             record.reserve(contents.iter().map(|content| content.len()).sum::<usize>() + IMPORT_BYTES_MAX);
             record.push(&Effect::Import(*import));
@@ -210,7 +211,7 @@ impl Engine {
             }
             self.append_record(permit, record)
         });
-        let_go(lanes, |lane| lane.imported_seq = seq);
+        mark_and_unlock(lanes, |lane| lane.imported_seq = seq);
         self.log.notify();
         Ok(Some(seq))
     }
@@ -218,9 +219,10 @@ impl Engine {
     /// Returns `contents` without the effects that delete libraries, or `None` if `contents` can be used unchanged.
     /// Clients load and delete libraries themselves at every shard that has slots, so such a shard ignores deletions at
     /// the source. A shard without slots applies all of the source's changes.
-    fn sparing_own_libraries(&self, contents: &[&[u8]]) -> Result<Option<RecordWriter>, BadRecord> {
+    fn without_library_deletions(&self, contents: &[&[u8]]) -> Result<Option<RecordWriter>, BadRecord> {
         let effects = || contents.iter().flat_map(|content| record::effects(content));
-        let removes = |effect: &Effect<'_>| matches!(effect, Effect::Libraries { change } if !Libraries::adds(change));
+        let removes =
+            |effect: &Effect<'_>| matches!(effect, Effect::Libraries { change } if !Libraries::is_put(change));
         if !effects().any(|effect| effect.as_ref().is_ok_and(removes)) || !self.slots.owns_any() {
             return Ok(None);
         }
@@ -236,50 +238,50 @@ impl Engine {
 
     /// Deletes the libraries of a shard without slots: they remain from an abandoned import, or from when clients still
     /// used the shard. Returns `false` if the write was not permitted.
-    fn forget_libraries_unless_known(&self, permit: Permit<'_>) -> bool {
+    fn clear_stale_libraries(&self, permit: Permit<'_>) -> bool {
         if self.libraries().is_empty() || self.slots.owns_any() {
             return true;
         }
-        let lanes = self.hold_together(&[0]);
+        let lanes = self.lock_lanes(&[0]);
         let Some(permit) = WritePermit::request(permit) else { return false };
         let mut record = RecordWriter::default();
         self.libraries.clear();
         record.push(&Effect::Libraries { change: Libraries::FLUSH });
-        self.append_apart(permit, lanes, record);
+        self.append_and_unlock(permit, lanes, record);
         self.log.notify();
         true
     }
 
     /// Empties the slots of `ranges` that are in these lanes, and removes the imports that include them.
-    pub(super) fn empty(&self, lanes: &mut [HeldLane<'_>], ranges: &[SlotRange], record: &mut RecordWriter) {
+    pub(super) fn empty_ranges(&self, lanes: &mut [LaneGuard<'_>], ranges: &[SlotRange], record: &mut RecordWriter) {
         let mut emptied = Vec::new();
         for lane in lanes {
-            let among = LaneSlots::of_ranges(lane.number, ranges);
-            lane.empty(among);
-            emptied.extend(among.slots(lane.number));
+            let selected = LaneSlots::of_ranges(lane.number, ranges);
+            lane.clear_slots(selected);
+            emptied.extend(selected.slots(lane.number));
         }
         emptied.sort_unstable();
-        self.note_emptied(emptied.into_iter(), record);
+        self.log_emptied(emptied.into_iter(), record);
     }
 
     /// Adds `EmptySlots` effects for these ascending slots to a record, and removes the imports that include them.
-    fn note_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
+    fn log_emptied(&self, emptied: impl Iterator<Item = Slot>, record: &mut RecordWriter) {
         for slots in ranges_of(emptied) {
             record.push(&Effect::EmptySlots { slots });
-            self.forget_imports(&slots);
+            self.remove_imports(&slots);
         }
     }
 
     /// Stores an import's progress. Call it before the record is appended, so that a full sync that starts meanwhile
     /// finds the progress either here or in the log.
-    pub(super) fn note_import(&self, import: &Import) {
-        self.slots.note_ring(import.ring);
+    pub(super) fn store_import(&self, import: &Import) {
+        self.slots.require_ring(import.ring);
         let mut imports = self.lock_imports();
         imports.retain(|other| overlap(&other.slots, &import.slots).is_none());
         imports.push(*import);
     }
 
-    pub(super) fn forget_imports(&self, slots: &SlotRange) {
+    pub(super) fn remove_imports(&self, slots: &SlotRange) {
         self.lock_imports().retain(|import| overlap(&import.slots, slots).is_none());
     }
 
@@ -288,9 +290,14 @@ impl Engine {
     }
 
     /// Appends a record that no command wrote, and unlocks its lanes. The caller must notify the log's readers.
-    pub(super) fn append_apart(&self, permit: WritePermit, lanes: Vec<HeldLane<'_>>, record: RecordWriter) -> Seq {
+    pub(super) fn append_and_unlock(
+        &self,
+        permit: WritePermit,
+        lanes: Vec<LaneGuard<'_>>,
+        record: RecordWriter,
+    ) -> Seq {
         let seq = self.append_record(permit, record);
-        let_go(lanes, |lane| lane.last_seq = seq);
+        mark_and_unlock(lanes, |lane| lane.last_seq = seq);
         seq
     }
 
@@ -305,21 +312,21 @@ impl Engine {
     /// Locks these ascending lanes. The first attempts do not wait for one lane while holding another, which clients
     /// may need. On a busy member the lanes may never be free at the same time, so later attempts wait for commands,
     /// and the last one also waits for suspended scripts.
-    pub(super) fn hold_together(&self, numbers: &[usize]) -> Vec<HeldLane<'_>> {
+    pub(super) fn lock_lanes(&self, numbers: &[usize]) -> Vec<LaneGuard<'_>> {
         if let [number] = numbers {
-            return self.hold(*number).into_iter().collect();
+            return self.lock_lane(*number).into_iter().collect();
         }
         for attempt in 0..2 * LOCK_ATTEMPTS {
-            let hold = |number| {
-                if attempt < LOCK_ATTEMPTS { self.try_hold(number) } else { self.hold_unless_busy(number).ok() }
+            let lock = |number| {
+                if attempt < LOCK_ATTEMPTS { self.try_lock_lane(number) } else { self.lock_unless_busy(number).ok() }
             };
-            let lanes: Result<Vec<_>, usize> = numbers.iter().map(|number| hold(*number).ok_or(*number)).collect();
+            let lanes: Result<Vec<_>, usize> = numbers.iter().map(|number| lock(*number).ok_or(*number)).collect();
             match lanes {
                 Ok(lanes) => return lanes,
-                Err(busy) => drop(self.hold(busy)),
+                Err(busy) => drop(self.lock_lane(busy)),
             }
         }
-        numbers.iter().filter_map(|number| self.hold(*number)).collect()
+        numbers.iter().filter_map(|number| self.lock_lane(*number)).collect()
     }
 }
 
@@ -330,7 +337,7 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 const IMPORT_BYTES_MAX: usize = 80;
 
 /// Calls `mark` on each lane of a record that no command wrote, and unlocks the lanes.
-fn let_go(mut lanes: Vec<HeldLane<'_>>, mark: impl Fn(&mut HeldLane<'_>)) {
+fn mark_and_unlock(mut lanes: Vec<LaneGuard<'_>>, mark: impl Fn(&mut LaneGuard<'_>)) {
     for lane in &mut lanes {
         mark(lane);
         // No client is blocked on keys in slots that are not served.

@@ -17,9 +17,9 @@ use crate::record::{Change, Effect, RecordWriter};
 const RECORD_BYTES_MAX: usize = (2 << 30) - LONG_RECORD_BYTES;
 /// A record may take 1/this of the memory limit even when the data has reached that limit. A member's container has
 /// room for it.
-const BESIDE_DATA_DIVISOR: u64 = 16;
+const HEADROOM_DIVISOR: u64 = 16;
 /// The lower bound of that headroom.
-const BESIDE_DATA_BYTES_MIN: u64 = (32 << 20) + LONG_RECORD_BYTES as u64;
+const HEADROOM_BYTES_MIN: u64 = (32 << 20) + LONG_RECORD_BYTES as u64;
 /// An entry's description (the changes that recreate it) is at most this many times its size in memory.
 const DESCRIPTION_FACTOR_MAX: usize = 8;
 /// The approximate overhead of removing one member in a record: the opcode and the member's length.
@@ -32,7 +32,7 @@ impl Txn<'_> {
         let Some(first) = &mut self.first else { return Ok(()) };
         let record_bytes = first.record.len().saturating_add(bytes);
         if record_bytes > self.record_bytes_max {
-            self.engine.admit_record(record_bytes, self.may_put_off)?;
+            self.engine.admit_record(record_bytes, self.can_defer)?;
             first.record.reserve(bytes);
             // Reserve extra, because scripts grow their record in many small steps.
             self.record_bytes_max = record_bytes.saturating_add(LONG_RECORD_BYTES);
@@ -57,7 +57,7 @@ impl Txn<'_> {
         if is_bucket(self.db) {
             return (self.engine.bucket_bytes_max(self.db), CommandError::LargerThanBucket);
         }
-        let room = usize::try_from(self.engine.room_bytes(0)).unwrap_or(usize::MAX);
+        let room = usize::try_from(self.engine.available_bytes(0)).unwrap_or(usize::MAX);
         (room.min(RECORD_BYTES_MAX), CommandError::OutOfMemory)
     }
 
@@ -78,7 +78,7 @@ impl Txn<'_> {
         self.reserve_description(from, to)?;
         // Delete the destination even if it has expired, so that the copy inherits nothing from it.
         if self.peek(to).is_some() {
-            self.make_way(to, self.peek(from).is_some());
+            self.clear_destination(to, self.peek(from).is_some());
         } else if self.lane(to).entry(to).is_some() {
             self.apply(to, &Change::Del);
         }
@@ -90,20 +90,20 @@ impl Txn<'_> {
             entry.describe(|change| record.push(&Effect::Keyed { db: to.db, key: to.bytes, change }));
         }
         // Apply the changes from the record, so that a long value is described only once.
-        let is_observed = self.engine.observed.is_on() && record.len() > start;
+        let is_observed = self.engine.notifier.is_on() && record.len() > start;
         if is_observed {
-            self.tell_if_new(to);
+            self.notify_if_new(to);
         }
         for change in record.changes_of_last_key(start, to.db, to.bytes) {
             self.change(to, &change);
         }
         if is_observed {
-            self.tell(to, &Change::Put { value: b"", expires_at: None });
+            self.notify(to, &Change::Put { value: b"", expires_at: None });
         }
         if let Some(first) = &mut self.first {
             first.record = record;
         }
-        self.forget_cas(to);
+        self.clear_cas(to);
         Ok(())
     }
 }
@@ -112,40 +112,40 @@ impl Engine {
     /// Checks that a record of this length may be written now. An execution that has started cannot wait half-way for
     /// room in the log, so only a lack of memory refuses its record. The log may then drop records that a replica
     /// outside the in-sync set still needs, and that replica restarts its sync.
-    fn admit_record(&self, bytes: usize, may_put_off: bool) -> Result<(), CommandError> {
-        let lacks_memory = |beside_budget: usize| self.lacks_memory_for(bytes, beside_budget);
+    fn admit_record(&self, bytes: usize, can_defer: bool) -> Result<(), CommandError> {
+        let lacks_memory = |over_budget: usize| self.lacks_memory_for(bytes, over_budget);
         if bytes > RECORD_BYTES_MAX
-            || (lacks_memory(self.log.bytes_beside_budget()) && lacks_memory(self.log.keep_for_in_sync_only()))
+            || (lacks_memory(self.log.bytes_over_budget()) && lacks_memory(self.log.keep_for_in_sync_only()))
         {
             return Err(CommandError::OutOfMemory);
         }
-        if may_put_off && !self.log.has_room_for(bytes) {
+        if can_defer && !self.log.has_room_for(bytes) {
             return Err(CommandError::NotPermitted);
         }
         Ok(())
     }
 
     /// Whether there is no memory for a record while the log exceeds its budget by `over_budget` bytes.
-    fn lacks_memory_for(&self, bytes: usize, beside_budget: usize) -> bool {
+    fn lacks_memory_for(&self, bytes: usize, over_budget: usize) -> bool {
         // With replicas the record is held twice: in the log, and as new data or in a replica's buffers.
-        let times = if self.log.is_kept() { 2 } else { 1 };
-        self.lacks_memory(times * bytes as u64, beside_budget)
+        let copies = if self.log.is_kept() { 2 } else { 1 };
+        self.lacks_memory(copies * bytes as u64, over_budget)
     }
 
     /// Whether there is no memory for a command's temporary copies, plus a record or reply of the same size.
     pub(super) fn lacks_memory_for_copies(&self, bytes: usize) -> bool {
-        self.lacks_memory(2 * bytes as u64, self.log.bytes_beside_budget())
+        self.lacks_memory(2 * bytes as u64, self.log.bytes_over_budget())
     }
 
-    fn lacks_memory(&self, bytes: u64, beside_budget: usize) -> bool {
-        bytes > self.room_bytes(beside_budget)
+    fn lacks_memory(&self, bytes: u64, over_budget: usize) -> bool {
+        bytes > self.available_bytes(over_budget)
     }
 
-    fn room_bytes(&self, beside_budget: usize) -> u64 {
+    fn available_bytes(&self, over_budget: usize) -> u64 {
         let limit = self.maxmemory_bytes();
-        let beside = (limit / BESIDE_DATA_DIVISOR).max(BESIDE_DATA_BYTES_MIN);
-        let taken = self.used_bytes().saturating_add(beside_budget as u64);
-        if limit == 0 { u64::MAX } else { limit.saturating_sub(taken).saturating_add(2 * beside) }
+        let headroom = (limit / HEADROOM_DIVISOR).max(HEADROOM_BYTES_MIN);
+        let used = self.used_bytes().saturating_add(over_budget as u64);
+        if limit == 0 { u64::MAX } else { limit.saturating_sub(used).saturating_add(2 * headroom) }
     }
 }
 

@@ -26,7 +26,7 @@ impl LookupCounter {
 
     /// Records a lookup. Returns whether it counted.
     #[inline]
-    pub(super) fn note(&self, is_found: bool) -> bool {
+    pub(super) fn record(&self, is_found: bool) -> bool {
         let counts = self.counts_next.take();
         if counts {
             self.counted.set(self.counted.get().plus(Lookups { hits: is_found.into(), misses: (!is_found).into() }));

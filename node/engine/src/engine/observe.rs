@@ -16,21 +16,21 @@ use crate::stream_change::StreamChange;
 
 /// A change of a key that has just been made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Changed<'a> {
+pub struct KeyChange<'a> {
     /// [`Database::ALL`] if all databases were flushed.
     pub db: Database,
     /// `None` if all keys of the database were removed.
     pub key: Option<&'a [u8]>,
     pub cause: Cause,
-    pub what: What,
+    pub event: KeyEvent,
     /// The key no longer exists.
-    pub is_gone: bool,
+    pub is_deleted: bool,
 }
 
-impl Changed<'_> {
+impl KeyChange<'_> {
     /// The removal of all keys of one database, or of all databases.
-    pub(crate) fn all_of(db: Option<Database>, cause: Cause) -> Self {
-        Self { db: db.unwrap_or(Database::ALL), key: None, cause, what: What::Other, is_gone: true }
+    pub(crate) fn all_keys(db: Option<Database>, cause: Cause) -> Self {
+        Self { db: db.unwrap_or(Database::ALL), key: None, cause, event: KeyEvent::Other, is_deleted: true }
     }
 }
 
@@ -47,7 +47,7 @@ pub enum Cause {
 
 /// The kind of change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum KeyEvent {
     /// The key is about to be created. The change that creates it follows.
     New,
     /// A read did not find the key. Nothing has changed.
@@ -75,46 +75,46 @@ pub enum What {
     /// The oldest entries of a stream were removed.
     Trim,
     /// A stream's ids, groups or consumers were changed.
-    Arrange,
+    StreamMetadata,
     /// A change that has no keyspace notification.
     Other,
 }
 
-type Observer = dyn Fn(&Changed<'_>) + Send + Sync;
+type Observer = dyn Fn(&KeyChange<'_>) + Send + Sync;
 
 /// The registered observers, and whether notifications are enabled.
 #[derive(Default)]
-pub(crate) struct ChangeObserver {
+pub(crate) struct ChangeNotifier {
     is_on: AtomicBool,
     observers: Listeners<Observer>,
 }
 
-impl fmt::Debug for ChangeObserver {
+impl fmt::Debug for ChangeNotifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChangeObserver").field("is_on", &self.is_on).finish_non_exhaustive()
     }
 }
 
-impl ChangeObserver {
+impl ChangeNotifier {
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
     #[inline]
-    pub(super) fn tell_miss(&self, key: &Key<'_>, command: &'static str, savepoint: Option<&Savepoint>) {
+    pub(super) fn notify_miss(&self, key: &Key<'_>, command: &'static str, savepoint: Option<&Savepoint>) {
         if self.is_on() {
             let cause = Cause::Command(command);
-            let miss = Changed { db: key.db, key: Some(key.bytes), cause, what: What::Miss, is_gone: true };
+            let miss = KeyChange { db: key.db, key: Some(key.bytes), cause, event: KeyEvent::Miss, is_deleted: true };
             match savepoint {
-                Some(savepoint) => savepoint.hold(&miss),
-                None => self.tell(&miss),
+                Some(savepoint) => savepoint.buffer_event(&miss),
+                None => self.notify(&miss),
             }
         }
     }
 
     #[cold]
-    pub(crate) fn tell(&self, changed: &Changed<'_>) {
-        self.observers.iter().for_each(|observer| observer(changed));
+    pub(crate) fn notify(&self, change: &KeyChange<'_>) {
+        self.observers.iter().for_each(|observer| observer(change));
     }
 }
 
@@ -122,23 +122,23 @@ impl Engine {
     /// Adds an observer, in addition to any earlier ones. It is called for every change while
     /// [`set_observing`](Self::set_observing) has enabled notifications. It runs on the writing thread while the key's
     /// lane is held, so it must neither block nor call the engine.
-    pub fn on_change(&self, observer: impl Fn(&Changed<'_>) + Send + Sync + 'static) {
-        self.observed.observers.add(Box::new(observer));
+    pub fn on_change(&self, observer: impl Fn(&KeyChange<'_>) + Send + Sync + 'static) {
+        self.notifier.observers.add(Box::new(observer));
     }
 
     /// Enables or disables notifications. After enabling, every change made after this call returns is reported.
-    pub fn observe(&self, on: bool) {
-        if self.observed.is_on.swap(on, Ordering::SeqCst) != on {
+    pub fn set_observing(&self, on: bool) {
+        if self.notifier.is_on.swap(on, Ordering::SeqCst) != on {
             // Wait for running executions to leave their lanes. Suspended scripts are skipped: no client can read their
             // keys before they end.
             for number in 0..LANE_COUNT {
-                drop(self.hold_unless_busy(number));
+                drop(self.lock_unless_busy(number));
             }
         }
     }
 }
 
-impl What {
+impl KeyEvent {
     pub(crate) fn of(change: &Change<'_>) -> Self {
         #[allow(unreachable_patterns, reason = "kinds of changes are added by themselves")]
         match change {
@@ -161,7 +161,7 @@ impl What {
                 StreamChange::Delete { .. } => Self::Remove { at_start: false },
                 StreamChange::Trim { .. } => Self::Trim,
                 StreamChange::Pending { .. } | StreamChange::PendingDelete { .. } => Self::Other,
-                _ => Self::Arrange,
+                _ => Self::StreamMetadata,
             },
             _ => Self::Other,
         }

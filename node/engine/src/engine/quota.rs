@@ -28,8 +28,8 @@ impl Engine {
         if !self.rejects_when_full(db) {
             return false;
         }
-        let share = self.kept_bytes_max(db);
-        self.common.tallies.bytes(db).saturating_add(added_bytes as u64) > share.saturating_add(share / SLACK_DIVISOR)
+        let share = self.effective_share(db);
+        self.shared.tallies.bytes(db).saturating_add(added_bytes as u64) > share.saturating_add(share / SLACK_DIVISOR)
     }
 }
 
@@ -54,7 +54,7 @@ impl Txn<'_> {
 
     pub(super) fn bucket_size(&self) -> BucketSize {
         let lane_bytes = self.held().map(|lane| lane.used_bytes()).sum();
-        BucketSize { total_bytes: self.engine.common.tallies.bytes(self.db), lane_bytes }
+        BucketSize { total_bytes: self.engine.shared.tallies.bytes(self.db), lane_bytes }
     }
 
     /// Whether the execution has grown its bucket since `before`, and leaves it above the hard limit.

@@ -36,7 +36,7 @@ pub(super) struct Refills {
     keys: Arc<TokenCounts>,
     /// Whether any lane may have tokens, or requests that wait for a refill.
     pub(super) needs_cycle: AtomicBool,
-    given: AtomicU64,
+    issued: AtomicU64,
     refused: AtomicU64,
 }
 
@@ -52,7 +52,7 @@ pub struct RefillCounts {
     /// How many keys have tokens now.
     pub keys: u64,
     /// How many tokens this process has issued.
-    pub given: u64,
+    pub issued: u64,
     /// How many refills this process has refused.
     pub refused: u64,
 }
@@ -61,7 +61,7 @@ pub struct RefillCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     /// A hash of the tenure, the key and the token's number.
-    pub(super) seal: u64,
+    pub(super) signature: u64,
     /// The token's number, XORed with a mask derived from the signature. The number counts the tokens of all databases,
     /// which a bucket must not learn.
     masked: u64,
@@ -69,14 +69,17 @@ pub(crate) struct Token {
 
 impl Token {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
-        let (seal, number) = std::str::from_utf8(text).ok()?.strip_prefix('t')?.split_at_checked(16)?;
-        Some(Self { seal: u64::from_str_radix(seal, 16).ok()?, masked: u64::from_str_radix(number, 16).ok()? })
+        let (signature, number) = std::str::from_utf8(text).ok()?.strip_prefix('t')?.split_at_checked(16)?;
+        Some(Self {
+            signature: u64::from_str_radix(signature, 16).ok()?,
+            masked: u64::from_str_radix(number, 16).ok()?,
+        })
     }
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "t{:016x}{:016x}", self.seal, self.masked)
+        write!(f, "t{:016x}{:016x}", self.signature, self.masked)
     }
 }
 
@@ -95,7 +98,7 @@ impl Engine {
         }
         let (mut due, mut needs_another) = (Vec::new(), false);
         for number in 0..LANE_COUNT {
-            let Ok(mut lane) = self.hold_unless_busy(number) else {
+            let Ok(mut lane) = self.lock_unless_busy(number) else {
                 needs_another = true;
                 continue;
             };
@@ -111,15 +114,15 @@ impl Engine {
         // Requests that cannot be served now are found again by the next cycle.
         due.retain(|(db, key)| self.slots.of(db.slot_of(key)) == SlotState::Served);
         if !due.is_empty() && permit(Access::Write) {
-            self.serve_apart(due, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
+            self.lock_and_serve(due, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
         }
     }
 
     pub fn refill_counts(&self) -> RefillCounts {
-        let Refills { keys, given, refused, tenure: _, needs_cycle: _ } = &self.refills;
+        let Refills { keys, issued, refused, tenure: _, needs_cycle: _ } = &self.refills;
         RefillCounts {
             keys: keys.total() as u64,
-            given: given.load(Ordering::Relaxed),
+            issued: issued.load(Ordering::Relaxed),
             refused: refused.load(Ordering::Relaxed),
         }
     }
@@ -129,12 +132,12 @@ impl Engine {
     }
 
     pub(super) fn token(&self, key: &Key<'_>, number: u64) -> Token {
-        let seal = self.hash_words([self.tenure(), key.hash, number]);
-        Token { seal, masked: number ^ self.mask(seal) }
+        let signature = self.hash_words([self.tenure(), key.hash, number]);
+        Token { signature, masked: number ^ self.mask(signature) }
     }
 
     fn number_of(&self, token: Token) -> u64 {
-        token.masked ^ self.mask(token.seal)
+        token.masked ^ self.mask(token.signature)
     }
 
     /// A hash that no client can learn. SCAN cursors reveal the hashes of keys, so it is computed for a database that
@@ -148,11 +151,11 @@ impl Engine {
     }
 
     pub(super) fn token_keys_max(&self) -> usize {
-        self.bytes_beside_data() / TOKEN_KEY_BYTES
+        self.metadata_bytes_max() / TOKEN_KEY_BYTES
     }
 
     /// The memory budget of tokens. Flushed tags have a separate budget of the same size.
-    pub(super) fn bytes_beside_data(&self) -> usize {
+    pub(super) fn metadata_bytes_max(&self) -> usize {
         let bytes = match self.maxmemory_bytes() {
             0 => UNLIMITED_BYTES_MAX,
             limit => limit / MEMORY_DIVISOR,
@@ -163,13 +166,13 @@ impl Engine {
 
 impl Txn<'_> {
     /// Issues a new token, unless another client is already refilling the key.
-    pub(crate) fn give_token(&mut self, key: &Key<'_>, held_until: UnixMs) -> Option<Token> {
+    pub(crate) fn issue_token(&mut self, key: &Key<'_>, held_until: UnixMs) -> Option<Token> {
         if self.is_refill_held(key) {
             return None;
         }
         let engine = self.engine;
-        let number = self.tokens(key).give(key, held_until, engine.token_keys_max());
-        engine.refills.given.fetch_add(1, Ordering::Relaxed);
+        let number = self.tokens(key).issue(key, held_until, engine.token_keys_max());
+        engine.refills.issued.fetch_add(1, Ordering::Relaxed);
         engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         Some(engine.token(key, number))
     }
@@ -189,7 +192,7 @@ impl Txn<'_> {
         if !self.admit_refill(key, token) {
             return false;
         }
-        let is_void = self.engine.common.flushed_tags.voids(self.engine.number_of(token), key, tags);
+        let is_void = self.engine.shared.flushed_tags.voids(self.engine.number_of(token), key, tags);
         if is_void {
             self.engine.refills.refused.fetch_add(1, Ordering::Relaxed);
             // Void the tokens, so that the next client can refill without waiting for this token's hold to end.

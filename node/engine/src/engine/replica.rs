@@ -6,14 +6,17 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::{Position, Seq, SlotRange};
 
 use super::lanes::Lanes;
-use super::{CacheChange, Cause, Changed, Engine, HeldLane, Located, PREFETCH_MAX, SourcePosition, Unreadable, What};
+use super::{
+    CacheChange, Cause, Engine, KeyChange, KeyEvent, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition,
+    UnreadableValue,
+};
 use crate::keyspace::{Key, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, Change, Effect};
 use crate::slots::{self, LaneSlots};
 
 /// Applying this many effects of a record takes at most a few milliseconds, unless one of them is itself large.
-const EFFECTS_A_STEP: usize = 4_096;
+const EFFECTS_PER_STEP: usize = 4_096;
 
 impl Engine {
     /// Applies a batch of the primary's records in order, and adds them to the log. The batch must start right after
@@ -24,8 +27,8 @@ impl Engine {
     pub fn apply(&self, batch: &Batch) -> Result<(), BadRecord> {
         let Batch { first, last, ref bytes, .. } = *batch;
         let (mut rest, mut found) = (&bytes[..], 0);
-        while let Some((_, behind)) = record::split_frame(rest) {
-            (rest, found) = (behind, found + 1);
+        while let Some((_, tail)) = record::split_frame(rest) {
+            (rest, found) = (tail, found + 1);
         }
         if !rest.is_empty() {
             return Err(BadRecord::Short);
@@ -35,20 +38,20 @@ impl Engine {
         }
         self.between_batches(|| {
             let (mut rest, mut seq) = (&bytes[..], first);
-            while let Some((content, behind)) = record::split_frame(rest) {
-                if ((seq.0 - first.0) as usize).is_multiple_of(PREFETCH_MAX) && !behind.is_empty() {
+            while let Some((content, tail)) = record::split_frame(rest) {
+                if ((seq.0 - first.0) as usize).is_multiple_of(PREFETCH_MAX) && !tail.is_empty() {
                     self.prefetch(self.first_keys(rest));
                 }
                 self.apply_content(content, seq)?;
-                (rest, seq) = (behind, seq.next());
+                (rest, seq) = (tail, seq.next());
             }
             self.log.adopt(batch)
         })
     }
 
     /// Locates the first key of each of the next few records.
-    fn first_keys(&self, records: &[u8]) -> impl Iterator<Item = Located> {
-        let frames = std::iter::successors(record::split_frame(records), |(_, behind)| record::split_frame(behind));
+    fn first_keys(&self, records: &[u8]) -> impl Iterator<Item = KeyLocation> {
+        let frames = std::iter::successors(record::split_frame(records), |(_, tail)| record::split_frame(tail));
         frames.take(PREFETCH_MAX).filter_map(|(content, _)| match record::effects(content).next()? {
             Ok(Effect::Keyed { db, key, .. }) => Some(self.locate(db, key)),
             _ => None,
@@ -58,7 +61,7 @@ impl Engine {
     /// Runs `work` while no batch is being applied. In the middle of a batch the data is ahead of the log's end, so a
     /// [keyspace scan](Self::scan_chunk) at a replica must read each chunk inside this function.
     pub fn between_batches<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _applying = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
+        let _applying = self.apply_lock.lock().unwrap_or_else(PoisonError::into_inner);
         work()
     }
 
@@ -68,15 +71,15 @@ impl Engine {
     }
 
     /// Applies a chunk that [`scan_chunk`](Self::scan_chunk) wrote.
-    pub fn apply_walk(&self, chunk: &[u8]) -> Result<(), BadRecord> {
+    pub fn apply_chunk(&self, chunk: &[u8]) -> Result<(), BadRecord> {
         self.apply_content(chunk, Seq(0))
     }
 
     /// Completes a full sync. The data now reflects all records up to `end`, so every read of it waits until `end` is
     /// replicated.
-    pub fn finish_walk(&self, end: Position) {
+    pub fn finish_scan(&self, end: Position) {
         for number in 0..LANE_COUNT {
-            if let Some(mut lane) = self.hold(number) {
+            if let Some(mut lane) = self.lock_lane(number) {
                 lane.last_seq = end.seq;
             }
         }
@@ -90,17 +93,17 @@ impl Engine {
     fn apply_content(&self, content: &[u8], seq: Seq) -> Result<(), BadRecord> {
         // Nearly every record has one lane, which needs no allocation.
         let (mut one, mut many);
-        let lanes: &mut [HeldLane<'_>] = match lanes_of(content)? {
+        let lanes: &mut [LaneGuard<'_>] = match lanes_of(content)? {
             Lanes::One(number) => {
-                one = self.hold(number);
+                one = self.lock_lane(number);
                 one.as_mut_slice()
             }
             lanes => {
-                many = lanes.numbers().filter_map(|number| self.hold(number)).collect::<Vec<_>>();
+                many = lanes.numbers().filter_map(|number| self.lock_lane(number)).collect::<Vec<_>>();
                 &mut many
             }
         };
-        self.carry_out(content, lanes, self.observed.is_on())?;
+        self.apply_effects(content, lanes, self.notifier.is_on())?;
         lanes.iter_mut().for_each(|lane| {
             lane.last_seq = lane.last_seq.max(seq);
             // A replica serves no blocked requests.
@@ -110,11 +113,11 @@ impl Engine {
     }
 
     /// Applies the effects in a record's content to the held `lanes`. Reports them to observers if `notifies` is true.
-    pub(super) fn carry_out<'c>(
+    pub(super) fn apply_effects<'c>(
         &self,
         content: &'c [u8],
-        lanes: &mut [HeldLane<'_>],
-        mut is_told: bool,
+        lanes: &mut [LaneGuard<'_>],
+        mut notifies: bool,
     ) -> Result<(), BadRecord> {
         let now = self.now();
         let is_long = content.len() > LONG_RECORD_BYTES;
@@ -124,67 +127,69 @@ impl Engine {
             *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
         };
         for (number, effect) in record::effects(content).enumerate() {
-            if number % EFFECTS_A_STEP == 0 {
+            if number % EFFECTS_PER_STEP == 0 {
                 self.steps_applied.fetch_add(1, Ordering::Relaxed);
             }
             match effect? {
                 Effect::Flush { db } => {
-                    self.hit_curves.note_flush(db);
+                    self.hit_curves.record_flush(db);
                     lanes.iter_mut().for_each(|lane| lane.flush(db, LaneSlots::ALL, now));
-                    if is_told {
-                        self.observed.tell(&Changed::all_of(db, Cause::Primary));
+                    if notifies {
+                        self.notifier.notify(&KeyChange::all_keys(db, Cause::Primary));
                     }
                 }
                 Effect::FlushSlots { db, slots } => {
-                    parts_of(slots, lanes).for_each(|(lane, among)| lane.flush(db, among, now));
-                    if is_told {
-                        self.observed.tell(&Changed::all_of(db, Cause::Primary));
+                    lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.flush(db, selected, now));
+                    if notifies {
+                        self.notifier.notify(&KeyChange::all_keys(db, Cause::Primary));
                     }
                 }
                 Effect::FlushTag { db, tag, slots } => {
-                    self.end_tagged(lanes.iter_mut(), (db, tag, slots), is_told.then_some(Cause::Primary));
+                    self.invalidate_tag(lanes.iter_mut(), (db, tag, slots), notifies.then_some(Cause::Primary));
                 }
                 Effect::EmptySlots { slots } => {
-                    parts_of(slots, lanes).for_each(|(lane, among)| lane.empty(among));
-                    self.forget_imports(&slots);
+                    lanes_in_range(slots, lanes).for_each(|(lane, selected)| lane.clear_slots(selected));
+                    self.remove_imports(&slots);
                 }
                 Effect::Import(import) => {
-                    self.note_import(&import);
+                    self.store_import(&import);
                     // No client was served from these slots, so none needs to be notified of their changes.
-                    is_told = false;
+                    notifies = false;
                 }
                 Effect::Source { position } => {
-                    self.note_source(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
+                    self.set_source_position(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
                 }
-                Effect::KnownRing(ring) => self.slots.note_ring(ring),
-                Effect::Script { body, stays } => self.script_caches.apply(None, CacheChange::Insert { body, stays }),
+                Effect::KnownRing(ring) => self.slots.require_ring(ring),
+                Effect::Script { body, stays } => {
+                    self.script_caches.apply(None, CacheChange::Insert { body, is_pinned: stays })
+                }
                 Effect::FlushScripts => self.script_caches.apply(None, CacheChange::Flush),
                 Effect::BucketScripts { bucket, change } => self.script_caches.apply(Some(bucket), change),
                 Effect::Libraries { change } => self.libraries.apply(change)?,
                 Effect::Usage { db, key, hint } => {
                     let key = locate(db, key);
-                    lane_among(lanes, &key)?.adopt_usage(&key, hint, now);
+                    lane_for_key(lanes, &key)?.adopt_usage(&key, hint, now);
                 }
                 Effect::Keyed { db, key, change } => {
                     let key = locate(db, key);
-                    let lane = lane_among(lanes, &key)?;
+                    let lane = lane_for_key(lanes, &key)?;
                     if self.has_tier() && change.needs_value() {
-                        self.warm_for_record(lane, &key, now).map_err(|Unreadable| BadRecord::Unreadable)?;
+                        self.load_for_record(lane, &key, now).map_err(|UnreadableValue| BadRecord::Unreadable)?;
                     }
                     lane.apply(&key, &change, now)?;
                     // Skip deletions: one may be an eviction, which a larger cache would not have needed.
                     if !matches!(change, Change::Del) {
-                        self.hit_curves.note_write(&key, || lane.entry(&key), now);
+                        self.hit_curves.record_write(&key, || lane.entry(&key), now);
                     }
                     if is_long && !lane.garbage.is_empty() {
                         // Free replaced values at once: they may be as large as the long record's new values, and both
                         // may not fit.
                         drop(std::mem::take(&mut lane.garbage));
                     }
-                    if is_told {
-                        let is_gone = lane.entry(&key).is_none();
-                        let (db, key, what) = (key.db, Some(key.bytes), What::of(&change));
-                        self.observed.tell(&Changed { db, key, cause: Cause::Primary, what, is_gone });
+                    if notifies {
+                        let is_deleted = lane.entry(&key).is_none();
+                        let (db, key, event) = (key.db, Some(key.bytes), KeyEvent::of(&change));
+                        self.notifier.notify(&KeyChange { db, key, cause: Cause::Primary, event, is_deleted });
                     }
                 }
             }
@@ -198,19 +203,19 @@ impl Engine {
     }
 }
 
-fn lane_among<'l, 'e>(lanes: &'l mut [HeldLane<'e>], key: &Key<'_>) -> Result<&'l mut HeldLane<'e>, BadRecord> {
+fn lane_for_key<'l, 'e>(lanes: &'l mut [LaneGuard<'e>], key: &Key<'_>) -> Result<&'l mut LaneGuard<'e>, BadRecord> {
     let at = lanes.binary_search_by_key(&lane_of(key.slot), |lane| lane.number);
     at.ok().and_then(|at| lanes.get_mut(at)).ok_or(BadRecord::Diverged)
 }
 
 /// The lanes that contain slots of `range`, each with these slots.
-fn parts_of<'l, 'e>(
+fn lanes_in_range<'l, 'e>(
     range: SlotRange,
-    lanes: &'l mut [HeldLane<'e>],
-) -> impl Iterator<Item = (&'l mut HeldLane<'e>, LaneSlots)> {
+    lanes: &'l mut [LaneGuard<'e>],
+) -> impl Iterator<Item = (&'l mut LaneGuard<'e>, LaneSlots)> {
     lanes.iter_mut().filter_map(move |lane| {
-        let among = LaneSlots::of_ranges(lane.number, &[range]);
-        (among != LaneSlots::NONE).then_some((lane, among))
+        let selected = LaneSlots::of_ranges(lane.number, &[range]);
+        (selected != LaneSlots::NONE).then_some((lane, selected))
     })
 }
 

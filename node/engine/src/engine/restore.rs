@@ -19,7 +19,7 @@ use crate::slots::{SlotState, overlap};
 
 /// Collects a snapshot's effects on some slots into pieces for [`Engine::restore`].
 #[derive(Debug)]
-pub struct Cut {
+pub struct PieceBuilder {
     slots: Vec<SlotRange>,
     /// Maps old bucket numbers to new ones. Keys of unlisted buckets are skipped.
     buckets: BTreeMap<u8, u8>,
@@ -40,7 +40,7 @@ pub enum BadPiece {
     Database(u8),
 }
 
-impl Cut {
+impl PieceBuilder {
     /// The slot of a single-shard bucket depends on its number. So such a bucket is included if `buckets` lists it,
     /// regardless of `slots`.
     #[must_use]
@@ -49,15 +49,15 @@ impl Cut {
     }
 
     /// Adds a chunk that [`Engine::scan_chunk`] wrote.
-    pub fn add_walk(&mut self, chunk: &[u8]) -> Result<(), BadRecord> {
+    pub fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), BadRecord> {
         record::effects(chunk).try_for_each(|effect| effect.map(|effect| self.add(effect)))
     }
 
     pub fn add_records(&mut self, batch: &Batch) -> Result<(), BadRecord> {
         let mut rest = &batch.bytes[..];
-        while let Some((content, behind)) = record::split_frame(rest) {
-            self.add_walk(content)?;
-            rest = behind;
+        while let Some((content, tail)) = record::split_frame(rest) {
+            self.add_chunk(content)?;
+            rest = tail;
         }
         if rest.is_empty() { Ok(()) } else { Err(BadRecord::Short) }
     }
@@ -138,7 +138,7 @@ impl Engine {
             [Effect::Flush { db: None }, Effect::FlushScripts, Effect::Libraries { change: Libraries::FLUSH }];
         effects.iter().for_each(|effect| piece.push(effect));
         if !self.lock_sources().is_empty() {
-            piece.push(&Effect::Source { position: &SourcePosition::nowhere().encode() });
+            piece.push(&Effect::Source { position: &SourcePosition::invalid().encode() });
         }
         self.restore(piece.content(), permit)
     }
@@ -156,21 +156,21 @@ impl Engine {
             // A barrier waits only for writers that hold a lane.
             numbers.push(0);
         }
-        let mut lanes = self.hold_together(&numbers);
+        let mut lanes = self.lock_lanes(&numbers);
         let Some(permit) = WritePermit::request(permit) else { return Ok(None) };
         let mut record = RecordWriter::default();
-        let carried_out = self.carry_out(piece, &mut lanes, false);
-        match carried_out {
+        let applied = self.apply_effects(piece, &mut lanes, false);
+        match applied {
             Ok(()) => {
                 record.reserve(piece.len());
                 record.push_content(piece);
             }
             // Some effects may have been applied. Replicas have received none of them, so the lanes must be emptied.
-            Err(_) => self.empty(&mut lanes, &[SlotRange::ALL], &mut record),
+            Err(_) => self.empty_ranges(&mut lanes, &[SlotRange::ALL], &mut record),
         }
-        let seq = self.append_apart(permit, lanes, record);
+        let seq = self.append_and_unlock(permit, lanes, record);
         self.log.notify();
-        Ok(carried_out.map(|()| Some(seq))?)
+        Ok(applied.map(|()| Some(seq))?)
     }
 
     pub(super) fn check_piece(&self, piece: &[u8]) -> Result<(), BadPiece> {

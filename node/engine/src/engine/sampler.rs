@@ -3,7 +3,7 @@
 //!
 //! Each lane contributes in proportion to its keys, so hash tags and uneven slots bias nothing.
 
-use super::HeldLane;
+use super::LaneGuard;
 use crate::keyspace::{Entry, Hand, LANE_COUNT, Pool};
 use crate::slots::LaneSlots;
 
@@ -11,7 +11,7 @@ use crate::slots::LaneSlots;
 pub(super) const SAMPLE_KEYS: usize = 1_024;
 /// When only keys with an expiry are sampled and they are rare, the sample shrinks so that it skips at most this many
 /// other keys, but not below `SAMPLE_KEYS_MIN`.
-const PASSED_KEYS_MAX: usize = 1 << 18;
+const SCANNED_KEYS_MAX: usize = 1 << 18;
 const SAMPLE_KEYS_MIN: usize = 64;
 const FRACTION_BITS: u32 = 24;
 
@@ -47,26 +47,26 @@ impl Sampler {
     /// Visits one lane's share of the next sample. `skipped` is the number of keys in lanes that the sample leaves out.
     pub(super) fn sample(
         &mut self,
-        lane: &HeldLane<'_>,
-        (pool, among): (Pool, LaneSlots),
+        lane: &LaneGuard<'_>,
+        (pool, slots): (Pool, LaneSlots),
         skipped: usize,
         visit: impl FnMut(Hand, &Entry),
     ) {
         self.lanes.resize(LANE_COUNT, SampledLane::default());
         let Some(sampled) = self.lanes.get_mut(lane.number) else { return };
-        let len = lane.pool_len(pool, among);
+        let len = lane.pool_len(pool, slots);
         self.pool_len = self.pool_len - std::mem::replace(&mut sampled.pool_len, len) + len;
         self.all_len = self.all_len - std::mem::replace(&mut sampled.all_len, lane.len()) + lane.len();
         if len == 0 {
             return;
         }
-        let keys = if pool.is_volatile { PASSED_KEYS_MAX * self.pool_len / self.all_len } else { SAMPLE_KEYS };
+        let keys = if pool.is_volatile { SCANNED_KEYS_MAX * self.pool_len / self.all_len } else { SAMPLE_KEYS };
         let share = ((len as u64) << FRACTION_BITS).div_ceil(self.pool_len.saturating_sub(skipped).max(len) as u64);
         sampled.credit += share * keys.clamp(SAMPLE_KEYS_MIN, SAMPLE_KEYS) as u64;
         let count = len.min((sampled.credit >> FRACTION_BITS) as usize);
         sampled.credit %= 1 << FRACTION_BITS;
         if count > 0 {
-            lane.sample_pool(pool, among, &mut sampled.hand, count, visit);
+            lane.sample_pool(pool, slots, &mut sampled.hand, count, visit);
         }
     }
 }

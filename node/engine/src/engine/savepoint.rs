@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use ringmaster_ring::{Database, SlotRange};
 
-use super::{Changed, Txn, What};
+use super::{KeyChange, KeyEvent, Txn};
 use crate::keyspace::{Key, Lane, LockedLanes, UndoLog};
 use crate::record::Change;
 
@@ -17,12 +17,12 @@ use crate::record::Change;
 const MISS_BYTES_MAX: usize = 4 << 20;
 
 /// A buffered event, and its key.
-type HeldEvent = (Changed<'static>, Option<Box<[u8]>>);
+type BufferedEvent = (KeyChange<'static>, Option<Box<[u8]>>);
 
 #[derive(Debug, Default)]
 pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
-    events: RefCell<Vec<HeldEvent>>,
+    events: RefCell<Vec<BufferedEvent>>,
     event_bytes: Cell<usize>,
     flushes: BTreeMap<Option<Database>, Vec<SlotRange>>,
     record_len: usize,
@@ -31,11 +31,11 @@ pub(super) struct Savepoint {
 }
 
 impl Savepoint {
-    pub(super) fn hold(&self, changed: &Changed<'_>) {
-        let bytes = self.event_bytes.get() + size_of::<HeldEvent>() + changed.key.map_or(0, <[u8]>::len);
-        if changed.what != What::Miss || bytes <= MISS_BYTES_MAX {
+    pub(super) fn buffer_event(&self, change: &KeyChange<'_>) {
+        let bytes = self.event_bytes.get() + size_of::<BufferedEvent>() + change.key.map_or(0, <[u8]>::len);
+        if change.event != KeyEvent::Miss || bytes <= MISS_BYTES_MAX {
             self.event_bytes.set(bytes);
-            self.events.borrow_mut().push((Changed { key: None, ..*changed }, changed.key.map(Box::from)));
+            self.events.borrow_mut().push((KeyChange { key: None, ..*change }, change.key.map(Box::from)));
         }
     }
 }
@@ -52,8 +52,8 @@ impl Txn<'_> {
         let Some(savepoint) = self.savepoint.take() else { return };
         savepoint.undo.discard(self);
         savepoint.flushes.iter().for_each(|(db, slots)| self.remember_flush(*db, slots));
-        for (changed, key) in savepoint.events.into_inner() {
-            self.engine.observed.tell(&Changed { key: key.as_deref(), ..changed });
+        for (change, key) in savepoint.events.into_inner() {
+            self.engine.notifier.notify(&KeyChange { key: key.as_deref(), ..change });
         }
     }
 
@@ -76,10 +76,10 @@ impl Txn<'_> {
 
     /// Notifies observers of a change. With a savepoint, the event is buffered until the change can no longer be rolled
     /// back.
-    pub(super) fn announce(&self, changed: &Changed<'_>) {
+    pub(super) fn notify_or_buffer(&self, change: &KeyChange<'_>) {
         match &self.savepoint {
-            Some(savepoint) => savepoint.hold(changed),
-            None => self.engine.observed.tell(changed),
+            Some(savepoint) => savepoint.buffer_event(change),
+            None => self.engine.notifier.notify(change),
         }
     }
 

@@ -17,7 +17,7 @@ use ringmaster_ring::{Database, Slot};
 
 use super::buckets::stored_bytes;
 use super::quota::BucketSize;
-use super::{Access, BucketId, Ctx, Engine, Executed, Lanes, Lent, Txn, access_of, run};
+use super::{Access, BucketId, ColdStubs, Ctx, Engine, ExecOutcome, Lanes, Txn, access_of, run};
 use crate::commands::CommandError;
 use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
 use crate::resp::ReplyBuf;
@@ -26,61 +26,61 @@ use crate::table::{CommandSpec, Flags, Handler, Keys};
 
 /// Tracks the suspendable executions: scripts and long transactions.
 #[derive(Debug, Default)]
-pub(crate) struct Scripts {
+pub(crate) struct Suspensions {
     /// How many suspendable executions are running.
     running: AtomicUsize,
     /// How many threads are blocked on a lane because they found no suspendable execution running.
     blocked: AtomicUsize,
-    resting: Resting,
+    suspended: SuspendedLanes,
 }
 
 /// Which lanes suspended executions hold.
 #[derive(Debug)]
-struct Resting {
+struct SuspendedLanes {
     /// For each lane, how many suspended executions hold it. A transaction and a script in it both count.
     lanes: [AtomicU32; LANE_COUNT],
-    all: AtomicU32,
+    total: AtomicU32,
 }
 
-impl Default for Resting {
+impl Default for SuspendedLanes {
     fn default() -> Self {
-        Self { lanes: [const { AtomicU32::new(0) }; LANE_COUNT], all: AtomicU32::new(0) }
+        Self { lanes: [const { AtomicU32::new(0) }; LANE_COUNT], total: AtomicU32::new(0) }
     }
 }
 
 /// Marks an execution's lanes as suspended. No thread that serves clients waits for these lanes until the guard is
 /// dropped.
 #[derive(Debug)]
-pub(super) struct Rest<'e> {
-    resting: &'e Resting,
+pub(super) struct SuspendGuard<'e> {
+    suspended: &'e SuspendedLanes,
     lanes: Vec<usize>,
 }
 
-impl<'e> Rest<'e> {
+impl<'e> SuspendGuard<'e> {
     pub(super) fn begin(engine: &'e Engine, lanes: Vec<usize>) -> Self {
-        let rest = Self { resting: &engine.scripts.resting, lanes };
-        rest.resting.all.fetch_add(1, Ordering::AcqRel);
-        for lane in rest.lanes() {
+        let guard = Self { suspended: &engine.suspensions.suspended, lanes };
+        guard.suspended.total.fetch_add(1, Ordering::AcqRel);
+        for lane in guard.lanes() {
             lane.fetch_add(1, Ordering::AcqRel);
         }
-        rest
+        guard
     }
 
     fn lanes(&self) -> impl Iterator<Item = &AtomicU32> {
-        self.lanes.iter().filter_map(|number| self.resting.lanes.get(*number))
+        self.lanes.iter().filter_map(|number| self.suspended.lanes.get(*number))
     }
 }
 
-impl Drop for Rest<'_> {
+impl Drop for SuspendGuard<'_> {
     fn drop(&mut self) {
         for lane in self.lanes() {
             lane.fetch_sub(1, Ordering::AcqRel);
         }
-        self.resting.all.fetch_sub(1, Ordering::AcqRel);
+        self.suspended.total.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-impl Scripts {
+impl Suspensions {
     /// Calls `wait`, which may block on a lane, unless a suspendable execution is running. None can start meanwhile.
     pub(super) fn unless_running<T>(&self, wait: impl FnOnce() -> T) -> Option<T> {
         self.blocked.fetch_add(1, Ordering::SeqCst);
@@ -90,13 +90,13 @@ impl Scripts {
     }
 
     /// Whether a suspended execution holds a lane.
-    pub(super) fn rest_in(&self, lane: usize) -> bool {
-        self.resting.lanes.get(lane).is_some_and(|rests| rests.load(Ordering::Acquire) > 0)
+    pub(super) fn holds_lane(&self, lane: usize) -> bool {
+        self.suspended.lanes.get(lane).is_some_and(|count| count.load(Ordering::Acquire) > 0)
     }
 
     /// Whether any execution is suspended.
-    pub(super) fn any_rests(&self) -> bool {
-        self.resting.all.load(Ordering::Acquire) > 0
+    pub(super) fn has_suspended(&self) -> bool {
+        self.suspended.total.load(Ordering::Acquire) > 0
     }
 }
 
@@ -112,7 +112,7 @@ pub struct ScriptCall<'a> {
     /// Whether the script may write.
     pub access: Access,
     /// Whether the script is known to use only its declared keys.
-    pub uses_declared_keys_alone: bool,
+    pub uses_only_declared_keys: bool,
     /// In cluster mode: whether all keys of the script must be in one slot. Otherwise this applies only to the keys of
     /// each command.
     pub one_slot: bool,
@@ -120,7 +120,7 @@ pub struct ScriptCall<'a> {
 
 /// The outcome of one command of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Called {
+pub enum CallOutcome {
     /// The reply, which may be an error, is in the buffer.
     Replied,
     /// The script must be restarted with more lanes, so abort it at once. It has changed nothing so far.
@@ -145,13 +145,13 @@ pub struct ScriptTxn<'t, 'e> {
     one_slot: bool,
     read_only: bool,
     /// Whether there was room for more data when the script began.
-    room: Result<(), CommandError>,
+    memory_check: Result<(), CommandError>,
     /// The size of its bucket when the script began, if the bucket rejects writes when full.
     size_at_start: Option<BucketSize>,
-    has_all: bool,
+    holds_all_lanes: bool,
     wrote: bool,
     needs_lanes: bool,
-    rest: Option<Rest<'e>>,
+    suspension: Option<SuspendGuard<'e>>,
 }
 
 impl std::fmt::Debug for ScriptTxn<'_, '_> {
@@ -162,10 +162,10 @@ impl std::fmt::Debug for ScriptTxn<'_, '_> {
 
 impl ScriptTxn<'_, '_> {
     /// Executes one data command, in the script's database.
-    pub fn call(&mut self, spec: &CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) -> Called {
+    pub fn call(&mut self, spec: &CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) -> CallOutcome {
         let start = reply.len();
         match self.try_call(spec, args, reply) {
-            Ok(called) => called,
+            Ok(outcome) => outcome,
             Err(error) => {
                 reply.truncate(start);
                 reply.error(&error.to_string());
@@ -173,9 +173,9 @@ impl ScriptTxn<'_, '_> {
                     CommandError::OutOfMemory | CommandError::BucketFull | CommandError::LargerThanBucket
                         if self.wrote =>
                     {
-                        Called::OutOfMemory
+                        CallOutcome::OutOfMemory
                     }
-                    _ => Called::Replied,
+                    _ => CallOutcome::Replied,
                 }
             }
         }
@@ -184,7 +184,7 @@ impl ScriptTxn<'_, '_> {
     /// Lets the script add data although the member or its bucket was full when it began. The limits of the container
     /// and of a running script still apply.
     pub fn allow_oom(&mut self) {
-        self.room = self.engine.check_container();
+        self.memory_check = self.engine.check_container_memory();
     }
 
     /// Makes the script's writes undoable. Call it before the first command. After that, the script must neither swap
@@ -225,15 +225,15 @@ impl ScriptTxn<'_, '_> {
 
     /// Call this before suspending the script. From then until the script ends, requests that need its lanes return
     /// `NotPermitted` instead of waiting.
-    pub fn rest(&mut self) {
+    pub fn suspend(&mut self) {
         let (engine, txn) = (self.engine, &*self.txn);
-        self.rest.get_or_insert_with(|| Rest::begin(engine, txn.held_numbers()));
+        self.suspension.get_or_insert_with(|| SuspendGuard::begin(engine, txn.held_numbers()));
     }
 
     /// Whether a background thread is waiting for a lane. Usually that thread has records to apply at a replica.
     #[must_use]
-    pub fn is_in_the_way(&self) -> bool {
-        self.engine.pressing.load(Ordering::Relaxed) > 0
+    pub fn has_lane_waiters(&self) -> bool {
+        self.engine.lane_waiters.load(Ordering::Relaxed) > 0
     }
 
     #[must_use]
@@ -245,26 +245,31 @@ impl ScriptTxn<'_, '_> {
         self.txn.db = db;
     }
 
-    fn try_call(&mut self, spec: &CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) -> Result<Called, CommandError> {
+    fn try_call(
+        &mut self,
+        spec: &CommandSpec,
+        args: &[&[u8]],
+        reply: &mut ReplyBuf,
+    ) -> Result<CallOutcome, CommandError> {
         let writes = spec.flags.has(Flags::WRITE);
         if writes && self.read_only {
             return Err(CommandError::Other("ERR Write commands are not allowed from read-only scripts."));
         }
         // Once a script has written, it is allowed to finish even if memory is full.
         if writes && !self.wrote && spec.flags.has(Flags::DENYOOM) {
-            self.room.clone()?;
+            self.memory_check.clone()?;
         }
         let lanes = self.lanes_of(spec, args)?;
         // Another shard may already serve a parked slot. A restart with all lanes waits until the slot's owner is
         // known.
         let is_in_doubt = |slot: Slot| Some(slot) != self.declared && self.engine.slots.of(slot) == SlotState::Parked;
         let waits = self.txn.slot.is_some_and(is_in_doubt);
-        if !self.has_all && (waits || !lanes.numbers().all(|number| self.txn.held_mut(number).is_some())) {
+        if !self.holds_all_lanes && (waits || !lanes.numbers().all(|number| self.txn.held_mut(number).is_some())) {
             if self.wrote {
                 return Err(CommandError::Other("ERR this command must come before the first write of a script"));
             }
             self.needs_lanes = true;
-            return Ok(Called::NeedsLanes);
+            return Ok(CallOutcome::NeedsLanes);
         }
         // If the script did not declare the key, the ownership of its slot has not been checked yet.
         if self.cluster_mode && self.txn.slot.is_some_and(|slot| !self.engine.slots.is_own(slot)) {
@@ -283,7 +288,7 @@ impl ScriptTxn<'_, '_> {
         self.txn.wait = None;
         let result = run(spec, args, self.txn, reply);
         self.wrote |= writes && self.txn.has_changed();
-        result.map(|()| Called::Replied)
+        result.map(|()| CallOutcome::Replied)
     }
 
     /// Which lanes a command touches. In cluster mode its keys are in one slot.
@@ -303,13 +308,13 @@ impl ScriptTxn<'_, '_> {
         }
         // A subcommand that reads data but names no key (MEMORY STATS) reads all data. Any other command without a key
         // replies with an error.
-        let looks_at_all = spec.keys == Keys::Subcommand && access_of(spec).is_some();
-        let mut lanes = if looks_at_all { Lanes::all() } else { Lanes::None };
+        let reads_all = spec.keys == Keys::Subcommand && access_of(spec).is_some();
+        let mut lanes = if reads_all { Lanes::all() } else { Lanes::None };
         let mut first = None;
         let db = self.txn.db;
         for slot in keys.map(|key| db.slot_of(key)) {
-            let first_of_all = *self.slot.get_or_insert(slot);
-            if *first.get_or_insert(slot) != slot || self.one_slot && first_of_all != slot {
+            let script_slot = *self.slot.get_or_insert(slot);
+            if *first.get_or_insert(slot) != slot || self.one_slot && script_slot != slot {
                 return Err(CommandError::Other(
                     "ERR Script attempted to access keys that do not hash to the same slot",
                 ));
@@ -324,7 +329,7 @@ impl ScriptTxn<'_, '_> {
 impl Engine {
     /// Whether a script or a long transaction is suspended. A caller that needs all lanes must wait until it ends.
     pub fn is_any_suspended(&self) -> bool {
-        self.scripts.any_rests()
+        self.suspensions.has_suspended()
     }
 
     /// Executes a script as one record.
@@ -334,48 +339,48 @@ impl Engine {
         ctx: &Ctx<'_>,
         script: ScriptFn<'_>,
         reply: &mut ReplyBuf,
-    ) -> Executed {
-        let _running = Running::begin(&self.scripts);
+    ) -> ExecOutcome {
+        let _running = RunningGuard::begin(&self.suspensions);
         let start = reply.len();
-        let mut wide = !self.cluster_mode || call.access == Access::Write && !call.uses_declared_keys_alone;
+        let mut needs_all_lanes = !self.cluster_mode || call.access == Access::Write && !call.uses_only_declared_keys;
         loop {
             let lanes = match ctx.db.slot() {
                 Some(slot) => Lanes::One(lane_of(slot)),
-                None if wide => Lanes::all(),
+                None if needs_all_lanes => Lanes::all(),
                 None => lanes_of_keys(ctx.db, call.keys),
             };
-            let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return Executed::NotPermitted };
+            let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
             if txn.holds_lanes() && !txn.request_access(call.access) {
-                return Executed::NotPermitted;
+                return ExecOutcome::NotPermitted;
             }
             let writes = call.access == Access::Write;
-            let lent = match if self.has_tier() { txn.warm_for_script(call.keys, writes) } else { Ok(Lent::default()) }
-            {
-                Ok(lent) => lent,
-                Err(CommandError::NotPermitted) => return Executed::NotPermitted,
-                Err(error) => {
-                    reply.error(&error.to_string());
-                    return self.end(&mut txn);
-                }
-            };
-            let room = match txn.write_permit().filter(|_| writes) {
+            let stubs =
+                match if self.has_tier() { txn.load_for_script(call.keys, writes) } else { Ok(ColdStubs::default()) } {
+                    Ok(stubs) => stubs,
+                    Err(CommandError::NotPermitted) => return ExecOutcome::NotPermitted,
+                    Err(error) => {
+                        reply.error(&error.to_string());
+                        return self.finish(&mut txn);
+                    }
+                };
+            let memory_check = match txn.write_permit().filter(|_| writes) {
                 Some(_) => self.make_room_for_script(&mut txn, call.keys.first().copied()),
                 // The script only reads, or it holds no lane and is restarted with lanes when it accesses a key.
                 None => Ok(()),
             };
-            if self.run_script(&mut txn, call, room, wide, script, reply) {
-                txn.give_back(lent);
+            if self.run_script(&mut txn, call, memory_check, needs_all_lanes, script, reply) {
+                txn.restore_stubs(stubs);
                 return match call.new_body {
                     // The script touched no data and held no lane, but the record of its body needs a lane.
                     Some(body) if !txn.holds_lanes() && call.access == Access::Write => {
-                        self.change_scripts(ctx, |txn| self.keep_evaluated(txn, call.bucket, body))
+                        self.change_scripts(ctx, |txn| self.cache_eval_script(txn, call.bucket, body))
                     }
-                    _ => self.end(&mut txn),
+                    _ => self.finish(&mut txn),
                 };
             }
-            txn.give_back(lent);
+            txn.restore_stubs(stubs);
             reply.truncate(start);
-            wide = true;
+            needs_all_lanes = true;
         }
     }
 
@@ -385,14 +390,14 @@ impl Engine {
         &'e self,
         txn: &mut Txn<'e>,
         call: &ScriptCall<'_>,
-        room: Result<(), CommandError>,
-        has_all: bool,
+        memory_check: Result<(), CommandError>,
+        holds_all_lanes: bool,
         script: ScriptFn<'_>,
         reply: &mut ReplyBuf,
     ) -> bool {
         match call.new_body {
-            Some(body) if call.access == Access::Read => self.keep_script(call.bucket, body),
-            Some(body) if txn.holds_lanes() => self.keep_evaluated(txn, call.bucket, body),
+            Some(body) if call.access == Access::Read => self.cache_script_locally(call.bucket, body),
+            Some(body) if txn.holds_lanes() => self.cache_eval_script(txn, call.bucket, body),
             _ => {}
         }
         let declared = call.keys.first().map(|key| txn.db.slot_of(key)).or(txn.db.slot());
@@ -403,12 +408,12 @@ impl Engine {
             slot: declared,
             one_slot: call.one_slot,
             read_only: call.access == Access::Read,
-            room,
+            memory_check,
             size_at_start: self.rejects_when_full(txn.db).then(|| txn.bucket_size()),
-            has_all,
+            holds_all_lanes,
             wrote: txn.has_changed() && call.new_body.is_none(),
             needs_lanes: false,
-            rest: None,
+            suspension: None,
             txn,
         };
         script(&mut script_txn, reply);
@@ -416,17 +421,17 @@ impl Engine {
         !script_txn.needs_lanes
     }
 
-    pub(super) fn change_scripts(&self, ctx: &Ctx<'_>, change: impl FnOnce(&mut Txn<'_>)) -> Executed {
+    pub(super) fn change_scripts(&self, ctx: &Ctx<'_>, change: impl FnOnce(&mut Txn<'_>)) -> ExecOutcome {
         // A keyspace scan starts in lane 0, and copies all script bodies while it holds that lane. A single-shard
         // bucket uses its own lane, so that the change cannot overlap the end of its slot's migration.
         let Ok(mut txn) = self.begin_unless_busy(Lanes::One(ctx.db.slot().map_or(0, lane_of)), ctx) else {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         };
         if !txn.request_access(Access::Write) {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
         change(&mut txn);
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 }
 
@@ -439,11 +444,11 @@ pub(super) fn lanes_of_keys(db: Database, keys: &[&[u8]]) -> Lanes {
 }
 
 /// Counts a suspendable execution as running until the guard is dropped.
-pub(super) struct Running<'a>(&'a Scripts);
+pub(super) struct RunningGuard<'a>(&'a Suspensions);
 
-impl<'a> Running<'a> {
+impl<'a> RunningGuard<'a> {
     /// The caller must hold no lane.
-    pub(super) fn begin(scripts: &'a Scripts) -> Self {
+    pub(super) fn begin(scripts: &'a Suspensions) -> Self {
         scripts.running.fetch_add(1, Ordering::SeqCst);
         // Blocked threads assumed that no script is running. Wait until they have their lanes, so that none of them
         // finds its lane held by a script.
@@ -454,7 +459,7 @@ impl<'a> Running<'a> {
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Ordering::AcqRel);
     }

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use ringmaster_ring::Feature;
 use sha1::{Digest, Sha1};
 
-use super::{Ctx, Engine, Executed, Txn};
+use super::{Ctx, Engine, ExecOutcome, Txn};
 use crate::record::Effect;
 
 /// How many bodies from EVAL are cached: otherwise clients that generate scripts would fill the memory. Bodies from
@@ -22,14 +22,14 @@ const EVALUATED_BYTES_MAX: usize = 16 << 20;
 /// size.
 const BUCKET_BYTES_MAX: usize = 2 << 20;
 /// Before a body is evicted, up to this many recently used bodies move from the front of the queue to its end.
-const SPARED_MAX: usize = 8;
+const REQUEUED_MAX: usize = 8;
 /// How many IDs of removed bodies are remembered.
-const GONE_MAX: usize = 64;
+const REMOVED_MAX: usize = 64;
 
 /// Loaded scripts and libraries may take 1/this of the memory limit. They are never evicted.
 const CODE_DIVISOR: u64 = 4;
 /// The approximate overhead of a body, in addition to its text.
-const BODY_BYTES: usize = 128;
+const BODY_OVERHEAD_BYTES: usize = 128;
 
 /// The id of a script: the SHA-1 of its body.
 pub type ScriptId = [u8; 20];
@@ -56,7 +56,7 @@ pub enum CacheChange<'a> {
     /// Adds a body. Unless it is pinned, it may later be evicted.
     Insert {
         body: &'a [u8],
-        stays: bool,
+        is_pinned: bool,
     },
     Flush,
 }
@@ -65,7 +65,7 @@ impl<'a> CacheChange<'a> {
     pub(crate) fn effect(self, bucket: Option<BucketId>) -> Effect<'a> {
         match (bucket, self) {
             (Some(bucket), change) => Effect::BucketScripts { bucket, change },
-            (None, Self::Insert { body, stays }) => Effect::Script { body, stays },
+            (None, Self::Insert { body, is_pinned }) => Effect::Script { body, stays: is_pinned },
             (None, Self::Flush) => Effect::FlushScripts,
         }
     }
@@ -87,14 +87,14 @@ impl ScriptCaches {
     pub(super) fn apply(&self, bucket: Option<BucketId>, change: CacheChange<'_>) {
         let Some(bucket) = bucket else {
             return match change {
-                CacheChange::Insert { body, stays } => self.cluster.insert(body, stays, EVALUATED_BYTES_MAX),
+                CacheChange::Insert { body, is_pinned } => self.cluster.insert(body, is_pinned, EVALUATED_BYTES_MAX),
                 CacheChange::Flush => self.cluster.clear(),
             };
         };
         let mut buckets = self.buckets.write().unwrap_or_else(PoisonError::into_inner);
         match change {
-            CacheChange::Insert { body, stays } => {
-                buckets.entry(bucket).or_default().insert(body, stays, BUCKET_BYTES_MAX)
+            CacheChange::Insert { body, is_pinned } => {
+                buckets.entry(bucket).or_default().insert(body, is_pinned, BUCKET_BYTES_MAX)
             }
             CacheChange::Flush => drop(buckets.remove(&bucket)),
         }
@@ -108,8 +108,8 @@ impl ScriptCaches {
     /// Visits the effects that recreate the current contents of all caches.
     pub(crate) fn describe(&self, mut visit: impl FnMut(&Effect<'_>)) {
         for bucket in self.owners() {
-            for (body, stays) in self.read(bucket, ScriptCache::all) {
-                visit(&CacheChange::Insert { body: &body, stays }.effect(bucket));
+            for (body, is_pinned) in self.read(bucket, ScriptCache::all) {
+                visit(&CacheChange::Insert { body: &body, is_pinned }.effect(bucket));
             }
         }
     }
@@ -131,7 +131,7 @@ struct ScriptCache {
     generation: AtomicU64,
     bodies: RwLock<Bodies>,
     /// How many bodies are evictable.
-    evaluated: AtomicUsize,
+    evictable: AtomicUsize,
     /// The size of all bodies in bytes.
     bytes: AtomicU64,
 }
@@ -140,10 +140,10 @@ struct ScriptCache {
 struct Bodies {
     by_id: BTreeMap<ScriptId, Body>,
     /// The queue of evictable bodies, with the next victim first, and their total size in bytes.
-    evaluated: VecDeque<ScriptId>,
-    evaluated_bytes: usize,
+    evictable: VecDeque<ScriptId>,
+    evictable_bytes: usize,
     /// The IDs of removed bodies, newest last. `None` records that all bodies were removed.
-    gone: VecDeque<Option<ScriptId>>,
+    removed: VecDeque<Option<ScriptId>>,
 }
 
 #[derive(Debug)]
@@ -156,8 +156,8 @@ struct Body {
 impl Bodies {
     /// The newest body is kept however large it is, because it is about to be executed.
     fn has_too_many(&self, bytes_max: usize) -> bool {
-        let count = self.evaluated.len();
-        count > EVALUATED_MAX || self.evaluated_bytes > bytes_max && count > 1
+        let count = self.evictable.len();
+        count > EVALUATED_MAX || self.evictable_bytes > bytes_max && count > 1
     }
 }
 
@@ -169,67 +169,67 @@ impl ScriptCache {
 
     /// Adds a body: permanently if it is pinned, otherwise at the end of the eviction queue. If there are too many
     /// bodies, evicts from the front of the queue. Members that apply the same changes evict the same bodies.
-    fn insert(&self, body: &[u8], stays: bool, evaluated_bytes_max: usize) {
+    fn insert(&self, body: &[u8], is_pinned: bool, evictable_bytes_max: usize) {
         let id = script_id(body);
         let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = bodies.by_id.insert(id, Body { text: body.into(), was_used: AtomicBool::new(false) }).is_none();
         if is_new {
             self.bytes.fetch_add(body.len() as u64, Ordering::Relaxed);
         }
-        let place = bodies.evaluated.iter().position(|other| *other == id);
-        if let Some(place) = place {
-            bodies.evaluated.remove(place);
-            bodies.evaluated_bytes -= body.len();
+        let index = bodies.evictable.iter().position(|other| *other == id);
+        if let Some(index) = index {
+            bodies.evictable.remove(index);
+            bodies.evictable_bytes -= body.len();
         }
         // A pinned body stays pinned, even if EVAL sends it again.
-        if !stays && (is_new || place.is_some()) {
-            bodies.evaluated.push_back(id);
-            bodies.evaluated_bytes += body.len();
+        if !is_pinned && (is_new || index.is_some()) {
+            bodies.evictable.push_back(id);
+            bodies.evictable_bytes += body.len();
         }
-        while bodies.has_too_many(evaluated_bytes_max)
-            && let Some(first) = bodies.evaluated.pop_front()
+        while bodies.has_too_many(evictable_bytes_max)
+            && let Some(first) = bodies.evictable.pop_front()
         {
-            let bytes = bodies.by_id.remove(&first).map_or(0, |gone| gone.text.len());
-            bodies.evaluated_bytes -= bytes;
+            let bytes = bodies.by_id.remove(&first).map_or(0, |removed| removed.text.len());
+            bodies.evictable_bytes -= bytes;
             self.bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
-            self.note_gone(&mut bodies, Some(first));
+            self.record_removal(&mut bodies, Some(first));
         }
-        self.evaluated.store(bodies.evaluated.len(), Ordering::Relaxed);
+        self.evictable.store(bodies.evictable.len(), Ordering::Relaxed);
     }
 
     fn clear(&self) {
         let mut bodies = self.bodies.write().unwrap_or_else(PoisonError::into_inner);
         bodies.by_id.clear();
-        bodies.evaluated.clear();
-        bodies.evaluated_bytes = 0;
+        bodies.evictable.clear();
+        bodies.evictable_bytes = 0;
         self.bytes.store(0, Ordering::Relaxed);
-        self.evaluated.store(0, Ordering::Relaxed);
-        self.note_gone(&mut bodies, None);
+        self.evictable.store(0, Ordering::Relaxed);
+        self.record_removal(&mut bodies, None);
     }
 
-    fn note_gone(&self, bodies: &mut Bodies, id: Option<ScriptId>) {
-        bodies.gone.push_back(id);
-        if bodies.gone.len() > GONE_MAX {
-            bodies.gone.pop_front();
+    fn record_removal(&self, bodies: &mut Bodies, id: Option<ScriptId>) {
+        bodies.removed.push_back(id);
+        if bodies.removed.len() > REMOVED_MAX {
+            bodies.removed.pop_front();
         }
         self.generation.fetch_add(1, Ordering::AcqRel);
     }
 
     /// The bodies at the front of the eviction queue that were used since they were queued. The caller reinserts them,
     /// here and at every replica.
-    fn spared(&self) -> Vec<Arc<[u8]>> {
-        if self.evaluated.load(Ordering::Relaxed) < EVALUATED_MAX {
+    fn to_requeue(&self) -> Vec<Arc<[u8]>> {
+        if self.evictable.load(Ordering::Relaxed) < EVALUATED_MAX {
             return Vec::new();
         }
         let bodies = self.bodies();
-        let first = bodies.evaluated.iter().filter_map(|id| bodies.by_id.get(id));
-        let used = first.take_while(|body| body.was_used.load(Ordering::Relaxed)).take(SPARED_MAX);
+        let first = bodies.evictable.iter().filter_map(|id| bodies.by_id.get(id));
+        let used = first.take_while(|body| body.was_used.load(Ordering::Relaxed)).take(REQUEUED_MAX);
         used.map(|body| Arc::clone(&body.text)).collect()
     }
 
-    fn note_use(&self, id: &ScriptId) {
+    fn record_use(&self, id: &ScriptId) {
         // While the queue is short, no body is removed soon, so its use does not matter.
-        if self.evaluated.load(Ordering::Relaxed) > EVALUATED_MAX / 2 {
+        if self.evictable.load(Ordering::Relaxed) > EVALUATED_MAX / 2 {
             let bodies = self.bodies();
             if let Some(body) = bodies.by_id.get(id) {
                 body.was_used.store(true, Ordering::Relaxed);
@@ -240,22 +240,22 @@ impl ScriptCache {
     /// All bodies, each with whether it is pinned. The evictable ones come last, in queue order.
     fn all(&self) -> Vec<(Arc<[u8]>, bool)> {
         let bodies = self.bodies();
-        let evaluated: BTreeSet<&ScriptId> = bodies.evaluated.iter().collect();
-        let staying = bodies.by_id.iter().filter(|(id, _)| !evaluated.contains(id)).map(|(_, body)| (body, true));
-        let others = bodies.evaluated.iter().filter_map(|id| bodies.by_id.get(id)).map(|body| (body, false));
-        staying.chain(others).map(|(body, stays)| (Arc::clone(&body.text), stays)).collect()
+        let evictable: BTreeSet<&ScriptId> = bodies.evictable.iter().collect();
+        let pinned = bodies.by_id.iter().filter(|(id, _)| !evictable.contains(id)).map(|(_, body)| (body, true));
+        let others = bodies.evictable.iter().filter_map(|id| bodies.by_id.get(id)).map(|body| (body, false));
+        pinned.chain(others).map(|(body, is_pinned)| (Arc::clone(&body.text), is_pinned)).collect()
     }
 
     /// The memory that the pinned bodies take.
     fn loaded_bytes(&self) -> usize {
         let bodies = self.bodies();
-        let overhead = (bodies.by_id.len() - bodies.evaluated.len()) * BODY_BYTES;
-        (self.bytes() as usize).saturating_sub(bodies.evaluated_bytes) + overhead
+        let overhead = (bodies.by_id.len() - bodies.evictable.len()) * BODY_OVERHEAD_BYTES;
+        (self.bytes() as usize).saturating_sub(bodies.evictable_bytes) + overhead
     }
 
     fn is_loaded(&self, id: &ScriptId) -> bool {
         let bodies = self.bodies();
-        bodies.by_id.contains_key(id) && !bodies.evaluated.contains(id)
+        bodies.by_id.contains_key(id) && !bodies.evictable.contains(id)
     }
 
     fn bodies(&self) -> RwLockReadGuard<'_, Bodies> {
@@ -270,13 +270,13 @@ impl Engine {
     }
 
     /// Marks a script as used, so that its body is not the next one to be evicted.
-    pub fn note_script_use(&self, bucket: Option<BucketId>, id: &ScriptId) {
-        self.script_caches.read(bucket, |cache| cache.note_use(id));
+    pub fn record_script_use(&self, bucket: Option<BucketId>, id: &ScriptId) {
+        self.script_caches.read(bucket, |cache| cache.record_use(id));
     }
 
     /// Whether all members can read the records that change a bucket's script cache.
     pub fn allows_bucket_scripts(&self) -> bool {
-        self.has(Feature::OneServer)
+        self.has_feature(Feature::OneServer)
     }
 
     pub fn buckets_with_scripts(&self) -> Vec<BucketId> {
@@ -284,11 +284,11 @@ impl Engine {
     }
 
     /// The cluster's scripts that were removed since `generation`. `None` if they can no longer be listed individually.
-    pub fn scripts_gone_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
+    pub fn scripts_removed_since(&self, generation: u64) -> Option<Vec<ScriptId>> {
         let bodies = self.script_caches.cluster.bodies();
         let count = usize::try_from(self.scripts_generation().saturating_sub(generation)).unwrap_or(usize::MAX);
-        let first = bodies.gone.len().checked_sub(count)?;
-        bodies.gone.iter().skip(first).copied().collect()
+        let first = bodies.removed.len().checked_sub(count)?;
+        bodies.removed.iter().skip(first).copied().collect()
     }
 
     /// Incremented whenever bodies are removed. After a change, a script that was found before may be unknown.
@@ -297,7 +297,7 @@ impl Engine {
     }
 
     /// How many scripts the cluster's cache holds, and their size in bytes.
-    pub fn scripts_kept(&self) -> (usize, usize) {
+    pub fn script_cache_size(&self) -> (usize, usize) {
         let bodies = self.script_caches.cluster.bodies();
         (bodies.by_id.len(), bodies.by_id.values().map(|body| body.text.len()).sum())
     }
@@ -312,14 +312,14 @@ impl Engine {
         id: &ScriptId,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let (caches, bytes) = (&self.script_caches, body.len() + BODY_BYTES);
+        let (caches, bytes) = (&self.script_caches, body.len() + BODY_OVERHEAD_BYTES);
         if caches.read(bucket, |cache| cache.is_loaded(id)) {
             Ok(())
         } else if bucket.is_none() {
             self.check_room_for_code(bytes)
         } else if caches.read(bucket, ScriptCache::loaded_bytes) + bytes > BUCKET_BYTES_MAX {
             Err("OOM the loaded scripts of a bucket may take 2 MiB: use SCRIPT FLUSH")
-        } else if self.may_cache(bucket, body) {
+        } else if self.can_cache(bucket, body) {
             Ok(())
         } else {
             Err("OOM the scripts of all buckets may take a quarter of 'maxmemory': use SCRIPT FLUSH or EVAL")
@@ -338,30 +338,30 @@ impl Engine {
     }
 
     /// Changes a script cache, and replicates the change in a record.
-    pub fn change_script_cache(&self, bucket: Option<BucketId>, change: CacheChange<'_>, ctx: &Ctx<'_>) -> Executed {
+    pub fn change_script_cache(&self, bucket: Option<BucketId>, change: CacheChange<'_>, ctx: &Ctx<'_>) -> ExecOutcome {
         self.change_scripts(ctx, |txn| txn.change_script_cache(bucket, change))
     }
 
     /// Caches an evictable body at this member only, without a record.
-    pub fn keep_script(&self, bucket: Option<BucketId>, body: &[u8]) {
-        if self.may_cache(bucket, body) {
-            self.script_caches.apply(bucket, CacheChange::Insert { body, stays: false });
+    pub fn cache_script_locally(&self, bucket: Option<BucketId>, body: &[u8]) {
+        if self.can_cache(bucket, body) {
+            self.script_caches.apply(bucket, CacheChange::Insert { body, is_pinned: false });
         }
     }
 
     /// Caches a body from EVAL, and adds it to the execution's record.
-    pub(super) fn keep_evaluated(&self, txn: &mut Txn<'_>, bucket: Option<BucketId>, body: &[u8]) {
-        if self.may_cache(bucket, body) {
-            let spared = self.script_caches.read(bucket, ScriptCache::spared);
-            for body in spared.iter().map(|spared| &**spared).chain([body]) {
-                txn.change_script_cache(bucket, CacheChange::Insert { body, stays: false });
+    pub(super) fn cache_eval_script(&self, txn: &mut Txn<'_>, bucket: Option<BucketId>, body: &[u8]) {
+        if self.can_cache(bucket, body) {
+            let requeued = self.script_caches.read(bucket, ScriptCache::to_requeue);
+            for body in requeued.iter().map(|used| &**used).chain([body]) {
+                txn.change_script_cache(bucket, CacheChange::Insert { body, is_pinned: false });
             }
         }
     }
 
     /// Whether a body fits into the budget that all buckets share: the full caches of many buckets would not fit into a
     /// small member.
-    fn may_cache(&self, bucket: Option<BucketId>, body: &[u8]) -> bool {
+    fn can_cache(&self, bucket: Option<BucketId>, body: &[u8]) -> bool {
         let (limit, used) = (self.maxmemory_bytes(), self.script_caches.bucket_bytes.load(Ordering::Relaxed));
         bucket.is_none() || limit == 0 || used + body.len() as u64 <= limit / CODE_DIVISOR
     }
@@ -372,6 +372,6 @@ impl Txn<'_> {
         // The cache changes before the record is appended, so a keyspace scan finds the change in the cache or in the
         // log.
         self.engine.script_caches.apply(bucket, change);
-        self.note(&change.effect(bucket));
+        self.log_effect(&change.effect(bucket));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 
 use ringmaster_ring::{Database, SlotRange};
 
-use super::{Cause, Changed, Ctx, Engine, Executed, HeldLane};
+use super::{Cause, Ctx, Engine, ExecOutcome, KeyChange, LaneGuard};
 use crate::keyspace::{FLUSH_BYTES, LANE_COUNT, Tag, slot_at};
 use crate::record::Effect;
 use crate::slots::LaneSlots;
@@ -19,7 +19,7 @@ const DATABASE_DIVISOR: usize = 256;
 pub(super) struct Sweep {
     /// All entries of the flushes up to this number have been freed.
     done: u64,
-    under_way: Option<Pass>,
+    in_progress: Option<Pass>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ struct Pass {
     /// The number of the last flush before the pass began.
     through: u64,
     lane: usize,
-    place: usize,
+    slot_index: usize,
     hash: u64,
 }
 
@@ -35,62 +35,65 @@ impl Engine {
     /// Invalidates the keys of `ctx.db` that have `tag` in the given slots of this shard, and refuses pending refills
     /// with that tag. Its cost does not depend on the number of keys. Not permitted unless all of the slots are served
     /// and there is room to record the flush.
-    pub fn flush_tag(&self, slots: &[SlotRange], tag: Tag, ctx: &Ctx<'_>) -> Executed {
-        let (flushed, flushes_max) = (&self.common.flushed_tags, self.flushes_max());
+    pub fn flush_tag(&self, slots: &[SlotRange], tag: Tag, ctx: &Ctx<'_>) -> ExecOutcome {
+        let (flushed, flushes_max) = (&self.shared.flushed_tags, self.flushes_max());
         if flushed.len() >= flushes_max && flushed.len_of_db(ctx.db) > flushes_max / DATABASE_DIVISOR {
-            return Executed::NotPermitted;
+            return ExecOutcome::NotPermitted;
         }
-        let Some(mut txn) = self.begin_write_in(slots, ctx) else { return Executed::NotPermitted };
+        let Some(mut txn) = self.begin_write_in(slots, ctx) else { return ExecOutcome::NotPermitted };
         let db = ctx.db;
         for &slots in slots {
-            let cause = self.observed.is_on().then_some(Cause::Command("flushtag"));
-            self.end_tagged(txn.all_held_mut(), (db, tag, slots), cause);
-            txn.note(&Effect::FlushTag { db, tag, slots });
+            let cause = self.notifier.is_on().then_some(Cause::Command("flushtag"));
+            self.invalidate_tag(txn.all_held_mut(), (db, tag, slots), cause);
+            txn.log_effect(&Effect::FlushTag { db, tag, slots });
         }
-        self.end(&mut txn)
+        self.finish(&mut txn)
     }
 
     /// Frees entries with flushed tags, checking about `budget` entries at most, and forgets flushes that are no longer
     /// needed. It writes no record, so replicas run it too. Call it often. Returns whether the table of flushes is
     /// filling up, in which case it should be called again at once.
     pub fn tag_cycle(&self, mut budget: usize) -> bool {
-        let flushed = &self.common.flushed_tags;
+        let flushed = &self.shared.flushed_tags;
         if flushed.len() == 0 {
             return false;
         }
         let forgotten_max = budget;
         let mut sweep = self.tag_sweep.lock().unwrap_or_else(PoisonError::into_inner);
         let through = flushed.newest();
-        let due = (through > sweep.done).then_some(Pass { through, lane: 0, place: 0, hash: 0 });
-        if let Some(mut pass) = sweep.under_way.take().or(due) {
-            self.sweep_on(&mut pass, &mut budget);
+        let due = (through > sweep.done).then_some(Pass { through, lane: 0, slot_index: 0, hash: 0 });
+        if let Some(mut pass) = sweep.in_progress.take().or(due) {
+            self.continue_sweep(&mut pass, &mut budget);
             if pass.lane == LANE_COUNT {
                 sweep.done = pass.through;
             } else {
-                sweep.under_way = Some(pass);
+                sweep.in_progress = Some(pass);
             }
         }
-        let is_short = flushed.len() > self.flushes_max() / 2;
+        let is_filling_up = flushed.len() > self.flushes_max() / 2;
         // Once a flush is forgotten, all tagged refills with older tokens are refused. So while there is room, keep
         // flushes that are newer than the oldest token.
-        flushed.forget_through(if is_short { sweep.done } else { sweep.done.min(self.oldest_token()) }, forgotten_max);
-        is_short
+        flushed.forget_through(
+            if is_filling_up { sweep.done } else { sweep.done.min(self.oldest_token()) },
+            forgotten_max,
+        );
+        is_filling_up
     }
 
     /// How many flushes of tags are remembered.
     pub fn flushed_tags(&self) -> u64 {
-        self.common.flushed_tags.len() as u64
+        self.shared.flushed_tags.len() as u64
     }
 
     /// Whether all entries with flushed tags have been freed. Returns `false` instead of waiting for a running sweep.
     pub(super) fn has_freed_flushed_keys(&self) -> bool {
-        self.tag_sweep.try_lock().is_ok_and(|sweep| sweep.done >= self.common.flushed_tags.newest())
+        self.tag_sweep.try_lock().is_ok_and(|sweep| sweep.done >= self.shared.flushed_tags.newest())
     }
 
     /// Records the flush of a tag, while the lanes of its slots are held. Notifies observers if a `cause` is given.
-    pub(super) fn end_tagged<'a, 'e: 'a>(
+    pub(super) fn invalidate_tag<'a, 'e: 'a>(
         &self,
-        lanes: impl Iterator<Item = &'a mut HeldLane<'e>>,
+        lanes: impl Iterator<Item = &'a mut LaneGuard<'e>>,
         (db, tag, slots): (Database, Tag, SlotRange),
         cause: Option<Cause>,
     ) {
@@ -99,36 +102,36 @@ impl Engine {
             lane.signal_flush(db, tag, slots);
             has_tags = true;
         }
-        self.common.flushed_tags.note(db, tag, slots);
+        self.shared.flushed_tags.record(db, tag, slots);
         if let Some(cause) = cause.filter(|_| has_tags) {
             // The affected keys are not known, so report all keys of the database.
-            self.observed.tell(&Changed::all_of(Some(db), cause));
+            self.notifier.notify(&KeyChange::all_keys(Some(db), cause));
         }
     }
 
-    fn sweep_on(&self, pass: &mut Pass, budget: &mut usize) {
+    fn continue_sweep(&self, pass: &mut Pass, budget: &mut usize) {
         while pass.lane < LANE_COUNT {
-            let Ok(mut lane) = self.hold_unless_busy(pass.lane) else { return };
-            while let Some(slot) = slot_at(pass.lane, pass.place) {
+            let Ok(mut lane) = self.lock_unless_busy(pass.lane) else { return };
+            while let Some(slot) = slot_at(pass.lane, pass.slot_index) {
                 if lane.tagged().contains(slot)
                     && let Some(hash) = lane.free_flushed(slot, pass.hash, budget)
                 {
                     pass.hash = hash;
                     return;
                 }
-                (pass.place, pass.hash) = (pass.place + 1, 0);
+                (pass.slot_index, pass.hash) = (pass.slot_index + 1, 0);
             }
-            (pass.lane, pass.place) = (pass.lane + 1, 0);
+            (pass.lane, pass.slot_index) = (pass.lane + 1, 0);
         }
     }
 
     /// The number of the oldest refill token in any lane; 0 if a lane is busy.
     fn oldest_token(&self) -> u64 {
-        let of = |number| self.hold_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
-        (0..LANE_COUNT).filter_map(of).min().unwrap_or(u64::MAX)
+        let oldest_in = |number| self.lock_unless_busy(number).map_or(Some(0), |lane| lane.tokens.oldest_number());
+        (0..LANE_COUNT).filter_map(oldest_in).min().unwrap_or(u64::MAX)
     }
 
     fn flushes_max(&self) -> usize {
-        self.bytes_beside_data() / FLUSH_BYTES
+        self.metadata_bytes_max() / FLUSH_BYTES
     }
 }

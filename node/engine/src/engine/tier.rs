@@ -17,26 +17,26 @@ use ringmaster_ring::{Database, Slot};
 
 use super::sampler::{SAMPLE_KEYS, Sampler};
 use super::{ColdStore, Engine, Fetches, LaneBusy};
-use crate::keyspace::{LANE_COUNT, Leaving, Locator, Movable, Pool, Seen, Segment, lane_of};
+use crate::keyspace::{LANE_COUNT, Locator, OutgoingValue, Pool, SampleTotals, Segment, TierCandidate, lane_of};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
 /// Values move to disk once less than 1/this of the memory is free, so that writes need not wait for the disk.
-const KEPT_FREE_DIVISOR: u64 = 16;
+const FREE_RESERVE_DIVISOR: u64 = 16;
 /// One round moves 1/this of the memory limit, within the bounds below.
 const ROUND_DIVISOR: u64 = 64;
 const ROUND_BYTES_MIN: u64 = 64 << 10;
 const ROUND_BYTES_MAX: u64 = 4 << 20;
 /// A round samples this many times the bytes that it needs, and moves the least used values.
-const CHOICE_FACTOR: usize = 4;
+const OVERSAMPLE_FACTOR: usize = 4;
 /// A round examines at most about this many entries.
-const LOOKS_MAX: usize = 1 << 20;
+const SAMPLED_ENTRIES_MAX: usize = 1 << 20;
 /// After a round has found too little to move, the tier counts as exhausted until memory use grows by 1/this of the
 /// limit: new data may be movable.
-const NEWS_DIVISOR: u64 = 32;
+const RETRY_GROWTH_DIVISOR: u64 = 32;
 /// Writes that cannot be deferred may exceed the memory limit by 1/this. A member's container has room for twice as
 /// much.
-const BEYOND_DIVISOR: u64 = 8;
+const OVERRUN_DIVISOR: u64 = 8;
 
 /// The settings of a disk tier.
 #[derive(Clone, Copy, Debug)]
@@ -57,13 +57,13 @@ pub struct TierCounts {
     /// Memory is full of keys and of values that cannot move to disk.
     pub is_exhausted: bool,
     /// How often a command could not be deferred, and held its lanes while a value was read.
-    pub held_reads: u64,
+    pub blocking_reads: u64,
 }
 
 /// The values that one round moves to disk.
 #[derive(Debug, Default)]
-pub struct Choice {
-    pub values: Vec<Leaving>,
+pub struct OffloadBatch {
+    pub values: Vec<OutgoingValue>,
     /// The values add up to fewer bytes than were requested.
     pub is_short: bool,
 }
@@ -81,21 +81,21 @@ pub(super) struct Tier {
     /// free.
     is_mostly_cold: AtomicBool,
     /// The wakers of the clients whose requests wait for free memory.
-    awaiting: Mutex<Vec<Waker>>,
+    waiters: Mutex<Vec<Waker>>,
     sampler: Mutex<Sampler>,
-    pub(super) held_reads: AtomicU64,
+    pub(super) blocking_reads: AtomicU64,
 }
 
 impl Tier {
     /// Whether the next round will free memory.
-    pub(super) fn makes_room(&self, used_bytes: u64) -> bool {
+    pub(super) fn can_free_memory(&self, used_bytes: u64) -> bool {
         !self.is_stopped() && !self.is_exhausted(used_bytes)
     }
 
     /// Whether eviction should avoid cold keys when memory is short, because evicting one frees almost nothing. If cold
     /// keys themselves fill the memory, they are evicted like any others; otherwise new keys would be evicted before
     /// the oldest.
-    pub(super) fn spares_cold(&self, used_bytes: u64) -> bool {
+    pub(super) fn protects_cold(&self, used_bytes: u64) -> bool {
         self.is_stopped() || self.is_exhausted(used_bytes) && !self.is_mostly_cold.load(Ordering::Relaxed)
     }
 
@@ -108,13 +108,13 @@ impl Tier {
     }
 
     pub(super) fn wake_after_round(&self, waker: Waker) {
-        self.awaiting.lock().unwrap_or_else(PoisonError::into_inner).push(waker);
-        self.store.hurry();
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner).push(waker);
+        self.store.request_offload();
     }
 
     fn wake_all(&self) {
-        let awaiting = std::mem::take(&mut *self.awaiting.lock().unwrap_or_else(PoisonError::into_inner));
-        awaiting.into_iter().for_each(Waker::wake);
+        let waiters = std::mem::take(&mut *self.waiters.lock().unwrap_or_else(PoisonError::into_inner));
+        waiters.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -128,9 +128,9 @@ impl Engine {
             exhausted_through: AtomicU64::new(0),
             was_short: AtomicBool::new(false),
             is_mostly_cold: AtomicBool::new(false),
-            awaiting: Mutex::default(),
+            waiters: Mutex::default(),
             sampler: Mutex::default(),
-            held_reads: AtomicU64::new(0),
+            blocking_reads: AtomicU64::new(0),
         });
     }
 
@@ -140,25 +140,25 @@ impl Engine {
     }
 
     /// Requests a low-priority read of a value for a keyspace scan.
-    pub(crate) fn fetch_for_walk(&self, locator: &Locator, fetches: &Fetches) {
+    pub(crate) fn fetch_for_scan(&self, locator: &Locator, fetches: &Fetches) {
         if let Some(tier) = self.tier.get() {
-            fetches.want(&*tier.store, locator, false);
+            fetches.request(&*tier.store, locator, false);
         }
     }
 
     pub fn tier_counts(&self) -> Option<TierCounts> {
         self.tier.get().map(|tier| TierCounts {
             size_bytes: tier.config.size_bytes,
-            values: self.common.cold.values.load(Ordering::Relaxed),
-            saved_bytes: self.common.cold.saved_bytes.load(Ordering::Relaxed),
+            values: self.shared.cold.values.load(Ordering::Relaxed),
+            saved_bytes: self.shared.cold.saved_bytes.load(Ordering::Relaxed),
             is_exhausted: tier.exhausted_through.load(Ordering::Relaxed) > 0 || self.is_tier_running_out(),
-            held_reads: tier.held_reads.load(Ordering::Relaxed),
+            blocking_reads: tier.blocking_reads.load(Ordering::Relaxed),
         })
     }
 
     /// How much memory the data would take if all values were in memory.
     pub fn data_bytes(&self) -> u64 {
-        self.used_bytes().saturating_add(self.common.cold.saved_bytes.load(Ordering::Relaxed))
+        self.used_bytes().saturating_add(self.shared.cold.saved_bytes.load(Ordering::Relaxed))
     }
 
     /// The bytes that eviction compares with `maxmemory`. With a tier, that is the data in excess of the tier's size,
@@ -168,24 +168,24 @@ impl Engine {
         let used = self.used_bytes();
         let Some(tier) = self.tier.get() else { return used };
         let beyond_tier = self.data_bytes().saturating_sub(tier.config.size_bytes);
-        if tier.makes_room(used) { beyond_tier } else { beyond_tier.max(used) }
+        if tier.can_free_memory(used) { beyond_tier } else { beyond_tier.max(used) }
     }
 
     /// Whether data arrives faster than it moves to disk. Callers that apply records or load files should then wait,
     /// because their writes are never refused.
-    pub fn outruns_tier(&self) -> bool {
+    pub fn is_tier_overloaded(&self) -> bool {
         let Some(tier) = self.tier.get() else { return false };
-        let outruns = self.is_far_beyond_memory() && !tier.is_exhausted(self.used_bytes());
-        if outruns {
-            tier.store.hurry();
+        let is_overloaded = self.is_far_over_maxmemory() && !tier.is_exhausted(self.used_bytes());
+        if is_overloaded {
+            tier.store.request_offload();
         }
-        outruns
+        is_overloaded
     }
 
     /// How many bytes the next round should move to disk; 0 if enough memory is free.
-    pub fn bytes_to_cool(&self) -> usize {
+    pub fn bytes_to_offload(&self) -> usize {
         let limit = self.maxmemory_bytes();
-        if limit == 0 || self.used_bytes() <= limit - limit / KEPT_FREE_DIVISOR {
+        if limit == 0 || self.used_bytes() <= limit - limit / FREE_RESERVE_DIVISOR {
             return 0;
         }
         (limit / ROUND_DIVISOR).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX) as usize
@@ -195,7 +195,7 @@ impl Engine {
     /// memory.
     pub fn needs_round_soon(&self) -> bool {
         let limit = self.maxmemory_bytes();
-        self.used_bytes() > limit - limit / KEPT_FREE_DIVISOR / 2
+        self.used_bytes() > limit - limit / FREE_RESERVE_DIVISOR / 2
     }
 
     /// Whether memory is almost full of data that cannot move to the tier. Writes still fit.
@@ -204,69 +204,73 @@ impl Engine {
     }
 
     /// Whether writes must wait for the next round.
-    pub fn awaits_round(&self) -> bool {
+    pub fn must_wait_for_round(&self) -> bool {
         let used = self.used_bytes();
-        self.is_beyond_memory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
+        self.is_over_maxmemory() && self.tier.get().is_some_and(|tier| !tier.is_exhausted(used))
     }
 
     /// Copies about `bytes` bytes of values: the least used ones in a sample from all lanes. This takes milliseconds,
     /// so it calls `between` every few microseconds, with no lane held.
-    pub fn choose_leaving(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> Choice {
-        let Some(tier) = self.tier.get() else { return Choice::default() };
+    pub fn choose_outgoing(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> OffloadBatch {
+        let Some(tier) = self.tier.get() else { return OffloadBatch::default() };
         let bytes_min = tier.config.value_bytes_min;
-        let (mut found, mut found_bytes, mut seen, mut was_busy) = (Vec::<Movable>::new(), 0, Seen::default(), false);
+        let (mut candidates, mut candidate_bytes, mut totals, mut was_busy) =
+            (Vec::<TierCandidate>::new(), 0, SampleTotals::default(), false);
         let mut sampler = tier.sampler.lock().unwrap_or_else(PoisonError::into_inner);
         let pool = Pool { db: Database::ZERO, is_volatile: false };
         for samples in 1.. {
             for number in 0..LANE_COUNT {
                 between();
-                let Ok(lane) = self.hold_unless_busy(number) else {
+                let Ok(lane) = self.lock_unless_busy(number) else {
                     was_busy = true;
                     continue;
                 };
                 sampler.sample(&lane, (pool, LaneSlots::ALL), 0, |at, entry| {
-                    let movable =
-                        at.slot(number).and_then(|slot| lane.as_movable((slot, entry), bytes_min, now, &mut seen));
-                    found_bytes += movable.map_or(0, |movable| movable.bytes);
-                    found.extend(movable);
+                    let candidate = at
+                        .slot(number)
+                        .and_then(|slot| lane.as_tier_candidate((slot, entry), bytes_min, now, &mut totals));
+                    candidate_bytes += candidate.map_or(0, |candidate| candidate.bytes);
+                    candidates.extend(candidate);
                 });
             }
-            let covered = if was_busy { samples * SAMPLE_KEYS } else { seen.entries };
-            if covered >= sampler.pool_len().min(LOOKS_MAX) || found_bytes >= bytes.saturating_mul(CHOICE_FACTOR) {
+            let covered = if was_busy { samples * SAMPLE_KEYS } else { totals.entries };
+            if covered >= sampler.pool_len().min(SAMPLED_ENTRIES_MAX)
+                || candidate_bytes >= bytes.saturating_mul(OVERSAMPLE_FACTOR)
+            {
                 break;
             }
         }
         drop(sampler);
         // The hash breaks ties between equally cold values, so that all slots contribute.
-        found.sort_unstable_by_key(|movable| (std::cmp::Reverse(movable.coldness), movable.hash));
+        candidates.sort_unstable_by_key(|candidate| (std::cmp::Reverse(candidate.coldness), candidate.hash));
         // The last sample may have wrapped around to keys of the first.
-        found.dedup_by_key(|movable| movable.hash);
-        let found_bytes: usize = found.iter().map(|movable| movable.bytes).sum();
-        let is_short = found_bytes < bytes && !was_busy;
+        candidates.dedup_by_key(|candidate| candidate.hash);
+        let candidate_bytes: usize = candidates.iter().map(|candidate| candidate.bytes).sum();
+        let is_short = candidate_bytes < bytes && !was_busy;
         if is_short {
-            tier.is_mostly_cold.store(seen.cold_bytes > seen.other_bytes, Ordering::Relaxed);
+            tier.is_mostly_cold.store(totals.cold_bytes > totals.other_bytes, Ordering::Relaxed);
         }
         let mut chosen_bytes = 0;
-        found.retain(|movable| {
+        candidates.retain(|candidate| {
             let is_wanted = chosen_bytes < bytes;
-            chosen_bytes += movable.bytes;
+            chosen_bytes += candidate.bytes;
             is_wanted
         });
         // Sort in the order of a keyspace scan, so that a scan reads the disk sequentially.
-        found.sort_unstable_by_key(|movable| (movable.slot, movable.hash));
-        let copy = |movable: Movable| {
+        candidates.sort_unstable_by_key(|candidate| (candidate.slot, candidate.hash));
+        let copy = |candidate: TierCandidate| {
             between();
-            self.hold_unless_busy(lane_of(movable.slot)).ok()?.copy_movable(movable, bytes_min)
+            self.lock_unless_busy(lane_of(candidate.slot)).ok()?.copy_tier_candidate(candidate, bytes_min)
         };
-        let values = found.into_iter().filter_map(copy).map(Leaving::finish).collect();
-        Choice { values, is_short }
+        let values = candidates.into_iter().filter_map(copy).map(OutgoingValue::finish).collect();
+        OffloadBatch { values, is_short }
     }
 
     /// Frees the memory of a value whose copy is on disk, unless the value has changed meanwhile. Returns whether it
     /// did.
-    pub fn cool(&self, leaving: &Leaving, locator: Locator) -> bool {
-        let lane = self.hold_unless_busy(lane_of(leaving.slot)).ok();
-        lane.and_then(|mut lane| lane.cool(leaving, locator)).is_some()
+    pub fn make_cold(&self, outgoing: &OutgoingValue, locator: Locator) -> bool {
+        let lane = self.lock_unless_busy(lane_of(outgoing.slot)).ok();
+        lane.and_then(|mut lane| lane.make_cold(outgoing, locator)).is_some()
     }
 
     /// Ends a round, even one that had nothing to do, and wakes the clients that wait for memory. `is_short` comes from
@@ -276,8 +280,8 @@ impl Engine {
         tier.was_short.store(is_short, Ordering::Relaxed);
         if !is_short {
             tier.exhausted_through.store(0, Ordering::Relaxed);
-        } else if self.is_beyond_memory() {
-            let through = self.used_bytes().saturating_add(self.maxmemory_bytes() / NEWS_DIVISOR);
+        } else if self.is_over_maxmemory() {
+            let through = self.used_bytes().saturating_add(self.maxmemory_bytes() / RETRY_GROWTH_DIVISOR);
             tier.exhausted_through.store(through, Ordering::Relaxed);
         }
         tier.wake_all();
@@ -293,32 +297,32 @@ impl Engine {
 
     /// Whether the key with this slot and hash still refers to the value at `locator`.
     pub fn is_cold_at(&self, slot: Slot, hash: u64, locator: &Locator) -> Result<bool, LaneBusy> {
-        Ok(self.hold_unless_busy(lane_of(slot))?.names(slot, hash, locator))
+        Ok(self.lock_unless_busy(lane_of(slot))?.refers_to(slot, hash, locator))
     }
 
     /// The hash and the locator of each value of a slot that is stored in `segment`. It visits every key of the slot.
     pub fn cold_in(&self, slot: Slot, segment: &Segment) -> Result<Vec<(u64, Locator)>, LaneBusy> {
-        Ok(self.hold_unless_busy(lane_of(slot))?.cold_in(slot, segment))
+        Ok(self.lock_unless_busy(lane_of(slot))?.cold_in(slot, segment))
     }
 
     /// Points a key at `to`, a copy of its value at `from`, so that the old segment can be deleted.
     pub fn relocate(&self, slot: Slot, hash: u64, from: &Locator, to: Locator) -> Result<(), LaneBusy> {
-        self.hold_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
+        self.lock_unless_busy(lane_of(slot))?.relocate(slot, hash, from, to);
         Ok(())
     }
 
-    pub(super) fn is_beyond_memory(&self) -> bool {
+    pub(super) fn is_over_maxmemory(&self) -> bool {
         (1..self.used_bytes()).contains(&self.maxmemory_bytes())
     }
 
-    pub(super) fn is_far_beyond_memory(&self) -> bool {
+    pub(super) fn is_far_over_maxmemory(&self) -> bool {
         let limit = self.maxmemory_bytes();
-        limit > 0 && self.used_bytes() > limit.saturating_add(limit / BEYOND_DIVISOR)
+        limit > 0 && self.used_bytes() > limit.saturating_add(limit / OVERRUN_DIVISOR)
     }
 
     /// Whether a value can be loaded into memory without soon forcing another one to disk.
     pub(super) fn has_memory_to_spare(&self) -> bool {
         let limit = self.maxmemory_bytes();
-        limit == 0 || self.used_bytes() <= limit - 2 * (limit / KEPT_FREE_DIVISOR)
+        limit == 0 || self.used_bytes() <= limit - 2 * (limit / FREE_RESERVE_DIVISOR)
     }
 }

@@ -14,49 +14,49 @@ use crate::time::UnixMs;
 
 /// One command of a transaction.
 #[derive(Clone, Copy, Debug)]
-pub struct Queued<'a> {
+pub struct TxnCommand<'a> {
     pub spec: &'static CommandSpec,
     pub args: &'a [&'a [u8]],
 }
 
-impl Queued<'_> {
+impl TxnCommand<'_> {
     /// Whether the command adds or removes scripts or libraries, such as `SCRIPT LOAD` or `FUNCTION DELETE`.
     #[must_use]
     pub fn changes_scripts(&self) -> bool {
-        self.is_about_scripts()
-            && self.args.get(1).is_some_and(|what| {
-                [&b"load"[..], b"flush", b"delete", b"restore"].iter().any(|change| what.eq_ignore_ascii_case(change))
+        self.manages_scripts()
+            && self.args.get(1).is_some_and(|name| {
+                [&b"load"[..], b"flush", b"delete", b"restore"].iter().any(|change| name.eq_ignore_ascii_case(change))
             })
     }
 
-    pub(super) fn is_about_scripts(&self) -> bool {
+    pub(super) fn manages_scripts(&self) -> bool {
         matches!(self.spec.handler, Handler::Session(SessionCommand::Script | SessionCommand::Function))
     }
 }
 
 /// Executes a session command of a transaction and writes its reply. Returns the new database if the command changed it
 /// (SELECT). It is called while lanes are held, so it must neither block nor lock a lane.
-pub type SessionFn<'a> = &'a mut dyn FnMut(&Queued<'_>, &mut ReplyBuf) -> Option<Database>;
+pub type SessionFn<'a> = &'a mut dyn FnMut(&TxnCommand<'_>, &mut ReplyBuf) -> Option<Database>;
 
 /// Executes a command of a transaction that runs a script (with [`QueuedScript::run`]) or manages scripts, and writes
 /// its reply.
-pub type QueuedScriptFn<'a> = &'a mut dyn FnMut(QueuedScript<'_, '_>, &Queued<'_>, &mut ReplyBuf);
+pub type QueuedScriptFn<'a> = &'a mut dyn FnMut(QueuedScript<'_, '_>, &TxnCommand<'_>, &mut ReplyBuf);
 
 /// Called periodically during a long transaction. It may suspend the transaction with its lanes held, but must first
 /// call the function that it is passed.
-pub type RestFn<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
+pub type SuspendFn<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 
 /// Receives the index of a command in its transaction, and its reply.
-pub type EndedFn<'a> = &'a mut dyn FnMut(usize, &[u8]);
+pub type OnReplyFn<'a> = &'a mut dyn FnMut(usize, &[u8]);
 
 /// The callbacks that the engine needs to execute a transaction.
-pub struct Parts<'a> {
+pub struct TransactionHooks<'a> {
     pub session: SessionFn<'a>,
     pub script: Option<QueuedScriptFn<'a>>,
     /// `None` if the transaction must not be suspended.
-    pub rest: Option<RestFn<'a>>,
+    pub suspend: Option<SuspendFn<'a>>,
     /// Called after each command, so that the caller can time it: the engine has no clock.
-    pub ended: Option<EndedFn<'a>>,
+    pub on_reply: Option<OnReplyFn<'a>>,
 }
 
 /// A script's access to the transaction that contains it, and to the lanes that the transaction holds.
@@ -69,9 +69,9 @@ impl QueuedScript<'_, '_> {
     /// Runs a script. It cannot lock more lanes, so a command on a key in another lane is an error.
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
         let (start, db) = (reply.len(), self.txn.db);
-        let has_all = self.txn.held_numbers().len() == LANE_COUNT;
-        let room = self.engine.check_room_for_queued_script(self.txn);
-        if !self.engine.run_script(self.txn, call, room, has_all, script, reply) {
+        let holds_all_lanes = self.txn.held_numbers().len() == LANE_COUNT;
+        let memory_check = self.engine.check_room_for_queued_script(self.txn);
+        if !self.engine.run_script(self.txn, call, memory_check, holds_all_lanes, script, reply) {
             reply.truncate(start);
             reply.error("ERR a script in a transaction must declare its keys");
         }

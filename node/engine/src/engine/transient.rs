@@ -11,7 +11,7 @@ use crate::resp::ReplyBuf;
 /// Counts the temporary copies of one command. They may take as much memory as the client's reply or a write's record
 /// may.
 #[derive(Debug)]
-pub(crate) struct Transient<'e> {
+pub(crate) struct CopyBudget<'e> {
     engine: &'e Engine,
     bytes: usize,
     /// Copies up to this size need no further check of free memory.
@@ -20,7 +20,7 @@ pub(crate) struct Transient<'e> {
     bucket_bytes_max: Option<usize>,
 }
 
-impl<'e> Transient<'e> {
+impl<'e> CopyBudget<'e> {
     pub(crate) fn new(txn: &Txn<'e>, reply: &ReplyBuf) -> Self {
         // An unlimited reply buffer says nothing about the available memory.
         let reply_bytes = if reply.is_limited() { reply.room() } else { 0 };

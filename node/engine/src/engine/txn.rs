@@ -10,7 +10,8 @@ use ringmaster_ring::{Database, Seq, Slot};
 use super::lookups::LookupCounter;
 use super::savepoint::Savepoint;
 use super::{
-    Access, Cause, Changed, Ctx, Engine, Eviction, Fetches, LaneBusy, Located, Permit, Wait, What, WritePermit,
+    Access, Cause, Ctx, Engine, Eviction, Fetches, KeyChange, KeyEvent, KeyLocation, LaneBusy, Permit, WaitSpec,
+    WritePermit,
 };
 use crate::commands::CommandError;
 use crate::keyspace::{
@@ -22,21 +23,21 @@ use crate::record::{Change, Effect};
 use crate::time::UnixMs;
 
 /// A locked lane. Dropping the guard updates the engine's memory usage.
-pub(crate) struct HeldLane<'e> {
+pub(crate) struct LaneGuard<'e> {
     engine: &'e Engine,
     pub(super) number: usize,
     guard: MutexGuard<'e, Lane>,
     used_bytes_before: usize,
 }
 
-impl<'e> HeldLane<'e> {
+impl<'e> LaneGuard<'e> {
     pub(super) fn new(engine: &'e Engine, number: usize, guard: MutexGuard<'e, Lane>) -> Self {
         let used_bytes_before = guard.used_bytes();
         Self { engine, number, guard, used_bytes_before }
     }
 
     /// Adds the lane's change in size so far to the engine's memory usage.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn sync_used_bytes(&mut self) {
         let used_bytes = self.guard.used_bytes();
         let (before, after) = (self.used_bytes_before as u64, used_bytes as u64);
         if after > before {
@@ -48,9 +49,9 @@ impl<'e> HeldLane<'e> {
     }
 }
 
-impl Drop for HeldLane<'_> {
+impl Drop for LaneGuard<'_> {
     fn drop(&mut self) {
-        self.settle();
+        self.sync_used_bytes();
         if !self.guard.garbage.is_empty() {
             let garbage = std::mem::take(&mut self.guard.garbage);
             self.engine.garbage.lock().unwrap_or_else(PoisonError::into_inner).append(garbage);
@@ -58,14 +59,14 @@ impl Drop for HeldLane<'_> {
     }
 }
 
-impl Deref for HeldLane<'_> {
+impl Deref for LaneGuard<'_> {
     type Target = Lane;
     fn deref(&self) -> &Lane {
         &self.guard
     }
 }
 
-impl DerefMut for HeldLane<'_> {
+impl DerefMut for LaneGuard<'_> {
     fn deref_mut(&mut self) -> &mut Lane {
         &mut self.guard
     }
@@ -89,41 +90,41 @@ pub(crate) struct Txn<'e> {
     /// The slot of all keys that are accessed, if it is known beforehand.
     pub(super) slot: Option<Slot>,
     /// The locked lanes in ascending order of their numbers. There is nearly always one, which needs no allocation.
-    pub(super) first: Option<HeldLane<'e>>,
-    others: Vec<HeldLane<'e>>,
+    pub(super) first: Option<LaneGuard<'e>>,
+    others: Vec<LaneGuard<'e>>,
     /// A key whose location the caller has already computed. It is recognized by the address of its name.
-    known: Option<Known>,
+    cached_key: Option<CachedKey>,
     /// The highest sequence number of the lanes that were visited and unlocked again.
-    visited: Seq,
+    visited_seq: Seq,
     /// Whether any record was appended, even if only for evicted keys. If so, the replication streams must be woken.
     pub(super) appended: bool,
     /// The running command, and the last event reported to observers. Further events of the same kind for the same key
     /// are not reported.
     pub(super) command: &'static str,
-    told: Option<(Box<[u8]>, What)>,
+    last_event: Option<(Box<[u8]>, KeyEvent)>,
     pub(super) lookups: LookupCounter,
     pub(super) savepoint: Option<Box<Savepoint>>,
     /// What the last command would block on, if it found no data.
-    pub(crate) wait: Option<Wait>,
+    pub(crate) wait: Option<WaitSpec>,
     /// A blocked command is being retried, and may again find no data.
-    pub(crate) asks_again: bool,
+    pub(crate) is_retry: bool,
     /// Whether the execution can still be deferred, so that its request is retried later. False for a script, and for a
     /// transaction that has started.
-    pub(super) may_put_off: bool,
+    pub(super) can_defer: bool,
     /// The record may grow to this many bytes without another admission check.
     pub(super) record_bytes_max: usize,
 }
 
 /// The address and length of a key's name, and the key's location.
 #[derive(Clone, Copy)]
-struct Known {
-    at: usize,
+struct CachedKey {
+    addr: usize,
     len: usize,
-    located: Located,
+    location: KeyLocation,
 }
 
 impl<'e> Txn<'e> {
-    pub(super) fn new(engine: &'e Engine, mut lanes: impl Iterator<Item = HeldLane<'e>>, ctx: &Ctx<'e>) -> Self {
+    pub(super) fn new(engine: &'e Engine, mut lanes: impl Iterator<Item = LaneGuard<'e>>, ctx: &Ctx<'e>) -> Self {
         let first = lanes.next();
         Self::with(engine, first, lanes.collect(), ctx)
     }
@@ -132,8 +133,8 @@ impl<'e> Txn<'e> {
     #[inline]
     pub(super) fn with(
         engine: &'e Engine,
-        first: Option<HeldLane<'e>>,
-        others: Vec<HeldLane<'e>>,
+        first: Option<LaneGuard<'e>>,
+        others: Vec<LaneGuard<'e>>,
         ctx: &Ctx<'e>,
     ) -> Self {
         let Ctx { now, db, touches, permit, fetches } = *ctx;
@@ -149,16 +150,16 @@ impl<'e> Txn<'e> {
             slot: None,
             first,
             others,
-            known: None,
-            visited: Seq(0),
+            cached_key: None,
+            visited_seq: Seq(0),
             appended: false,
             command: "",
-            told: None,
+            last_event: None,
             lookups: LookupCounter::default(),
             savepoint: None,
             wait: None,
-            asks_again: false,
-            may_put_off: false,
+            is_retry: false,
+            can_defer: false,
             record_bytes_max: LONG_RECORD_BYTES,
         }
     }
@@ -168,16 +169,16 @@ impl<'e> Txn<'e> {
     }
 
     /// Caches a key's location. The key's name must stay at its address for as long as this execution lives.
-    pub(super) fn know(&mut self, key: &[u8], located: Located) {
-        self.known = Some(Known { at: key.as_ptr().addr(), len: key.len(), located });
+    pub(super) fn cache_key(&mut self, key: &[u8], location: KeyLocation) {
+        self.cached_key = Some(CachedKey { addr: key.as_ptr().addr(), len: key.len(), location });
     }
 
     /// Like `key`, in any database. Keys of the same name are in the same lane.
     pub(crate) fn key_in<'k>(&self, db: Database, bytes: &'k [u8]) -> Key<'k> {
-        if let Some(Known { at, len, located }) = self.known
-            && (at, len, located.db) == (bytes.as_ptr().addr(), bytes.len(), db)
+        if let Some(CachedKey { addr, len, location }) = self.cached_key
+            && (addr, len, location.db) == (bytes.as_ptr().addr(), bytes.len(), db)
         {
-            let key = Key { db, slot: located.slot, hash: located.hash, bytes };
+            let key = Key { db, slot: location.slot, hash: location.hash, bytes };
             debug_assert_eq!(key.hash, Key::new(self.engine.seed, db, bytes).hash, "another name in its place");
             return key;
         }
@@ -195,7 +196,7 @@ impl<'e> Txn<'e> {
     /// The live entry of a key. This counts as a use even with `CLIENT NO-TOUCH`, as TOUCH requires.
     pub(crate) fn touch(&mut self, key: &Key<'_>) -> Option<&Entry> {
         let entry = lane_of_key(&mut self.first, &mut self.others, key).read(key, self.now);
-        if self.lookups.note(entry.is_some()) {
+        if self.lookups.record(entry.is_some()) {
             self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
         }
         entry
@@ -204,7 +205,7 @@ impl<'e> Txn<'e> {
     /// The live entry of a key, without counting a use.
     pub(crate) fn peek(&self, key: &Key<'_>) -> Option<&Entry> {
         let entry = self.lane(key).live(key, self.now);
-        if self.lookups.note(entry.is_some()) {
+        if self.lookups.record(entry.is_some()) {
             self.engine.report_lookup(key, entry, self.now, self.command, self.savepoint.as_deref());
         }
         entry
@@ -263,8 +264,8 @@ impl<'e> Txn<'e> {
     }
 
     /// Whether the command runs outside any transaction or script.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.may_put_off
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.can_defer
     }
 
     /// The eviction policy of a key's lane.
@@ -287,19 +288,19 @@ impl<'e> Txn<'e> {
     /// Changes a key and adds the change to the record. The command has checked that the change fits the key's type.
     #[inline]
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>) {
-        if is_bucket(key.db) { self.apply_in_bucket(key, change) } else { self.apply_as_given(key, change) }
+        if is_bucket(key.db) { self.apply_in_bucket(key, change) } else { self.apply_verbatim(key, change) }
     }
 
-    pub(super) fn apply_as_given(&mut self, key: &Key<'_>, change: &Change<'_>) {
+    pub(super) fn apply_verbatim(&mut self, key: &Key<'_>, change: &Change<'_>) {
         let now = self.now;
         let lane = self.lane_mut(key);
         // An expired entry is invisible to readers, so the write must neither build on its value nor inherit its
         // expiry.
         if lane.may_have_expired(now) && lane.entry(key).is_some_and(|entry| entry.is_expired(now)) {
             self.engine.expired.fetch_add(1, Ordering::Relaxed);
-            if self.engine.observed.is_on() {
-                let (db, cause, what) = (key.db, Cause::Expired, What::Del);
-                self.announce(&Changed { db, key: Some(key.bytes), cause, what, is_gone: true });
+            if self.engine.notifier.is_on() {
+                let (db, cause, event) = (key.db, Cause::Expired, KeyEvent::Del);
+                self.notify_or_buffer(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
             }
             if !matches!(change, Change::Put { .. } | Change::PutExtended { .. }) {
                 self.write(key, &Change::Del);
@@ -308,13 +309,13 @@ impl<'e> Txn<'e> {
                 return;
             }
         }
-        let is_observed = self.engine.observed.is_on();
+        let is_observed = self.engine.notifier.is_on();
         if is_observed && !matches!(change, Change::Del) {
-            self.tell_if_new(key);
+            self.notify_if_new(key);
         }
         self.write(key, change);
         if is_observed {
-            self.tell(key, change);
+            self.notify(key, change);
         }
     }
 
@@ -324,7 +325,7 @@ impl<'e> Txn<'e> {
         let lane = self.lane_mut(key);
         if lane.live(key, now).is_none() {
             lane.void_tokens(key);
-            self.engine.hit_curves.note_write(key, || None, now);
+            self.engine.hit_curves.record_write(key, || None, now);
             return false;
         }
         self.apply(key, &Change::Del);
@@ -333,14 +334,14 @@ impl<'e> Txn<'e> {
 
     /// Deletes a destination key before a command stores its result there. If there is a result, observers see only
     /// that, and not the deletion.
-    pub(crate) fn make_way(&mut self, key: &Key<'_>, has_result: bool) {
+    pub(crate) fn clear_destination(&mut self, key: &Key<'_>, has_result: bool) {
         match self.peek(key) {
             None => self.void_tokens(key),
             Some(_) if has_result => {
                 self.write(key, &Change::Del);
                 // As in Valkey, only COPY and RESTORE emit a `new` event when they overwrite a key.
-                if self.engine.observed.is_on() && !matches!(self.command, "copy" | "restore") {
-                    self.told = Some((key.bytes.into(), What::New));
+                if self.engine.notifier.is_on() && !matches!(self.command, "copy" | "restore") {
+                    self.last_event = Some((key.bytes.into(), KeyEvent::New));
                 }
             }
             Some(_) => self.apply(key, &Change::Del),
@@ -362,28 +363,28 @@ impl<'e> Txn<'e> {
             self.write(to, &Change::Del);
         }
         let Some(entry) = self.lane_mut(from).take(from, now) else { return Ok(()) };
-        self.note(&Effect::Keyed { db: from.db, key: from.bytes, change: Change::Del });
+        self.log_effect(&Effect::Keyed { db: from.db, key: from.bytes, change: Change::Del });
         let entry = entry.renamed(to.db, to.bytes);
-        entry.describe(|change| self.note(&Effect::Keyed { db: to.db, key: to.bytes, change }));
-        if self.engine.observed.is_on() {
-            self.tell_if_new(to);
+        entry.describe(|change| self.log_effect(&Effect::Keyed { db: to.db, key: to.bytes, change }));
+        if self.engine.notifier.is_on() {
+            self.notify_if_new(to);
         }
-        self.engine.hit_curves.note_write(from, || None, now);
-        self.engine.hit_curves.note_write(to, || Some(&entry), now);
+        self.engine.hit_curves.record_write(from, || None, now);
+        self.engine.hit_curves.record_write(to, || Some(&entry), now);
         self.lane_mut(to).put(to, entry, now);
         if let Some(savepoint) = &mut self.savepoint {
             savepoint.undo.renamed(from, to);
         }
-        self.forget_cas(to);
-        if self.engine.observed.is_on() {
-            self.tell(from, &Change::Del);
-            self.tell(to, &Change::Put { value: b"", expires_at: None });
+        self.clear_cas(to);
+        if self.engine.notifier.is_on() {
+            self.notify(from, &Change::Del);
+            self.notify(to, &Change::Put { value: b"", expires_at: None });
         }
         Ok(())
     }
 
     /// Adds an effect to the record. The caller changes the data itself.
-    pub(super) fn note(&mut self, effect: &Effect<'_>) {
+    pub(super) fn log_effect(&mut self, effect: &Effect<'_>) {
         // An execution without lanes changes nothing.
         debug_assert!(self.first.is_some(), "{effect:?} without a lane");
         if let Some(first) = &mut self.first {
@@ -399,20 +400,20 @@ impl<'e> Txn<'e> {
     /// Sets the name of the running command, and resets the deduplication of events.
     pub(super) fn begin_command(&mut self, name: &'static str) {
         self.command = name;
-        if self.told.is_some() {
-            self.told = None;
+        if self.last_event.is_some() {
+            self.last_event = None;
         }
     }
 
     /// Sets the command name that observers see for the following changes.
-    pub(crate) fn name_command(&mut self, name: &'static str) {
+    pub(crate) fn set_command_name(&mut self, name: &'static str) {
         self.command = name;
     }
 
     /// Runs `change`, and reports its changes to observers under `name`, even if they repeat an earlier event.
-    pub(crate) fn change_as(&mut self, name: &'static str, change: impl FnOnce(&mut Self)) {
+    pub(crate) fn with_command_name(&mut self, name: &'static str, change: impl FnOnce(&mut Self)) {
         let command = std::mem::replace(&mut self.command, name);
-        self.told = None;
+        self.last_event = None;
         change(self);
         self.command = command;
     }
@@ -441,11 +442,11 @@ impl<'e> Txn<'e> {
         if let Some(lane) = self.held_mut(number) {
             return Ok(visit(lane));
         }
-        let mut lane = self.engine.hold_unless_busy(number).map_err(|LaneBusy| CommandError::NotPermitted)?;
+        let mut lane = self.engine.lock_unless_busy(number).map_err(|LaneBusy| CommandError::NotPermitted)?;
         if !(self.permit)(Access::Read) || self.engine.slots.has_parked() {
             return Err(CommandError::NotPermitted);
         }
-        self.visited = self.visited.max(lane.last_seq);
+        self.visited_seq = self.visited_seq.max(lane.last_seq);
         Ok(visit(&mut lane))
     }
 
@@ -455,13 +456,13 @@ impl<'e> Txn<'e> {
     pub(super) fn write_in_lane<T>(
         &mut self,
         number: usize,
-        write: impl FnOnce(&mut HeldLane<'e>, &dyn Fn() -> Option<WritePermit>) -> T,
+        write: impl FnOnce(&mut LaneGuard<'e>, &dyn Fn() -> Option<WritePermit>) -> T,
     ) -> Option<T> {
         let (engine, gate, granted, may_wait) = (self.engine, self.permit, self.write_permit, !self.holds_lanes());
         if let Some(lane) = self.held_mut(number) {
             return Some(write(lane, &|| granted));
         }
-        let mut lane = if may_wait { engine.hold_unless_busy(number).ok()? } else { engine.try_hold(number)? };
+        let mut lane = if may_wait { engine.lock_unless_busy(number).ok()? } else { engine.try_lock_lane(number)? };
         Some(write(&mut lane, &|| WritePermit::request(gate)))
     }
 
@@ -487,16 +488,16 @@ impl<'e> Txn<'e> {
         self.first.iter().chain(&self.others).map(|lane| lane.number).collect()
     }
 
-    pub(super) fn held(&self) -> impl Iterator<Item = &HeldLane<'e>> {
+    pub(super) fn held(&self) -> impl Iterator<Item = &LaneGuard<'e>> {
         self.first.iter().chain(&self.others)
     }
 
-    pub(super) fn all_held_mut(&mut self) -> impl Iterator<Item = &mut HeldLane<'e>> {
+    pub(super) fn all_held_mut(&mut self) -> impl Iterator<Item = &mut LaneGuard<'e>> {
         self.first.iter_mut().chain(&mut self.others)
     }
 
     /// Calls `work` with all held lanes as one slice.
-    pub(super) fn with_lanes<R>(&mut self, work: impl FnOnce(&mut [HeldLane<'e>]) -> R) -> R {
+    pub(super) fn with_lanes<R>(&mut self, work: impl FnOnce(&mut [LaneGuard<'e>]) -> R) -> R {
         let mut lanes: Vec<_> = self.first.take().into_iter().chain(self.others.drain(..)).collect();
         let result = work(&mut lanes);
         let mut lanes = lanes.into_iter();
@@ -504,20 +505,20 @@ impl<'e> Txn<'e> {
         result
     }
 
-    pub(super) fn held_mut(&mut self, number: usize) -> Option<&mut HeldLane<'e>> {
+    pub(super) fn held_mut(&mut self, number: usize) -> Option<&mut LaneGuard<'e>> {
         find_lane(&mut self.first, &mut self.others, number)
     }
 
     /// Appends the record, if anything changed. Returns the highest sequence number of the lanes accessed, and whether
     /// anything was appended. The lanes stay locked, and later changes go into a new record.
     pub(super) fn commit(&mut self) -> (Seq, bool) {
-        let Some(first) = &mut self.first else { return (self.visited, self.appended) };
+        let Some(first) = &mut self.first else { return (self.visited_seq, self.appended) };
         if !first.record.is_empty() {
             #[allow(clippy::expect_used, reason = "otherwise this copy has diverged, and must not serve any longer")]
             let permit = self.write_permit.expect("only an execution with a write permit changes data");
             let log = &self.engine.log;
             let seq = if first.record.len() > LONG_RECORD_BYTES {
-                log.append_long(permit, first.record.take(), self.may_put_off)
+                log.append_long(permit, first.record.take(), self.can_defer)
             } else {
                 first.record.finish(|framed| log.append(permit, framed))
             };
@@ -526,12 +527,12 @@ impl<'e> Txn<'e> {
             self.appended = true;
         }
         let last = self.others.iter().fold(first.last_seq, |last, lane| last.max(lane.last_seq));
-        (last.max(self.visited), self.appended)
+        (last.max(self.visited_seq), self.appended)
     }
 
     /// Unlocks the lanes. Changes that were not committed get no record.
     #[inline]
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn unlock(&mut self) {
         if let Some(first) = &mut self.first
             && !first.record.is_empty()
         {
@@ -544,24 +545,24 @@ impl<'e> Txn<'e> {
     }
 
     /// Whether the execution changed keys on which requests are blocked ("ready keys").
-    pub(super) fn has_touched(&self) -> bool {
+    pub(super) fn has_ready_keys(&self) -> bool {
         self.first.as_ref().is_some_and(|lane| lane.waiting.has_touched())
             || self.others.iter().any(|lane| lane.waiting.has_touched())
     }
 
     /// The number of ready keys in each held lane.
-    pub(super) fn touched(&self) -> Vec<usize> {
+    pub(super) fn ready_counts(&self) -> Vec<usize> {
         self.first.iter().chain(&self.others).map(|lane| lane.waiting.touched()).collect()
     }
 
     /// Discards the ready keys that were added after [`ready_counts`](Self::ready_counts) returned `counts`.
-    pub(super) fn forget_touched_after(&mut self, touched: &[usize]) {
+    pub(super) fn truncate_ready_keys(&mut self, counts: &[usize]) {
         let lanes = self.first.iter_mut().chain(&mut self.others);
-        lanes.zip(touched).for_each(|(lane, touched)| lane.waiting.forget_after(*touched));
+        lanes.zip(counts).for_each(|(lane, count)| lane.waiting.forget_after(*count));
     }
 
     /// Removes and returns one ready key.
-    pub(super) fn take_touched(&mut self) -> Option<(Database, Box<[u8]>)> {
+    pub(super) fn take_ready_key(&mut self) -> Option<(Database, Box<[u8]>)> {
         self.first.iter_mut().chain(&mut self.others).find_map(|lane| lane.waiting.take_touched())
     }
 
@@ -572,7 +573,7 @@ impl<'e> Txn<'e> {
 
     pub(super) fn write(&mut self, key: &Key<'_>, change: &Change<'_>) {
         if self.change(key, change) {
-            self.note(&Effect::Keyed { db: key.db, key: key.bytes, change: *change });
+            self.log_effect(&Effect::Keyed { db: key.db, key: key.bytes, change: *change });
         }
     }
 
@@ -584,50 +585,51 @@ impl<'e> Txn<'e> {
         let (engine, now, touches) = (self.engine, self.clock, self.touches);
         let lane = self.lane_mut(key);
         lane.void_tokens(key);
-        let untouched = if touches { None } else { lane.entry(key).map(Entry::usage) };
+        let saved_usage = if touches { None } else { lane.entry(key).map(Entry::usage) };
         let applied = lane.apply(key, change, now);
-        if let Some(usage) = untouched {
+        if let Some(usage) = saved_usage {
             lane.set_usage(key, usage);
         }
-        engine.hit_curves.note_write(key, || lane.entry(key), now);
+        engine.hit_curves.record_write(key, || lane.entry(key), now);
         debug_assert!(applied.is_ok(), "{change:?} does not fit {key:?}");
         applied.is_ok()
     }
 
     /// Emits a `New` event if the key does not exist. Call it before the key is written.
     #[cold]
-    pub(super) fn tell_if_new(&mut self, key: &Key<'_>) {
+    pub(super) fn notify_if_new(&mut self, key: &Key<'_>) {
         if self.lane(key).live(key, self.now).is_none() {
-            self.tell_what(key, What::New, false);
+            self.notify_event(key, KeyEvent::New, false);
         }
     }
 
     /// Notifies observers of a change, once for all elements that a command changes in the same way.
     #[cold]
-    pub(super) fn tell(&mut self, key: &Key<'_>, change: &Change<'_>) {
-        let is_gone = self.lane(key).entry(key).is_none();
-        self.tell_what(key, What::of(change), is_gone);
+    pub(super) fn notify(&mut self, key: &Key<'_>, change: &Change<'_>) {
+        let is_deleted = self.lane(key).entry(key).is_none();
+        self.notify_event(key, KeyEvent::of(change), is_deleted);
     }
 
-    fn tell_what(&mut self, key: &Key<'_>, what: What, is_gone: bool) {
+    fn notify_event(&mut self, key: &Key<'_>, event: KeyEvent, is_deleted: bool) {
         // Compare only the kind of event: the first element of a new list has `at_start` set, whichever end it is
         // pushed to.
-        let is_alike = |of: &What| std::mem::discriminant(of) == std::mem::discriminant(&what);
-        let is_repeated = self.told.as_ref().is_some_and(|(told, of)| **told == *key.bytes && is_alike(of));
-        let what = match what {
-            _ if !is_repeated => what,
-            What::Put { .. } => what,
+        let is_same_kind = |last: &KeyEvent| std::mem::discriminant(last) == std::mem::discriminant(&event);
+        let is_repeated =
+            self.last_event.as_ref().is_some_and(|(last_key, last)| **last_key == *key.bytes && is_same_kind(last));
+        let event = match event {
+            _ if !is_repeated => event,
+            KeyEvent::Put { .. } => event,
             // Removing the last of several elements deletes the key.
-            _ if is_gone => What::Del,
+            _ if is_deleted => KeyEvent::Del,
             _ => return,
         };
-        self.told = Some((key.bytes.into(), what));
+        self.last_event = Some((key.bytes.into(), event));
         let cause = Cause::Command(self.command);
-        self.announce(&Changed { db: key.db, key: Some(key.bytes), cause, what, is_gone });
+        self.notify_or_buffer(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted });
     }
 
     #[inline]
-    pub(super) fn held_lane(&self, number: usize) -> Option<&HeldLane<'e>> {
+    pub(super) fn held_lane(&self, number: usize) -> Option<&LaneGuard<'e>> {
         match &self.first {
             Some(first) if first.number == number => Some(first),
             _ => {
@@ -652,10 +654,10 @@ impl<'e> Txn<'e> {
 
 #[inline]
 fn find_lane<'t, 'e>(
-    first: &'t mut Option<HeldLane<'e>>,
-    others: &'t mut [HeldLane<'e>],
+    first: &'t mut Option<LaneGuard<'e>>,
+    others: &'t mut [LaneGuard<'e>],
     number: usize,
-) -> Option<&'t mut HeldLane<'e>> {
+) -> Option<&'t mut LaneGuard<'e>> {
     match first {
         Some(first) if first.number == number => Some(first),
         _ => {
@@ -676,9 +678,9 @@ impl Engine {
         command: &'static str,
         savepoint: Option<&Savepoint>,
     ) {
-        self.hit_curves.note_lookup(key, found, now);
+        self.hit_curves.record_lookup(key, found, now);
         if found.is_none() {
-            self.observed.tell_miss(key, command, savepoint);
+            self.notifier.notify_miss(key, command, savepoint);
         }
     }
 }
@@ -689,8 +691,8 @@ impl Engine {
     reason = "commands touch only keys that the table names, whose lanes are held from the start"
 )]
 fn lane_of_key<'t, 'e>(
-    first: &'t mut Option<HeldLane<'e>>,
-    others: &'t mut [HeldLane<'e>],
+    first: &'t mut Option<LaneGuard<'e>>,
+    others: &'t mut [LaneGuard<'e>],
     key: &Key<'_>,
 ) -> &'t mut Lane {
     find_lane(first, others, lane_of(key.slot)).expect("the key's lane is held")
@@ -698,6 +700,6 @@ fn lane_of_key<'t, 'e>(
 
 impl Drop for Txn<'_> {
     fn drop(&mut self) {
-        self.let_go();
+        self.unlock();
     }
 }

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use ringmaster_ring::Position;
 
-use super::{Cause, Changed, Dropped, Engine, Eviction, HeldLane, LaneBusy, Permit, What, WritePermit};
-use crate::keyspace::{DefragPass, Garbage, Key, LANE_COUNT, Names};
+use super::{Cause, Engine, Eviction, GarbageBatch, KeyChange, KeyEvent, LaneBusy, LaneGuard, Permit, WritePermit};
+use crate::keyspace::{DefragPass, Garbage, Key, KeyNames, LANE_COUNT};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
@@ -21,36 +21,36 @@ impl Engine {
         if !self.expires_actively.load(Ordering::Relaxed) {
             return 0;
         }
-        let (mut left, mut gone) = (budget, 0);
+        let (mut left, mut deleted) = (budget, 0);
         for _ in 0..LANE_COUNT {
             if left == 0 {
                 break;
             }
             let number = self.expire_lane.fetch_add(1, Ordering::Relaxed) % LANE_COUNT;
-            let Ok(mut lane) = self.hold_unless_busy(number) else { continue };
+            let Ok(mut lane) = self.lock_unless_busy(number) else { continue };
             if !lane.may_have_expired(now) {
                 continue;
             }
             let Some(permit) = WritePermit::request(permit) else { break };
             let expired = lane.find_expired(now, self.slots.served_in(number), &mut left);
-            gone += expired.keys.len();
+            deleted += expired.keys.len();
             let keys = expired.keys.iter().map(|(db, name)| Key::new(self.seed, *db, name));
-            self.delete(permit, &mut lane, keys, Cause::Expired, now);
-            gone += self.delete_expired_fields(permit, &mut lane, &expired.hashes, now, &mut left);
+            self.delete_keys(permit, &mut lane, keys, Cause::Expired, now);
+            deleted += self.delete_expired_fields(permit, &mut lane, &expired.hashes, now, &mut left);
         }
-        if gone > 0 {
+        if deleted > 0 {
             self.log.notify();
         }
-        gone
+        deleted
     }
 
     /// Whether a primary's maintenance cycles may have work by the time `at`, even if no command arrives.
-    pub fn has_upkeep_by(&self, at: UnixMs) -> bool {
-        let expires = |number| self.try_hold(number).is_none_or(|lane| lane.may_have_expired(at));
+    pub fn has_maintenance_by(&self, at: UnixMs) -> bool {
+        let expires = |number| self.try_lock_lane(number).is_none_or(|lane| lane.may_have_expired(at));
         let has_retries = !self.retries().is_empty();
         has_retries
             || self.refills.needs_cycle.load(Ordering::Relaxed)
-            || self.common.flushed_tags.len() > 0
+            || self.shared.flushed_tags.len() > 0
             || (0..LANE_COUNT).any(expires)
     }
 
@@ -67,19 +67,19 @@ impl Engine {
     /// Another thread holds the lane. This function never waits.
     pub fn defragment(&self, pass: &mut DefragPass, budget: usize) -> Result<bool, LaneBusy> {
         if let Some(number) = pass.lane() {
-            self.try_hold(number).ok_or(LaneBusy)?.defragment(pass, budget);
+            self.try_lock_lane(number).ok_or(LaneBusy)?.defragment(pass, budget);
         }
         Ok(pass.lane().is_none())
     }
 
     /// Discards all data and the log, without a record. The log then ends at position 0:0: call
     /// [`ShardLog::reset`](crate::ShardLog::reset) to set another.
-    pub fn clear(&self) -> Dropped {
-        let mut lanes: Vec<HeldLane<'_>> = (0..LANE_COUNT).filter_map(|number| self.hold(number)).collect();
+    pub fn clear(&self) -> GarbageBatch {
+        let mut lanes: Vec<LaneGuard<'_>> = (0..LANE_COUNT).filter_map(|number| self.lock_lane(number)).collect();
         self.script_caches.clear();
         self.lock_imports().clear();
         self.lock_sources().clear();
-        self.slots.forget_named_ring();
+        self.slots.reset_required_ring();
         self.slots.flushed.retain(&[]);
         self.libraries.clear();
         self.hit_curves.reset_all();
@@ -91,32 +91,32 @@ impl Engine {
             garbage.append(std::mem::take(&mut lane.garbage));
         }
         self.log.reset(Position::default());
-        Dropped { garbage }
+        GarbageBatch { garbage }
     }
 
     /// Takes the large values and flushed tables that commands have removed since the last call, to be freed lazily.
-    pub fn take_dropped(&self) -> Dropped {
+    pub fn take_garbage(&self) -> GarbageBatch {
         let garbage = std::mem::take(&mut *self.garbage.lock().unwrap_or_else(PoisonError::into_inner));
-        Dropped { garbage }
+        GarbageBatch { garbage }
     }
 
     /// Changes the memory limit (0 for none) and the eviction policy. Waits for every lane, so do not call it on
     /// threads that serve clients.
     pub fn set_maxmemory(&self, maxmemory_bytes: u64, eviction: Eviction) {
-        self.limit_memory(maxmemory_bytes);
+        self.set_memory_limit(maxmemory_bytes);
         self.eviction.store(eviction as usize, Ordering::Relaxed);
-        for mut lane in (0..LANE_COUNT).filter_map(|number| self.hold(number)) {
+        for mut lane in (0..LANE_COUNT).filter_map(|number| self.lock_lane(number)) {
             lane.eviction = eviction;
         }
     }
 
     /// Changes only the memory limit. Waits for no lane.
-    pub fn limit_memory(&self, maxmemory_bytes: u64) {
-        self.lower_memory(maxmemory_bytes, maxmemory_bytes);
+    pub fn set_memory_limit(&self, maxmemory_bytes: u64) {
+        self.lower_memory_limit(maxmemory_bytes, maxmemory_bytes);
     }
 
     /// Sets a memory limit below the configured one, for a container that is short of memory.
-    pub fn lower_memory(&self, configured_bytes: u64, maxmemory_bytes: u64) {
+    pub fn lower_memory_limit(&self, configured_bytes: u64, maxmemory_bytes: u64) {
         self.configured_bytes.store(configured_bytes, Ordering::Relaxed);
         self.maxmemory_bytes.store(maxmemory_bytes, Ordering::Relaxed);
     }
@@ -161,10 +161,10 @@ impl Engine {
     }
 
     /// Deletes expired or evicted keys of a lane, in a separate record.
-    pub(super) fn delete<'k>(
+    pub(super) fn delete_keys<'k>(
         &self,
         permit: WritePermit,
-        lane: &mut HeldLane<'_>,
+        lane: &mut LaneGuard<'_>,
         keys: impl IntoIterator<Item = Key<'k>>,
         cause: Cause,
         now: UnixMs,
@@ -175,9 +175,9 @@ impl Engine {
             if lane.record.is_empty() { std::mem::take(&mut lane.record) } else { RecordWriter::default() };
         for key @ Key { db, bytes, .. } in keys {
             counter.fetch_add(1, Ordering::Relaxed);
-            if self.observed.is_on() {
-                let changed = Changed { db, key: Some(bytes), cause, what: What::Del, is_gone: true };
-                self.observed.tell(&changed);
+            if self.notifier.is_on() {
+                let change = KeyChange { db, key: Some(bytes), cause, event: KeyEvent::Del, is_deleted: true };
+                self.notifier.notify(&change);
             }
             if lane.apply(&key, &Change::Del, now).is_ok() {
                 record.push(&Effect::Keyed { db, key: bytes, change: Change::Del });
@@ -189,24 +189,24 @@ impl Engine {
         if lane.record.is_empty() {
             lane.record = record;
         }
-        lane.settle();
+        lane.sync_used_bytes();
     }
 
     /// Deletes up to `budget` expired hash fields, and logs the deletions. Returns how many were deleted.
     fn delete_expired_fields(
         &self,
         permit: WritePermit,
-        lane: &mut HeldLane<'_>,
-        hashes: &Names,
+        lane: &mut LaneGuard<'_>,
+        hashes: &KeyNames,
         now: UnixMs,
         budget: &mut usize,
     ) -> usize {
-        let mut gone = 0;
+        let mut deleted = 0;
         for (db, name) in hashes {
             let key = Key::new(self.seed, *db, name);
             let fields = lane.expired_fields(&key, now, *budget);
             *budget -= fields.len();
-            gone += fields.len();
+            deleted += fields.len();
             self.expired_fields.fetch_add(fields.len() as u64, Ordering::Relaxed);
             let mut record = RecordWriter::default();
             for field in &fields {
@@ -215,16 +215,16 @@ impl Engine {
                     record.push(&Effect::Keyed { db: *db, key: name, change });
                 }
             }
-            if self.observed.is_on() && !fields.is_empty() {
-                let (what, is_gone) = (What::Remove { at_start: false }, lane.entry(&key).is_none());
-                self.observed.tell(&Changed { db: *db, key: Some(name), cause: Cause::Expired, what, is_gone });
+            if self.notifier.is_on() && !fields.is_empty() {
+                let (event, is_deleted) = (KeyEvent::Remove { at_start: false }, lane.entry(&key).is_none());
+                self.notifier.notify(&KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted });
             }
             if !record.is_empty() {
                 lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
             }
-            lane.look_again(&key);
+            lane.reschedule_expiry(&key);
         }
-        lane.settle();
-        gone
+        lane.sync_used_bytes();
+        deleted
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use ringmaster_ring::Database;
 
 use super::sampler::{SAMPLE_KEYS, Sampler};
-use super::{Cause, Engine, Eviction, HeldLane, Txn, WritePermit};
+use super::{Cause, Engine, Eviction, LaneGuard, Txn, WritePermit};
 use crate::keyspace::{DEAD_RANK, Entry, Hand, Key, LANE_COUNT, Pool, Rng, is_bucket, lanes_of, protect_small_queue};
 use crate::memcached::Counter;
 use crate::time::UnixMs;
@@ -34,7 +34,7 @@ pub(super) struct EvictionRequest<'a> {
     /// Selects the pool: a database of the bucket, or any database outside buckets.
     pub(super) db: Database,
     /// The key that is being written, which must not be evicted.
-    pub(super) spared: Option<&'a Key<'a>>,
+    pub(super) protected: Option<&'a Key<'a>>,
     /// Memory is so short that evicting a poor victim, or waiting for another thread's sample, beats evicting nothing.
     pub(super) is_urgent: bool,
 }
@@ -48,17 +48,17 @@ struct Queue {
     sampler: Sampler,
     /// The best victim comes last.
     victims: Vec<Victim>,
-    terms: Option<Terms>,
+    rules: Option<EvictionRules>,
     sampled_at: UnixMs,
     valid_until: UnixMs,
 }
 
 /// The eviction rules with which a queue was filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Terms {
+struct EvictionRules {
     policy: Eviction,
     /// Keys whose values are in the disk tier are evicted only if there are no others.
-    spares_cold: bool,
+    protects_cold: bool,
 }
 
 struct Sample {
@@ -73,15 +73,15 @@ struct Sample {
 struct Victim {
     rank: u64,
     /// A random number that breaks ties between equal ranks.
-    lot: u16,
+    tiebreak: u16,
     lane: u16,
     /// See [`EvictionRules::protects_cold`].
-    is_spared: bool,
+    is_protected: bool,
     at: Hand,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum EvictOutcome {
     Removed,
     Requeued,
     /// The key was used or removed since the sample, its slot is not served, or its lane is busy.
@@ -103,48 +103,51 @@ impl VictimQueue {
 impl Engine {
     /// Evicts one key, in a separate record. Returns whether it removed a key.
     pub(super) fn evict_one(&self, txn: &mut Txn<'_>, request: EvictionRequest<'_>) -> bool {
-        let terms = self.eviction_terms(request.db);
-        if terms.policy == Eviction::NoEviction {
+        let rules = self.eviction_rules(request.db);
+        if rules.policy == Eviction::NoEviction {
             return false;
         }
         // If another thread holds the queue, an ordinary write leaves eviction to later writes. Urgent and background
         // evictions wait.
-        let insists = request.is_urgent || !txn.holds_lanes();
+        let must_wait = request.is_urgent || !txn.holds_lanes();
         let (mut samples, mut requeues) = (0, 0);
         loop {
-            let Some(mut queue) = self.buckets.victims(request.db).lock(insists) else { return false };
-            if queue.victims.is_empty() || queue.terms != Some(terms) || txn.now >= queue.valid_until {
+            let Some(mut queue) = self.buckets.victims(request.db).lock(must_wait) else { return false };
+            if queue.victims.is_empty() || queue.rules != Some(rules) || txn.now >= queue.valid_until {
                 samples += 1;
                 if samples > SAMPLES_MAX + requeues {
                     return false;
                 }
-                self.refill(&mut queue, txn, request, terms);
+                self.refill_queue(&mut queue, txn, request, rules);
             }
             let (victim, sampled_at) = match queue.victims.pop() {
                 Some(victim) => (victim, queue.sampled_at),
-                None if insists && queue.sampler.pool_len() > 0 => continue,
+                None if must_wait && queue.sampler.pool_len() > 0 => continue,
                 None => return false,
             };
             drop(queue);
-            let (may_requeue, now) = (terms.policy == Eviction::AllKeysS3Fifo && requeues < REQUEUES_MAX, txn.now);
+            let (may_requeue, now) = (rules.policy == Eviction::AllKeysS3Fifo && requeues < REQUEUES_MAX, txn.now);
             let outcome = txn.write_in_lane(victim.lane.into(), |lane, permit| {
                 let served = self.slots.served_in(lane.number);
                 let Some(slot) = victim.at.slot(lane.number).filter(|slot| served.contains(*slot)) else {
-                    return Outcome::Skipped;
+                    return EvictOutcome::Skipped;
                 };
                 // Skip a key that was used since the sample, which has lowered its rank.
-                let is_victim =
-                    |entry: &Entry| lane.rank(terms.policy, entry, sampled_at) >= victim.rank && !request.spares(entry);
-                let Some(entry) = lane.find_victim(terms.policy, victim.at, is_victim) else { return Outcome::Skipped };
+                let is_victim = |entry: &Entry| {
+                    lane.rank(rules.policy, entry, sampled_at) >= victim.rank && !request.protects(entry)
+                };
+                let Some(entry) = lane.find_victim(rules.policy, victim.at, is_victim) else {
+                    return EvictOutcome::Skipped;
+                };
                 let (db, name) = (entry.db(), Box::<[u8]>::from(entry.key()));
-                let Some(permit) = permit() else { return Outcome::NotPermitted };
+                let Some(permit) = permit() else { return EvictOutcome::NotPermitted };
                 self.remove_victim(permit, lane, &Key::in_slot(self.seed, db, slot, &name), may_requeue, now)
             });
-            match outcome.unwrap_or(Outcome::Skipped) {
-                Outcome::Removed => return true,
-                Outcome::Requeued => requeues += 1,
-                Outcome::Skipped => {}
-                Outcome::NotPermitted => return false,
+            match outcome.unwrap_or(EvictOutcome::Skipped) {
+                EvictOutcome::Removed => return true,
+                EvictOutcome::Requeued => requeues += 1,
+                EvictOutcome::Skipped => {}
+                EvictOutcome::NotPermitted => return false,
             }
         }
     }
@@ -152,49 +155,49 @@ impl Engine {
     fn remove_victim(
         &self,
         permit: WritePermit,
-        lane: &mut HeldLane<'_>,
+        lane: &mut LaneGuard<'_>,
         key: &Key<'_>,
         may_requeue: bool,
         now: UnixMs,
-    ) -> Outcome {
+    ) -> EvictOutcome {
         match lane.entry(key).map(|entry| entry.is_expired(now)) {
             // The key's tag was flushed, so every copy frees it without a record.
             None => {
                 lane.remove(key);
-                lane.settle();
+                lane.sync_used_bytes();
             }
-            Some(true) => self.delete(permit, lane, [*key], Cause::Expired, now),
-            Some(false) if may_requeue && lane.requeue(key, now) => return Outcome::Requeued,
+            Some(true) => self.delete_keys(permit, lane, [*key], Cause::Expired, now),
+            Some(false) if may_requeue && lane.requeue(key, now) => return EvictOutcome::Requeued,
             Some(false) => {
-                self.delete(permit, lane, [*key], Cause::Evicted, now);
+                self.delete_keys(permit, lane, [*key], Cause::Evicted, now);
                 self.count_for_memcached(key.db, Counter::Evictions, key.hash);
             }
         }
-        Outcome::Removed
+        EvictOutcome::Removed
     }
 
-    fn eviction_terms(&self, db: Database) -> Terms {
+    fn eviction_rules(&self, db: Database) -> EvictionRules {
         if is_bucket(db) {
-            return Terms { policy: self.eviction().in_buckets(), spares_cold: false };
+            return EvictionRules { policy: self.eviction().for_buckets(), protects_cold: false };
         }
-        let spares_cold = self.tier.get().is_some_and(|tier| tier.spares_cold(self.used_bytes()));
-        Terms { policy: self.eviction(), spares_cold: spares_cold && self.is_beyond_memory() }
+        let protects_cold = self.tier.get().is_some_and(|tier| tier.protects_cold(self.used_bytes()));
+        EvictionRules { policy: self.eviction(), protects_cold: protects_cold && self.is_over_maxmemory() }
     }
 
     /// Replaces the queue's victims with those of a new sample.
     #[inline(never)]
-    fn refill(&self, queue: &mut Queue, txn: &Txn<'_>, request: EvictionRequest<'_>, terms: Terms) {
-        let mut sample = self.sample_lanes(&mut queue.sampler, txn, (request, terms), 0);
+    fn refill_queue(&self, queue: &mut Queue, txn: &Txn<'_>, request: EvictionRequest<'_>, rules: EvictionRules) {
+        let mut sample = self.sample_lanes(&mut queue.sampler, txn, (request, rules), 0);
         if sample.missed > queue.sampler.pool_len() / 2 {
             // Most keys were in busy lanes. The few keys in the free lanes would be evicted however hot they are.
             sample.keys.clear();
             if request.is_urgent {
-                sample = self.sample_lanes(&mut queue.sampler, txn, (request, terms), sample.missed);
+                sample = self.sample_lanes(&mut queue.sampler, txn, (request, rules), sample.missed);
             }
         }
         queue.victims.clear();
-        queue.victims.extend_from_slice(choose_victims(&mut sample.keys, terms.policy));
-        (queue.terms, queue.sampled_at) = (Some(terms), txn.now);
+        queue.victims.extend_from_slice(choose_victims(&mut sample.keys, rules.policy));
+        (queue.rules, queue.sampled_at) = (Some(rules), txn.now);
         queue.valid_until = UnixMs(sample.next_expiry.0.clamp(txn.now.0 + QUEUE_MIN_MS, txn.now.0 + QUEUE_MAX_MS));
     }
 
@@ -204,7 +207,7 @@ impl Engine {
         &self,
         sampler: &mut Sampler,
         txn: &Txn<'_>,
-        (request, Terms { policy, spares_cold }): (EvictionRequest<'_>, Terms),
+        (request, EvictionRules { policy, protects_cold }): (EvictionRequest<'_>, EvictionRules),
         skipped: usize,
     ) -> Sample {
         let pool = Pool { db: request.db, is_volatile: policy.is_volatile() };
@@ -212,13 +215,14 @@ impl Engine {
         let mut next_expiry = UnixMs(u64::MAX);
         let mut is_busy = |number: &usize| {
             let held = txn.held_lane(*number);
-            let locked = if held.is_none() { self.try_hold(*number) } else { None };
+            let locked = if held.is_none() { self.try_lock_lane(*number) } else { None };
             let Some(lane) = held.or(locked.as_ref()) else { return true };
             next_expiry = next_expiry.min(lane.next_expiry());
             sampler.sample(lane, (pool, self.slots.served_in(*number)), skipped, |at, entry| {
-                if !request.spares(entry) {
-                    let (rank, is_spared) = (lane.rank(policy, entry, txn.now), spares_cold && entry.cold().is_some());
-                    keys.push(Victim { rank, lot: rng.next() as u16, lane: *number as u16, is_spared, at });
+                if !request.protects(entry) {
+                    let (rank, is_protected) =
+                        (lane.rank(policy, entry, txn.now), protects_cold && entry.cold().is_some());
+                    keys.push(Victim { rank, tiebreak: rng.next() as u16, lane: *number as u16, is_protected, at });
                 }
             });
             false
@@ -230,15 +234,15 @@ impl Engine {
 }
 
 impl EvictionRequest<'_> {
-    fn spares(&self, entry: &Entry) -> bool {
-        self.spared.is_some_and(|key| entry.is(key.db, key.bytes))
+    fn protects(&self, entry: &Entry) -> bool {
+        self.protected.is_some_and(|key| entry.has_key(key.db, key.bytes))
     }
 }
 
 /// The keys of a sample that should be evicted, with the best victim last.
 fn choose_victims(sample: &mut Vec<Victim>, policy: Eviction) -> &[Victim] {
-    if sample.iter().any(|victim| !victim.is_spared) {
-        sample.retain(|victim| !victim.is_spared || victim.rank == DEAD_RANK);
+    if sample.iter().any(|victim| !victim.is_protected) {
+        sample.retain(|victim| !victim.is_protected || victim.rank == DEAD_RANK);
     }
     if policy == Eviction::AllKeysS3Fifo {
         protect_small_queue(sample, |victim| &mut victim.rank);
@@ -250,9 +254,9 @@ fn choose_victims(sample: &mut Vec<Victim>, policy: Eviction) -> &[Victim] {
         _ => sample.len().div_ceil(KEYS_PER_VICTIM),
     };
     if count < sample.len() {
-        sample.select_nth_unstable_by_key(count, |victim| Reverse((victim.rank, victim.lot)));
+        sample.select_nth_unstable_by_key(count, |victim| Reverse((victim.rank, victim.tiebreak)));
         sample.truncate(count);
     }
-    sample.sort_unstable_by_key(|victim| (victim.rank, victim.lot));
+    sample.sort_unstable_by_key(|victim| (victim.rank, victim.tiebreak));
     sample
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{Engine, Fetches, Located, Queued, Txn, Unreadable};
+use super::{Engine, Fetches, KeyLocation, Txn, TxnCommand, UnreadableValue};
 use crate::commands::{CommandError, CommandResult};
 use crate::keyspace::{Entry, Key, Lane, Locator, lane_of};
 use crate::log::Batch;
@@ -28,16 +28,16 @@ use crate::time::UnixMs;
 const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
 
 /// A value that is read twice within about this many seconds stays in memory.
-const READ_AGAIN_S: u16 = 2;
+const REREAD_WINDOW_S: u16 = 2;
 /// How long a command waits for the disk with its lanes held, before it fails.
-const HELD_READ_MAX: Duration = Duration::from_secs(2);
+const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Larger values are not read ahead for pipelined requests, which may turn out not to need them.
-const AHEAD_BYTES_MAX: u32 = 64 << 10;
+const FETCH_AHEAD_BYTES_MAX: u32 = 64 << 10;
 
 /// The cold entries that loaded values have replaced, kept so that they can be restored.
 #[derive(Debug, Default)]
-pub(crate) struct Lent {
-    stubs: Vec<(Slot, u64, Entry)>,
+pub(crate) struct ColdStubs {
+    entries: Vec<(Slot, u64, Entry)>,
     /// The length of the execution's record when the values were loaded.
     record_bytes: usize,
 }
@@ -53,101 +53,105 @@ pub struct ReadAhead<'e> {
 impl Txn<'_> {
     /// Runs a command with the values of its keys in memory.
     #[inline(never)]
-    pub(super) fn run_warm(
+    pub(super) fn run_loaded(
         &mut self,
         spec: &CommandSpec,
         args: &[&[u8]],
         run: impl FnOnce(&mut Self) -> CommandResult,
     ) -> CommandResult {
-        let keys = self.cold_among(read_keys(spec, args).map(|name| self.key(name)));
+        let keys = self.cold_keys(read_keys(spec, args).map(|name| self.key(name)));
         if keys.is_empty() {
             return run(self);
         }
         if spec.flags.has(Flags::WRITE) {
-            self.admit_warming()?;
+            self.admit_load()?;
         }
-        let lent = self.warm(&keys)?;
+        let stubs = self.load_cold(&keys)?;
         let outcome = run(self);
-        self.give_back(lent);
+        self.restore_stubs(stubs);
         outcome
     }
 
     /// Loads the cold values of the keys that a transaction's commands name.
-    pub(super) fn warm_for_transaction(&mut self, queued: &[Queued<'_>], writes: bool) -> Result<Lent, CommandError> {
+    pub(super) fn load_for_transaction(
+        &mut self,
+        queued: &[TxnCommand<'_>],
+        writes: bool,
+    ) -> Result<ColdStubs, CommandError> {
         let (mut db, mut keys) = (self.db, Vec::new());
-        for Queued { spec, args } in queued {
+        for TxnCommand { spec, args } in queued {
             if let ("select", [_, number]) = (spec.name, args) {
                 db = self.engine.select(db, number).unwrap_or(db);
             }
-            keys.extend(self.cold_among(read_keys(spec, args).map(|name| self.key_in(db, name))));
+            keys.extend(self.cold_keys(read_keys(spec, args).map(|name| self.key_in(db, name))));
         }
-        self.warm_beforehand(&keys, writes)
+        self.load_before_start(&keys, writes)
     }
 
     /// Loads the cold values of the keys that a script declares.
-    pub(super) fn warm_for_script(&mut self, names: &[&[u8]], writes: bool) -> Result<Lent, CommandError> {
-        let keys = self.cold_among(names.iter().map(|name| self.key(name)));
-        self.may_put_off = true;
-        let lent = self.warm_beforehand(&keys, writes);
-        self.may_put_off = false;
-        lent
+    pub(super) fn load_for_script(&mut self, names: &[&[u8]], writes: bool) -> Result<ColdStubs, CommandError> {
+        let keys = self.cold_keys(names.iter().map(|name| self.key(name)));
+        self.can_defer = true;
+        let stubs = self.load_before_start(&keys, writes);
+        self.can_defer = false;
+        stubs
     }
 
     /// Loads values before an execution starts. An execution that may write also waits for free memory now, because it
     /// cannot wait later.
-    fn warm_beforehand(&mut self, keys: &[Key<'_>], writes: bool) -> Result<Lent, CommandError> {
+    fn load_before_start(&mut self, keys: &[Key<'_>], writes: bool) -> Result<ColdStubs, CommandError> {
         match (writes, keys) {
             (false, _) => {}
-            (true, []) => self.await_room()?,
-            (true, _) => self.admit_warming()?,
+            (true, []) => self.defer_if_full()?,
+            (true, _) => self.admit_load()?,
         }
-        self.warm(keys)
+        self.load_cold(keys)
     }
 
     /// Returns the keys that exist and are cold.
-    pub(crate) fn cold_among<'k>(&self, keys: impl Iterator<Item = Key<'k>>) -> Vec<Key<'k>> {
+    pub(crate) fn cold_keys<'k>(&self, keys: impl Iterator<Item = Key<'k>>) -> Vec<Key<'k>> {
         let is_held = |key: &Key<'_>| self.held_lane(lane_of(key.slot)).is_some();
         keys.filter(|key| is_held(key) && self.peek(key).is_some_and(|entry| entry.cold().is_some())).collect()
     }
 
     /// Loads the values of cold keys. Call it before the command changes anything, because it may defer the command.
-    pub(crate) fn warm(&mut self, keys: &[Key<'_>]) -> Result<Lent, CommandError> {
-        let mut lent = Lent { stubs: Vec::new(), record_bytes: self.record_bytes() };
-        let Some(tier) = self.engine.tier.get().filter(|_| !keys.is_empty()) else { return Ok(lent) };
+    pub(crate) fn load_cold(&mut self, keys: &[Key<'_>]) -> Result<ColdStubs, CommandError> {
+        let mut stubs = ColdStubs { entries: Vec::new(), record_bytes: self.record_bytes() };
+        let Some(tier) = self.engine.tier.get().filter(|_| !keys.is_empty()) else { return Ok(stubs) };
         let locators = || keys.iter().filter_map(|key| Some(self.lane(key).cold(key)?.locator()));
         if self.engine.lacks_memory_for_copies(locators().map(|locator| locator.len as usize).sum()) {
             return Err(CommandError::OutOfMemory);
         }
-        let fetches = self.fetches_to_wait_with().cloned().unwrap_or_default();
-        if locators().filter(|locator| !fetches.want(&*tier.store, locator, true)).count() > 0 {
-            if self.fetches_to_wait_with().is_some() {
-                fetches.note_wait();
+        let fetches = self.fetches_if_deferrable().cloned().unwrap_or_default();
+        if locators().filter(|locator| !fetches.request(&*tier.store, locator, true)).count() > 0 {
+            if self.fetches_if_deferrable().is_some() {
+                fetches.record_wait();
                 return Err(CommandError::NotPermitted);
             }
-            tier.held_reads.fetch_add(1, Ordering::Relaxed);
-            fetches.wait(HELD_READ_MAX);
+            tier.blocking_reads.fetch_add(1, Ordering::Relaxed);
+            fetches.wait(BLOCKING_READ_TIMEOUT);
         }
         for key in keys {
-            match warm_from(self.lane_mut(key), key, &fetches) {
-                Ok(stub) => lent.stubs.extend(stub.map(|stub| (key.slot, key.hash, stub))),
-                Err(Unreadable) => {
-                    self.give_back(lent);
+            match install_value(self.lane_mut(key), key, &fetches) {
+                Ok(stub) => stubs.entries.extend(stub.map(|stub| (key.slot, key.hash, stub))),
+                Err(UnreadableValue) => {
+                    self.restore_stubs(stubs);
                     return Err(CommandError::Unreadable);
                 }
             }
         }
-        Ok(lent)
+        Ok(stubs)
     }
 
     /// Makes the entries cold again, unless the execution has changed anything since their values were loaded.
-    pub(super) fn give_back(&mut self, lent: Lent) {
-        if lent.stubs.is_empty() || lent.record_bytes != self.record_bytes() {
+    pub(super) fn restore_stubs(&mut self, stubs: ColdStubs) {
+        if stubs.entries.is_empty() || stubs.record_bytes != self.record_bytes() {
             return;
         }
-        let (now, has_spare, is_full) = (self.now, self.engine.has_memory_to_spare(), self.engine.is_beyond_memory());
-        for (slot, hash, mut stub) in lent.stubs {
-            let since_s = stub.cold_mut().and_then(|cold| cold.note_read(now));
-            let stays = has_spare || !is_full && since_s.is_some_and(|since_s| since_s <= READ_AGAIN_S);
+        let (now, has_spare, is_full) = (self.now, self.engine.has_memory_to_spare(), self.engine.is_over_maxmemory());
+        for (slot, hash, mut stub) in stubs.entries {
+            let since_s = stub.cold_mut().and_then(|cold| cold.record_read(now));
+            let stays = has_spare || !is_full && since_s.is_some_and(|since_s| since_s <= REREAD_WINDOW_S);
             if let Some(lane) = self.held_mut(lane_of(slot)).filter(|_| !stays) {
                 lane.swap_entry(slot, hash, stub);
             }
@@ -155,26 +159,27 @@ impl Txn<'_> {
     }
 
     /// Defers the request while memory is full and the disk tier is about to free some.
-    pub(super) fn await_room(&self) -> CommandResult {
-        let (engine, fetches) = (self.engine, self.fetches_to_wait_with());
-        let tier = engine.tier.get().filter(|tier| engine.is_beyond_memory() && tier.makes_room(engine.used_bytes()));
+    pub(super) fn defer_if_full(&self) -> CommandResult {
+        let (engine, fetches) = (self.engine, self.fetches_if_deferrable());
+        let tier =
+            engine.tier.get().filter(|tier| engine.is_over_maxmemory() && tier.can_free_memory(engine.used_bytes()));
         let Some((tier, fetches)) = tier.zip(fetches) else { return Ok(()) };
         let Some(waker) = fetches.waker() else { return Ok(()) };
-        fetches.note_wait();
+        fetches.record_wait();
         tier.wake_after_round(waker);
         Err(CommandError::NotPermitted)
     }
 
     /// Checks that there is memory to load values permanently. Even a command that removes elements needs that memory.
-    pub(crate) fn admit_warming(&self) -> CommandResult {
-        self.await_room()?;
-        let is_stuck = self.engine.tier.get().is_some_and(|tier| !tier.makes_room(self.engine.used_bytes()));
-        if is_stuck && self.engine.is_far_beyond_memory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
+    pub(crate) fn admit_load(&self) -> CommandResult {
+        self.defer_if_full()?;
+        let is_stuck = self.engine.tier.get().is_some_and(|tier| !tier.can_free_memory(self.engine.used_bytes()));
+        if is_stuck && self.engine.is_far_over_maxmemory() { Err(CommandError::OutOfMemory) } else { Ok(()) }
     }
 
     /// The client's fetches, if the request can still be deferred until its values arrive.
-    fn fetches_to_wait_with(&self) -> Option<&Fetches> {
-        self.fetches.filter(|_| self.may_put_off && !self.asks_again)
+    fn fetches_if_deferrable(&self) -> Option<&Fetches> {
+        self.fetches.filter(|_| self.can_defer && !self.is_retry)
     }
 
     fn record_bytes(&self) -> usize {
@@ -184,13 +189,13 @@ impl Txn<'_> {
 
 impl Engine {
     /// Starts reading the cold values for a client's pipelined requests, while its current request waits for the disk.
-    pub fn fetch_ahead(&self, keys: impl Iterator<Item = Located>, fetches: &Fetches) {
+    pub fn fetch_ahead(&self, keys: impl Iterator<Item = KeyLocation>, fetches: &Fetches) {
         let Some(tier) = self.tier.get().filter(|_| fetches.is_reading()) else { return };
-        for Located { db, slot, hash } in keys {
-            let Some(lane) = self.try_hold(lane_of(slot)) else { continue };
+        for KeyLocation { db, slot, hash } in keys {
+            let Some(lane) = self.try_lock_lane(lane_of(slot)) else { continue };
             let entry = lane.entries(db, slot).and_then(|entries| entries.get(hash, |_| true));
-            if let Some(cold) = entry.and_then(Entry::cold).filter(|cold| cold.locator().len <= AHEAD_BYTES_MAX) {
-                fetches.want(&*tier.store, cold.locator(), true);
+            if let Some(cold) = entry.and_then(Entry::cold).filter(|cold| cold.locator().len <= FETCH_AHEAD_BYTES_MAX) {
+                fetches.request(&*tier.store, cold.locator(), true);
             }
         }
     }
@@ -200,26 +205,26 @@ impl Engine {
     pub fn read_ahead(&self, batch: &Batch) -> Option<ReadAhead<'_>> {
         let mut rest = &batch.bytes[..];
         self.read_ahead_of(std::iter::from_fn(|| {
-            let (content, behind) = record::split_frame(rest)?;
-            rest = behind;
+            let (content, tail) = record::split_frame(rest)?;
+            rest = tail;
             Some(content)
         }))
     }
 
     pub(super) fn read_ahead_of<'a>(&self, contents: impl Iterator<Item = &'a [u8]>) -> Option<ReadAhead<'_>> {
-        let tier = self.tier.get().filter(|_| self.common.cold.values.load(Ordering::Relaxed) > 0)?;
+        let tier = self.tier.get().filter(|_| self.shared.cold.values.load(Ordering::Relaxed) > 0)?;
         let (mut ahead, mut last) = (ReadAhead { engine: self, fetches: Fetches::default(), keys: Vec::new() }, None);
-        let mut room = READ_AHEAD_BYTES_MAX;
+        let mut budget = READ_AHEAD_BYTES_MAX;
         for effect in contents.flat_map(record::effects) {
             let Ok(Effect::Keyed { db, key: name, change }) = effect else { continue };
             if last.replace((db, name)) == Some((db, name)) || !change.needs_value() {
                 continue;
             }
             let key = Key::new(self.seed, db, name);
-            if let Some(cold) = self.hold(lane_of(key.slot))?.cold(&key) {
-                let Some(left) = room.checked_sub(cold.locator().len) else { break };
-                room = left;
-                ahead.fetches.want(&*tier.store, cold.locator(), true);
+            if let Some(cold) = self.lock_lane(lane_of(key.slot))?.cold(&key) {
+                let Some(left) = budget.checked_sub(cold.locator().len) else { break };
+                budget = left;
+                ahead.fetches.request(&*tier.store, cold.locator(), true);
                 ahead.keys.push((db, name.into()));
             }
         }
@@ -228,10 +233,10 @@ impl Engine {
 
     /// Loads a key's value for a record, if it is cold. Waits for the disk without a timeout.
     #[inline(never)]
-    pub(super) fn warm_for_record(&self, lane: &mut Lane, key: &Key<'_>, now: UnixMs) -> Result<(), Unreadable> {
+    pub(super) fn load_for_record(&self, lane: &mut Lane, key: &Key<'_>, now: UnixMs) -> Result<(), UnreadableValue> {
         if let Some(cold) = lane.cold(key) {
-            let fetches = self.read_now(cold.locator(), Duration::MAX);
-            warm_from(lane, key, &fetches)?;
+            let fetches = self.read_blocking(cold.locator(), Duration::MAX);
+            install_value(lane, key, &fetches)?;
             // Count a use. Applying a record does not, so the value could move to disk again before the next record.
             lane.read(key, now);
         }
@@ -240,18 +245,18 @@ impl Engine {
 
     /// Calls `visit` with an entry including its value, which is read from disk if it is cold. The stored entry is
     /// unchanged.
-    pub(super) fn with_value<R>(&self, entry: &Entry, look: impl FnOnce(&Entry) -> R) -> Result<R, Unreadable> {
-        let Some(cold) = entry.cold() else { return Ok(look(entry)) };
-        let payload = self.read_now(cold.locator(), HELD_READ_MAX).payload(cold.locator())?;
-        Ok(look(&entry.warmed(self.seed, &payload).ok_or(Unreadable)?))
+    pub(super) fn with_value<R>(&self, entry: &Entry, visit: impl FnOnce(&Entry) -> R) -> Result<R, UnreadableValue> {
+        let Some(cold) = entry.cold() else { return Ok(visit(entry)) };
+        let payload = self.read_blocking(cold.locator(), BLOCKING_READ_TIMEOUT).payload(cold.locator())?;
+        Ok(visit(&entry.warmed(self.seed, &payload).ok_or(UnreadableValue)?))
     }
 
-    fn read_now(&self, locator: &Locator, limit: Duration) -> Fetches {
+    fn read_blocking(&self, locator: &Locator, timeout: Duration) -> Fetches {
         let fetches = Fetches::default();
         if let Some(tier) = self.tier.get() {
-            tier.held_reads.fetch_add(1, Ordering::Relaxed);
-            fetches.want(&*tier.store, locator, true);
-            fetches.wait(limit);
+            tier.blocking_reads.fetch_add(1, Ordering::Relaxed);
+            fetches.request(&*tier.store, locator, true);
+            fetches.wait(timeout);
         }
         fetches
     }
@@ -271,8 +276,8 @@ impl ReadAhead<'_> {
         let now = UnixMs(engine.now_ms.load(Ordering::Relaxed));
         for (db, name) in &keys {
             let key = Key::new(engine.seed, *db, name);
-            if let Some(mut lane) = engine.hold(lane_of(key.slot))
-                && warm_from(&mut lane, &key, &fetches).is_ok()
+            if let Some(mut lane) = engine.lock_lane(lane_of(key.slot))
+                && install_value(&mut lane, &key, &fetches).is_ok()
             {
                 lane.read(&key, now);
             }
@@ -281,15 +286,15 @@ impl ReadAhead<'_> {
 }
 
 /// Installs the fetched value of a key. Returns the cold entry that it replaces, if the key was cold.
-fn warm_from(lane: &mut Lane, key: &Key<'_>, fetches: &Fetches) -> Result<Option<Entry>, Unreadable> {
+fn install_value(lane: &mut Lane, key: &Key<'_>, fetches: &Fetches) -> Result<Option<Entry>, UnreadableValue> {
     let Some(cold) = lane.cold(key) else { return Ok(None) };
     let payload = fetches.payload(cold.locator())?;
-    lane.warm(key, &payload).map(Some).ok_or(Unreadable)
+    lane.warm(key, &payload).map(Some).ok_or(UnreadableValue)
 }
 
 /// The keys whose values a request may read. A command that is not listed here is assumed to read all of its keys.
 fn read_keys<'a, 'b>(spec: &CommandSpec, args: &'b [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> + use<'a, 'b> {
-    let is_blind = match spec.name {
+    let ignores_values = match spec.name {
         "del" | "unlink" | "exists" | "touch" | "type" | "memory" => true,
         "ttl" | "pttl" | "expiretime" | "pexpiretime" => true,
         "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" => true,
@@ -300,5 +305,5 @@ fn read_keys<'a, 'b>(spec: &CommandSpec, args: &'b [&'a [u8]]) -> impl Iterator<
         }
         _ => false,
     };
-    spec.keys_of(args).ok().filter(|_| !is_blind).into_iter().flatten()
+    spec.keys_of(args).ok().filter(|_| !ignores_values).into_iter().flatten()
 }

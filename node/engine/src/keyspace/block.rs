@@ -29,12 +29,12 @@ use std::alloc::{Layout, handle_alloc_error};
 use ringmaster_ring::Database;
 
 use super::slabs;
-use super::tagged::Tagged;
+use super::tagged::TaggedPtr;
 use super::value::Value;
 
 /// An owning pointer to an entry's allocation.
 pub(super) struct Block {
-    tagged: Tagged<Header>,
+    tagged: TaggedPtr<Header>,
 }
 
 #[repr(C)]
@@ -87,8 +87,8 @@ impl Shape {
         self.0 as u8 & 0xf
     }
 
-    fn has(self, what: u8) -> bool {
-        self.0 & u32::from(what) != 0
+    fn has(self, flag: u8) -> bool {
+        self.0 & u32::from(flag) != 0
     }
 
     /// The first byte of the database.
@@ -263,7 +263,7 @@ impl Block {
 
     pub(super) fn set_usage(&mut self, usage: u32) {
         // SAFETY: the header lives as long as the block (1), and the block is borrowed exclusively (4).
-        unsafe { (*self.at()).usage = usage };
+        unsafe { (*self.header_ptr()).usage = usage };
     }
 
     /// The value last passed to [`set_tag`](Self::set_tag), initially 0.
@@ -276,24 +276,24 @@ impl Block {
     }
 
     /// The address of the allocation.
-    pub(super) fn place(&self) -> *const u8 {
-        self.at().cast()
+    pub(super) fn as_ptr(&self) -> *const u8 {
+        self.header_ptr().cast()
     }
 
     /// Moves the block to a new allocation. If it is in a slab, it leaves that slab.
     pub(super) fn relocate(&mut self) {
-        let (from, layout, tag) = (self.at().cast::<u8>(), self.layout(), self.tag());
+        let (from, layout, tag) = (self.header_ptr().cast::<u8>(), self.layout(), self.tag());
         // SAFETY: `from` was allocated with this layout, whose size is not zero (1).
         let to = unsafe {
             slabs::close_slab_of(from, layout);
-            slabs::take(layout)
+            slabs::allocate(layout)
         };
-        let Some(tagged) = Tagged::new(to.cast::<Header>(), self.may_expire()) else { handle_alloc_error(layout) };
+        let Some(tagged) = TaggedPtr::new(to.cast::<Header>(), self.may_expire()) else { handle_alloc_error(layout) };
         // SAFETY: both allocations have this layout, and the block is borrowed exclusively (4). The `Value` moves with
         // the bytes and is not dropped (2).
         unsafe {
             to.as_ptr().copy_from_nonoverlapping(from, layout.size());
-            slabs::give_back(from, layout);
+            slabs::deallocate(from, layout);
         }
         self.tagged = tagged;
         self.set_tag(tag);
@@ -314,10 +314,10 @@ impl Block {
         let shape = Shape::new(form, db.encode().0, key.len(), area_len);
         let layout = layout(form, key.len(), shape.area_len() + extension_len + shape.tail_len());
         // SAFETY: the layout's size is not zero, since it includes the header.
-        let at = unsafe { slabs::take(layout) };
-        let Some(tagged) = Tagged::new(at.cast::<Header>(), expires.is_some()) else { handle_alloc_error(layout) };
+        let at = unsafe { slabs::allocate(layout) };
+        let Some(tagged) = TaggedPtr::new(at.cast::<Header>(), expires.is_some()) else { handle_alloc_error(layout) };
         // SAFETY: the new allocation starts with aligned space for a header.
-        unsafe { tagged.at().write(Header { usage: 0, shape }) };
+        unsafe { tagged.as_ptr().write(Header { usage: 0, shape }) };
         let mut block = Self { tagged };
         if has_lengths {
             #[allow(clippy::expect_used, reason = "arguments are limited to 512 MiB, and an entry has few tags")]
@@ -388,17 +388,17 @@ impl Block {
 
     fn header(&self) -> &Header {
         // SAFETY: the header lives as long as the block (1).
-        unsafe { &*self.at() }
+        unsafe { &*self.header_ptr() }
     }
 
-    fn at(&self) -> *mut Header {
-        self.tagged.at()
+    fn header_ptr(&self) -> *mut Header {
+        self.tagged.as_ptr()
     }
 
     /// A pointer into the allocation. `offset` must not exceed its size.
     fn byte(&self, offset: usize) -> *mut u8 {
         // SAFETY: all callers pass offsets within the allocation (1).
-        unsafe { self.at().cast::<u8>().add(offset) }
+        unsafe { self.header_ptr().cast::<u8>().add(offset) }
     }
 
     fn value_offset(&self) -> usize {
@@ -418,7 +418,7 @@ impl Drop for Block {
             unsafe { std::ptr::drop_in_place(value) };
         }
         // SAFETY: the block was allocated with this layout (1).
-        unsafe { slabs::give_back(self.at().cast::<u8>(), layout) };
+        unsafe { slabs::deallocate(self.header_ptr().cast::<u8>(), layout) };
     }
 }
 
@@ -442,9 +442,9 @@ fn key_offset(form: u8) -> usize {
     value_offset(form) + if form & VALUE != 0 { size_of::<Value>() } else { 0 }
 }
 
-fn layout(form: u8, key_len: usize, behind_key: usize) -> Layout {
+fn layout(form: u8, key_len: usize, trailing_len: usize) -> Layout {
     #[allow(clippy::expect_used, reason = "arguments are limited to 512 MiB, and areas are short")]
-    Layout::from_size_align(key_offset(form) + key_len + behind_key, 8)
+    Layout::from_size_align(key_offset(form) + key_len + trailing_len, 8)
         .expect("keys are shorter than an isize has numbers")
 }
 
@@ -453,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_in_comes_out_in_every_form() {
+    fn contents_round_trip_in_every_form() {
         let databases = [Database::from_byte(215), Database::from_byte(215).with_number(15)];
         for (db, expires) in databases.into_iter().flat_map(|db| [None, Some(0), Some(7)].map(|at| (db, at))) {
             let long = [7; AREA_BYTES_MAX];

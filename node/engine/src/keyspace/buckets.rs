@@ -65,7 +65,7 @@ impl BucketTallies {
 /// The tables of all buckets in one lane. None of them is empty.
 #[derive(Debug)]
 pub(super) struct BucketTables {
-    pub(super) of_db: BTreeMap<Database, Tables>,
+    pub(super) by_db: BTreeMap<Database, Tables>,
     /// The database in which the last search for expired keys ended.
     pub(super) last_swept: Database,
     pub(super) tallies: Arc<BucketTallies>,
@@ -83,68 +83,70 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) fn among(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        self.places_among(among).map(|(_, table)| table)
+        self.indexed_among(among).map(|(_, table)| table)
     }
 
     /// The tables in the slots of `among`, each with its slot's index in the lane.
-    pub(super) fn places_among(&self, among: LaneSlots) -> impl Iterator<Item = (usize, &SlotTable)> {
-        let places = self.present.and(among).places();
-        places.filter_map(|place| Some((place, self.tables.get(self.present.count_before(place))?)))
+    pub(super) fn indexed_among(&self, among: LaneSlots) -> impl Iterator<Item = (usize, &SlotTable)> {
+        let indexes = self.present.and(among).indexes();
+        indexes.filter_map(|slot_index| Some((slot_index, self.tables.get(self.present.count_before(slot_index))?)))
     }
 
     /// All tables, each with its slot's index in the lane.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (usize, &mut SlotTable)> {
-        self.present.places().zip(&mut self.tables)
+        self.present.indexes().zip(&mut self.tables)
     }
 
-    fn index_of(&self, place: usize) -> Option<usize> {
-        self.present.has(place).then(|| self.present.count_before(place))
+    fn index_of(&self, slot_index: usize) -> Option<usize> {
+        self.present.has(slot_index).then(|| self.present.count_before(slot_index))
     }
 }
 
 impl BucketTables {
     pub(super) fn new(tallies: Arc<BucketTallies>) -> Self {
-        Self { of_db: BTreeMap::new(), last_swept: Database::ZERO, tallies }
+        Self { by_db: BTreeMap::new(), last_swept: Database::ZERO, tallies }
     }
 
     #[inline(never)]
-    pub(super) fn table(&self, db: Database, place: usize) -> Option<&SlotTable> {
-        let own = self.of_db.get(&db)?;
-        own.tables.get(own.index_of(place)?)
+    pub(super) fn table(&self, db: Database, slot_index: usize) -> Option<&SlotTable> {
+        let db_tables = self.by_db.get(&db)?;
+        db_tables.tables.get(db_tables.index_of(slot_index)?)
     }
 
     #[inline(never)]
-    pub(super) fn table_mut(&mut self, db: Database, place: usize) -> Option<&mut SlotTable> {
-        let own = self.of_db.get_mut(&db)?;
-        let index = own.index_of(place)?;
-        own.tables.get_mut(index)
+    pub(super) fn table_mut(&mut self, db: Database, slot_index: usize) -> Option<&mut SlotTable> {
+        let db_tables = self.by_db.get_mut(&db)?;
+        let index = db_tables.index_of(slot_index)?;
+        db_tables.tables.get_mut(index)
     }
 
     /// Moves a bucket's list of tables out of a sparse page.
     pub(super) fn defragment(&mut self, db: Database, relocator: &mut Relocator) {
-        if let Some(own) = self.of_db.get_mut(&db) {
-            relocator.vec(&mut own.tables);
+        if let Some(db_tables) = self.by_db.get_mut(&db) {
+            relocator.vec(&mut db_tables.tables);
         }
     }
 
     /// The tables of all buckets in the slots of `among`.
     pub(super) fn among(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
-        self.of_db.values().flat_map(move |own| own.among(among))
+        self.by_db.values().flat_map(move |db_tables| db_tables.among(among))
     }
 
     /// Creates the table if it is missing. The caller must add a key to it immediately. Returns the bytes that this
     /// added.
     #[inline(never)]
-    pub(super) fn provide(&mut self, db: Database, place: usize) -> usize {
+    pub(super) fn ensure_table(&mut self, db: Database, slot_index: usize) -> usize {
         let none = || Tables { present: LaneSlots::NONE, tables: Vec::new(), next_expiry: UnixMs(u64::MAX) };
-        let own = self.of_db.entry(db).or_insert_with(none);
-        if own.present.has(place) {
+        let db_tables = self.by_db.entry(db).or_insert_with(none);
+        if db_tables.present.has(slot_index) {
             return 0;
         }
-        own.tables.reserve_exact(1);
-        own.tables
-            .insert(own.present.count_before(place), SlotTable { used_bytes: TABLE_BYTES, ..SlotTable::default() });
-        own.present = own.present.with(place);
+        db_tables.tables.reserve_exact(1);
+        db_tables.tables.insert(
+            db_tables.present.count_before(slot_index),
+            SlotTable { used_bytes: TABLE_BYTES, ..SlotTable::default() },
+        );
+        db_tables.present = db_tables.present.with(slot_index);
         self.tallies.change(db, (0, 0), (0, TABLE_BYTES));
         TABLE_BYTES
     }
@@ -152,17 +154,20 @@ impl BucketTables {
     /// Removes the tables of `db` in the slots of `among`. Returns the slots that had a table, and the tables in slot
     /// order.
     pub(super) fn take(&mut self, db: Database, among: LaneSlots) -> (LaneSlots, Vec<SlotTable>) {
-        let Some(own) = self.of_db.get_mut(&db) else { return (LaneSlots::NONE, Vec::new()) };
-        let slots = own.present.and(among);
+        let Some(db_tables) = self.by_db.get_mut(&db) else { return (LaneSlots::NONE, Vec::new()) };
+        let slots = db_tables.present.and(among);
         // A flush of the whole bucket returns the existing vector: faulting in pages for a new one would take
         // milliseconds.
-        let taken = if slots == own.present {
-            self.of_db.remove(&db).map(|own| own.tables).unwrap_or_default()
+        let taken = if slots == db_tables.present {
+            self.by_db.remove(&db).map(|db_tables| db_tables.tables).unwrap_or_default()
         } else {
-            let mut places = own.present.places();
-            let taken = own.tables.extract_if(.., |_| places.next().is_some_and(|place| slots.has(place))).collect();
-            own.tables.shrink_to_fit();
-            own.present = slots.places().fold(own.present, LaneSlots::without);
+            let mut indexes = db_tables.present.indexes();
+            let taken = db_tables
+                .tables
+                .extract_if(.., |_| indexes.next().is_some_and(|slot_index| slots.has(slot_index)))
+                .collect();
+            db_tables.tables.shrink_to_fit();
+            db_tables.present = slots.indexes().fold(db_tables.present, LaneSlots::without);
             taken
         };
         let sum = |of: fn(&SlotTable) -> usize| taken.iter().map(of).sum();

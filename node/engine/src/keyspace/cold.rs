@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ringmaster_ring::{Database, Slot};
 
 use super::hash::Seed;
-use super::place_of;
+use super::index_in_lane;
 use super::table::Element;
 use super::value::Value;
 use super::{Entry, Extension, Key, Kind, Lane, SLOTS_PER_LANE, ValueRef, is_bucket};
@@ -93,7 +93,7 @@ impl Cold {
     }
 
     /// Records a read. Returns the seconds since the previous read, if there was one.
-    pub(crate) fn note_read(&mut self, now: UnixMs) -> Option<u16> {
+    pub(crate) fn record_read(&mut self, now: UnixMs) -> Option<u16> {
         let now_s = ((now.0 / 1_000) as u16).max(1);
         Some(std::mem::replace(&mut self.read_at_s, now_s)).filter(|at| *at > 0).map(|at| now_s.wrapping_sub(at))
     }
@@ -116,22 +116,22 @@ pub(crate) struct ColdTally {
 #[derive(Debug)]
 pub(super) struct ColdCounts {
     /// Empty until the lane has its first cold value.
-    of_slots: Vec<(u64, u64)>,
+    by_slot: Vec<(u64, u64)>,
     tally: Arc<ColdTally>,
 }
 
 impl ColdCounts {
     pub(super) fn new(tally: Arc<ColdTally>) -> Self {
-        Self { of_slots: Vec::new(), tally }
+        Self { by_slot: Vec::new(), tally }
     }
 
-    pub(super) fn saved_bytes(&self, place: usize) -> u64 {
-        self.of_slots.get(place).map_or(0, |(_, bytes)| *bytes)
+    pub(super) fn saved_bytes(&self, slot_index: usize) -> u64 {
+        self.by_slot.get(slot_index).map_or(0, |(_, bytes)| *bytes)
     }
 
-    fn add(&mut self, place: usize, saved_bytes: usize) {
-        self.of_slots.resize(SLOTS_PER_LANE, (0, 0));
-        if let Some((values, bytes)) = self.of_slots.get_mut(place) {
+    fn add(&mut self, slot_index: usize, saved_bytes: usize) {
+        self.by_slot.resize(SLOTS_PER_LANE, (0, 0));
+        if let Some((values, bytes)) = self.by_slot.get_mut(slot_index) {
             (*values, *bytes) = (*values + 1, *bytes + saved_bytes as u64);
             self.tally.values.fetch_add(1, Ordering::Relaxed);
             self.tally.saved_bytes.fetch_add(saved_bytes as u64, Ordering::Relaxed);
@@ -139,28 +139,28 @@ impl ColdCounts {
     }
 
     #[cold]
-    pub(super) fn remove(&mut self, place: usize, saved_bytes: usize) {
-        self.subtract(place, (1, saved_bytes as u64));
+    pub(super) fn remove(&mut self, slot_index: usize, saved_bytes: usize) {
+        self.subtract(slot_index, (1, saved_bytes as u64));
     }
 
-    pub(super) fn remove_all(&mut self, place: usize) {
-        if let Some(all) = self.of_slots.get(place).copied() {
-            self.subtract(place, all);
+    pub(super) fn remove_all(&mut self, slot_index: usize) {
+        if let Some(all) = self.by_slot.get(slot_index).copied() {
+            self.subtract(slot_index, all);
         }
     }
 
-    fn subtract(&mut self, place: usize, gone: (u64, u64)) {
-        if let Some((values, bytes)) = self.of_slots.get_mut(place) {
-            (*values, *bytes) = (*values - gone.0, *bytes - gone.1);
-            self.tally.values.fetch_sub(gone.0, Ordering::Relaxed);
-            self.tally.saved_bytes.fetch_sub(gone.1, Ordering::Relaxed);
+    fn subtract(&mut self, slot_index: usize, removed: (u64, u64)) {
+        if let Some((values, bytes)) = self.by_slot.get_mut(slot_index) {
+            (*values, *bytes) = (*values - removed.0, *bytes - removed.1);
+            self.tally.values.fetch_sub(removed.0, Ordering::Relaxed);
+            self.tally.saved_bytes.fetch_sub(removed.1, Ordering::Relaxed);
         }
     }
 }
 
 /// An entry whose value could move to the tier.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Movable {
+pub(crate) struct TierCandidate {
     pub(crate) slot: Slot,
     pub(crate) hash: u64,
     pub(crate) bytes: usize,
@@ -171,13 +171,13 @@ pub(crate) struct Movable {
 /// Totals of a search for values to move to disk: how many entries it sampled, and the memory of those that the policy
 /// may evict.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct SampleTotals {
     pub(crate) entries: usize,
     pub(crate) cold_bytes: usize,
     pub(crate) other_bytes: usize,
 }
 
-impl Seen {
+impl SampleTotals {
     fn add(&mut self, entry: &Entry, policy: Eviction) {
         self.entries += 1;
         if policy.covers(entry) {
@@ -188,7 +188,7 @@ impl Seen {
 
 /// A copy of a value that is being written to the disk tier. `slot` and `hash` identify its entry.
 #[derive(Debug)]
-pub struct Leaving {
+pub struct OutgoingValue {
     pub slot: Slot,
     pub hash: u64,
     pub payload: Vec<u8>,
@@ -196,7 +196,7 @@ pub struct Leaving {
     digest: u64,
 }
 
-impl Leaving {
+impl OutgoingValue {
     /// Computes the digest of a string. Call it without holding a lane, since the string may be long.
     pub(crate) fn finish(mut self) -> Self {
         if self.kind == Kind::String {
@@ -236,7 +236,7 @@ impl Entry {
     pub(crate) fn warmed(&self, seed: Seed, payload: &[u8]) -> Option<Self> {
         let mut warm = match self.cold()?.kind {
             Kind::String => self.with_string(payload),
-            kind => self.with_value(collection(seed, kind, payload)?),
+            kind => self.with_value(decode_collection(seed, kind, payload)?),
         };
         warm.set_usage(self.usage());
         Some(warm)
@@ -250,33 +250,37 @@ impl Lane {
     }
 
     /// Adds a sampled entry to the totals, and returns it as a candidate if its value could move to disk.
-    pub(crate) fn as_movable(
+    pub(crate) fn as_tier_candidate(
         &self,
         (slot, entry): (Slot, &Entry),
         bytes_min: usize,
         now: UnixMs,
-        seen: &mut Seen,
-    ) -> Option<Movable> {
-        seen.add(entry, self.eviction);
+        totals: &mut SampleTotals,
+    ) -> Option<TierCandidate> {
+        totals.add(entry, self.eviction);
         (is_movable(entry, bytes_min) && !self.is_flushed(entry)).then(|| {
             let bytes = entry.bytes();
             let coldness = entry.usage().coldness(self.eviction.usage_kind(), now, || bytes);
-            Movable { slot, hash: entry.hash(self.seed), bytes, coldness }
+            TierCandidate { slot, hash: entry.hash(self.seed), bytes, coldness }
         })
     }
 
     /// Copies a candidate's value, if it can still move to disk.
-    pub(crate) fn copy_movable(&self, Movable { slot, hash, .. }: Movable, bytes_min: usize) -> Option<Leaving> {
+    pub(crate) fn copy_tier_candidate(
+        &self,
+        TierCandidate { slot, hash, .. }: TierCandidate,
+        bytes_min: usize,
+    ) -> Option<OutgoingValue> {
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(self.seed) == hash);
         let value = entry.filter(|entry| is_movable(entry, bytes_min))?.value();
         let digest = if value.kind() == Kind::String { 0 } else { value.digest() };
-        Some(Leaving { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
+        Some(OutgoingValue { slot, hash, payload: payload_of(value)?, kind: value.kind(), digest })
     }
 
     /// Replaces an entry's value with a stub that points to `locator`, unless the value has changed since it was
     /// copied. Returns the old entry.
-    pub(crate) fn cool(&mut self, leaving: &Leaving, locator: Locator) -> Option<Entry> {
-        let (seed, &Leaving { slot, hash, ref payload, kind, digest }) = (self.seed, leaving);
+    pub(crate) fn make_cold(&mut self, outgoing: &OutgoingValue, locator: Locator) -> Option<Entry> {
+        let (seed, &OutgoingValue { slot, hash, ref payload, kind, digest }) = (self.seed, outgoing);
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
         let is_same = match entry.value() {
             value if value.kind() != kind || !is_movable(entry, 0) => false,
@@ -300,40 +304,40 @@ impl Lane {
     /// Replaces the entry that has the same key as `other`, if there is one. Both must hold the same data. Returns the
     /// old entry.
     pub(crate) fn swap_entry(&mut self, slot: Slot, hash: u64, other: Entry) -> Option<Entry> {
-        let place = place_of(slot);
-        let table = self.slots.get_mut(place)?;
-        let entry = table.entries.get_mut(hash, |entry| entry.is(other.db(), other.key()))?;
+        let slot_index = index_in_lane(slot);
+        let table = self.slots.get_mut(slot_index)?;
+        let entry = table.entries.get_mut(hash, |entry| entry.has_key(other.db(), other.key()))?;
         let (bytes, saved_bytes) = (other.bytes(), other.cold().map(Cold::saved_bytes));
         let former = entry.replace(other);
         table.used_bytes = table.used_bytes + bytes - former.bytes();
         self.used_bytes = self.used_bytes + bytes - former.bytes();
         if let Some(cold) = former.cold() {
-            self.cold.remove(place, cold.saved_bytes());
+            self.cold.remove(slot_index, cold.saved_bytes());
         }
         if let Some(saved_bytes) = saved_bytes {
-            self.cold.add(place, saved_bytes);
+            self.cold.add(slot_index, saved_bytes);
         }
         Some(former)
     }
 
     /// Whether an entry with this slot and hash points to `locator`.
-    pub(crate) fn names(&self, slot: Slot, hash: u64, locator: &Locator) -> bool {
+    pub(crate) fn refers_to(&self, slot: Slot, hash: u64, locator: &Locator) -> bool {
         self.entries(Database::ZERO, slot)
-            .is_some_and(|entries| entries.get(hash, |entry| lies_at(entry, locator)).is_some())
+            .is_some_and(|entries| entries.get(hash, |entry| is_stored_at(entry, locator)).is_some())
     }
 
     /// The hash and the locator of each entry in `slot` whose value is stored in `segment`.
     pub(crate) fn cold_in(&self, slot: Slot, segment: &Segment) -> Vec<(u64, Locator)> {
         let Some(entries) = self.entries(Database::ZERO, slot) else { return Vec::new() };
         let located = entries.iter().filter_map(|entry| Some((entry, &entry.cold()?.locator)));
-        let there = located.filter(|(_, locator)| locator.segment.serial == segment.serial);
-        there.map(|(entry, locator)| (entry.hash(self.seed), locator.clone())).collect()
+        let in_segment = located.filter(|(_, locator)| locator.segment.serial == segment.serial);
+        in_segment.map(|(entry, locator)| (entry.hash(self.seed), locator.clone())).collect()
     }
 
     /// Repoints the entry that refers to `from`, if it still exists, to the copy at `to`.
     pub(crate) fn relocate(&mut self, slot: Slot, hash: u64, from: &Locator, to: Locator) {
-        let table = self.slots.get_mut(place_of(slot));
-        let entry = table.and_then(|table| table.entries.get_mut(hash, |entry| lies_at(entry, from)));
+        let table = self.slots.get_mut(index_in_lane(slot));
+        let entry = table.and_then(|table| table.entries.get_mut(hash, |entry| is_stored_at(entry, from)));
         if let Some(cold) = entry.and_then(Entry::cold_mut) {
             let mut moved = Cold::new(to, cold.kind, cold.digest);
             (moved.saved_bytes, moved.read_at_s) = (cold.saved_bytes, cold.read_at_s);
@@ -354,14 +358,14 @@ pub(crate) fn describe_cold(
         visit(Change::put(payload, expires_at, extension));
         return Some(());
     }
-    elements(kind, payload, &mut visit)?;
+    visit_elements(kind, payload, &mut visit)?;
     if expires_at.is_some() {
         visit(Change::Expire { at: expires_at });
     }
     Some(())
 }
 
-fn lies_at(entry: &Entry, locator: &Locator) -> bool {
+fn is_stored_at(entry: &Entry, locator: &Locator) -> bool {
     entry.cold().is_some_and(|cold| cold.locator.id() == locator.id())
 }
 
@@ -393,7 +397,7 @@ fn payload_of(value: ValueRef<'_>) -> Option<Vec<u8>> {
 }
 
 /// Decodes a collection's payload, and visits each element as the change that adds it.
-fn elements<'a>(kind: Kind, mut rest: &'a [u8], mut visit: impl FnMut(Change<'a>)) -> Option<()> {
+fn visit_elements<'a>(kind: Kind, mut rest: &'a [u8], mut visit: impl FnMut(Change<'a>)) -> Option<()> {
     while !rest.is_empty() {
         let name = take_bytes(&mut rest)?;
         visit(match kind {
@@ -406,14 +410,14 @@ fn elements<'a>(kind: Kind, mut rest: &'a [u8], mut visit: impl FnMut(Change<'a>
     Some(())
 }
 
-fn collection(seed: Seed, kind: Kind, payload: &[u8]) -> Option<Value> {
+fn decode_collection(seed: Seed, kind: Kind, payload: &[u8]) -> Option<Value> {
     let mut value = match kind {
         Kind::Hash => Value::Hash(Box::default()),
         Kind::Set => Value::Set(Box::default()),
         Kind::SortedSet => Value::SortedSet(Box::default()),
         Kind::String | Kind::List | Kind::Stream => return None,
     };
-    elements(kind, payload, |change| match (&mut value, change) {
+    visit_elements(kind, payload, |change| match (&mut value, change) {
         (Value::Hash(hash), Change::HashSet { field, value }) => hash.set(seed, field, value),
         (Value::Set(set), Change::SetAdd { member }) => set.add(seed, member),
         (Value::SortedSet(set), Change::ZSet { member, score }) => set.set(seed, member, score),

@@ -8,7 +8,7 @@ use ringmaster_ring::Database;
 
 use super::buckets::is_bucket;
 use super::lane::table_of;
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 use super::sparse_pages::SparsePages;
 use super::{Entry, Key, LANE_COUNT, Lane, SLOTS_PER_LANE, slabs};
 
@@ -26,7 +26,7 @@ pub struct DefragPass {
     hash: u64,
     /// The large values found in the last table segment. `resume` is the progress within the last of them.
     large: Vec<(Database, Box<[u8]>)>,
-    resume: Resume,
+    resume: DefragCursor,
 }
 
 impl DefragPass {
@@ -40,7 +40,7 @@ impl DefragPass {
             table: Some((Database::ZERO, 0)),
             hash: 0,
             large: Vec::new(),
-            resume: Resume::default(),
+            resume: DefragCursor::default(),
         }
     }
 
@@ -57,7 +57,7 @@ impl DefragPass {
     /// Continues in the next lane.
     pub fn skip_lane(&mut self) {
         (self.lane, self.table, self.hash, self.resume) =
-            (self.lane + 1, Some((Database::ZERO, 0)), 0, Resume::default());
+            (self.lane + 1, Some((Database::ZERO, 0)), 0, DefragCursor::default());
         self.large.clear();
     }
 }
@@ -84,12 +84,12 @@ impl Lane {
         }
     }
 
-    fn defragment_segment(&mut self, pass: &mut DefragPass, (db, place): (Database, usize)) {
+    fn defragment_segment(&mut self, pass: &mut DefragPass, (db, slot_index): (Database, usize)) {
         let DefragPass { relocator, large, .. } = pass;
-        if is_bucket(db) && (place, pass.hash) == (0, 0) {
+        if is_bucket(db) && (slot_index, pass.hash) == (0, 0) {
             self.buckets.defragment(db, relocator);
         }
-        let table = if is_bucket(db) { self.buckets.table_mut(db, place) } else { self.slots.get_mut(place) };
+        let table = if is_bucket(db) { self.buckets.table_mut(db, slot_index) } else { self.slots.get_mut(slot_index) };
         let next = table.and_then(|table| {
             table.entries.defragment(pass.hash, relocator, |entry, relocator| {
                 entry.defragment(relocator);
@@ -97,7 +97,7 @@ impl Lane {
                 if value.heap_bytes() > AT_ONCE_BYTES_MAX {
                     return large.push((entry.db(), entry.key().into()));
                 }
-                let mut next = Some(Resume::default());
+                let mut next = Some(DefragCursor::default());
                 while let Some(from) = next {
                     next = value.defragment(from, relocator);
                 }
@@ -105,8 +105,8 @@ impl Lane {
         });
         pass.hash = next.unwrap_or(0);
         if next.is_none() {
-            let next_bucket = || self.buckets.of_db.keys().find(|other| **other > db).map(|db| (*db, 0));
-            pass.table = (place + 1 < SLOTS_PER_LANE).then_some((db, place + 1)).or_else(next_bucket);
+            let next_bucket = || self.buckets.by_db.keys().find(|other| **other > db).map(|db| (*db, 0));
+            pass.table = (slot_index + 1 < SLOTS_PER_LANE).then_some((db, slot_index + 1)).or_else(next_bucket);
         }
     }
 
@@ -114,7 +114,7 @@ impl Lane {
         let Some((db, name)) = pass.large.last() else { return };
         let key = Key::new(self.seed, *db, name);
         let table = table_of(&mut self.slots, &mut self.buckets, &key);
-        let entry = table.and_then(|table| table.entries.get_mut(key.hash, |entry| entry.is(key.db, key.bytes)));
+        let entry = table.and_then(|table| table.entries.get_mut(key.hash, |entry| entry.has_key(key.db, key.bytes)));
         let value = entry.and_then(Entry::value_mut);
         let next = value.and_then(|value| value.defragment(pass.resume, &mut pass.relocator));
         pass.resume = next.unwrap_or_default();

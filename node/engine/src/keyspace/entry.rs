@@ -10,7 +10,7 @@ use super::expiring_hash::ExpiringHash;
 use super::extension::{Extension, Marks};
 use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
-use super::packed::{Found, PACKED_ITEM_BYTES_MAX, PackedRef};
+use super::packed::{PACKED_ITEM_BYTES_MAX, PackedElement, PackedRef};
 use super::prefetch::prefetch_lines;
 use super::relocator::Relocator;
 use super::size_class::allocated;
@@ -54,7 +54,7 @@ impl Entry {
 
     /// An entry with a string.
     pub(crate) fn string(db: Database, key: &[u8], string: &[u8], expires_at: Option<UnixMs>) -> Self {
-        let expires = expires_at.map(stored);
+        let expires = expires_at.map(encode_expiry);
         Self(if string.len() <= SHORT_BYTES_MAX {
             Block::with_area(db, key, Area::String, &[string], expires)
         } else {
@@ -71,7 +71,7 @@ impl Entry {
         stamp: u64,
     ) -> Self {
         with_parts(extension, stamp, |parts| {
-            let expires = expires_at.map(stored);
+            let expires = expires_at.map(encode_expiry);
             Self(if string.len() <= SHORT_BYTES_MAX {
                 Block::extended_area(db, key, Area::String, &[string], expires, parts)
             } else {
@@ -102,12 +102,12 @@ impl Entry {
     }
 
     /// Sets the marks and the stamp of a string, keeping its tags.
-    pub(super) fn extend(&mut self, marks: Marks, stamp: u64) {
+    pub(super) fn set_marks(&mut self, marks: Marks, stamp: u64) {
         let tags = self.extension().tags.to_vec();
         with_parts(&Extension { marks, tags: &tags }, stamp, |parts| {
             if !self.0.overwrite_extension(parts) {
-                let (db, key, expires) = (self.0.db(), self.0.key().to_vec(), self.expires_at().map(stored));
-                let other = self.moved_with(db, &key, expires, parts);
+                let (db, key, expires) = (self.0.db(), self.0.key().to_vec(), self.expires_at().map(encode_expiry));
+                let other = self.move_into_extended(db, &key, expires, parts);
                 drop(self.replace(other));
             }
         });
@@ -116,16 +116,16 @@ impl Entry {
     /// Prefetches the entry's first cache lines.
     #[inline]
     pub(crate) fn prefetch(&self, lines: usize) {
-        prefetch_lines(self.0.place(), lines);
+        prefetch_lines(self.0.as_ptr(), lines);
     }
 
     /// The value, unless it is stored inline in the entry's allocation.
     #[inline]
-    pub(crate) fn value_apart(&self) -> Option<&Value> {
+    pub(crate) fn heap_value(&self) -> Option<&Value> {
         self.0.value()
     }
 
-    pub(crate) fn is(&self, db: Database, key: &[u8]) -> bool {
+    pub(crate) fn has_key(&self, db: Database, key: &[u8]) -> bool {
         self.0.key() == key && self.0.db() == db
     }
 
@@ -163,7 +163,13 @@ impl Entry {
 
     /// Returns a new entry with the same key, expiry and extension, and another value.
     pub(super) fn with_value(&self, value: Value) -> Self {
-        Self(Block::extended_value(self.db(), self.key(), value, self.expires_at().map(stored), &[self.0.extension()]))
+        Self(Block::extended_value(
+            self.db(),
+            self.key(),
+            value,
+            self.expires_at().map(encode_expiry),
+            &[self.0.extension()],
+        ))
     }
 
     /// Like [`Entry::with_value`], for a string.
@@ -184,17 +190,17 @@ impl Entry {
         let items = match self.0.area() {
             Some((Area::Hash, area)) => fields_of(area),
             _ => {
-                self.forget_expiry(field);
+                self.persist_field(field);
                 return self.change_hash(|hash| hash.set(seed, field, value)).is_some();
             }
         };
         match items.find(field) {
-            Some(Found { offset, items: [_, old], .. }) if old.len() == value.len() => {
+            Some(PackedElement { offset, items: [_, old], .. }) if old.len() == value.len() => {
                 // Skip the field count, the field, and the length bytes of the field and the value.
                 let at = offset + field.len() + 3;
-                let place = self.0.area_mut().and_then(|(_, area)| area.get_mut(at..at + value.len()));
-                if let Some(place) = place {
-                    place.copy_from_slice(value);
+                let target = self.0.area_mut().and_then(|(_, area)| area.get_mut(at..at + value.len()));
+                if let Some(target) = target {
+                    target.copy_from_slice(value);
                 }
                 true
             }
@@ -213,7 +219,7 @@ impl Entry {
 
     /// Removes a field from a hash, which may become empty. Returns whether the field existed.
     pub(crate) fn remove_field(&mut self, seed: Seed, field: &[u8]) -> bool {
-        self.forget_expiry(field);
+        self.persist_field(field);
         self.change_hash(|hash| hash.remove(seed, field)).unwrap_or(false)
     }
 
@@ -224,7 +230,7 @@ impl Entry {
             return false;
         }
         let Some(at) = at else {
-            self.forget_expiry(field);
+            self.persist_field(field);
             return true;
         };
         if !matches!(hash, HashRef::Expiring(_)) {
@@ -243,10 +249,10 @@ impl Entry {
     }
 
     /// Clears a field's expiry. If no expiring field remains, the hash becomes an ordinary one again.
-    fn forget_expiry(&mut self, field: &[u8]) {
+    fn persist_field(&mut self, field: &[u8]) {
         if let Some(value) = self.0.value_mut()
             && let Value::ExpiringHash(hash) = value
-            && let Some(fields) = hash.forget_expiry(field)
+            && let Some(fields) = hash.persist(field)
         {
             *value = Value::Hash(Box::new(fields));
         }
@@ -293,14 +299,14 @@ impl Entry {
 
     /// Replaces the value, keeping the key and the expiry.
     fn replace_value(&mut self, value: Value) {
-        let expires = self.expires_at().map(stored);
+        let expires = self.expires_at().map(encode_expiry);
         let other = Self(Block::with_value(self.0.db(), self.0.key(), value, expires));
         drop(self.replace(other));
     }
 
     /// Returns a new entry with the same key and expiry, and an inline value concatenated from `parts`.
     fn with_area(&self, area: Area, parts: &[&[u8]]) -> Self {
-        Self(Block::with_area(self.0.db(), self.0.key(), area, parts, self.expires_at().map(stored)))
+        Self(Block::with_area(self.0.db(), self.0.key(), area, parts, self.expires_at().map(encode_expiry)))
     }
 
     /// Like [`Entry::heap_value`], but mutable.
@@ -323,33 +329,33 @@ impl Entry {
     }
 
     pub(crate) fn set_expires_at(&mut self, at: Option<UnixMs>) {
-        let at = at.map_or(0, stored);
+        let at = at.map_or(0, encode_expiry);
         if self.0.set_expires(at) || at == 0 {
             return;
         }
         let (db, key) = (self.0.db(), self.0.key().to_vec());
-        let roomier = self.moved(db, &key, Some(at));
+        let roomier = self.move_into_new(db, &key, Some(at));
         drop(self.replace(roomier));
     }
 
     /// Returns this entry under another key.
     pub(crate) fn renamed(mut self, db: Database, key: &[u8]) -> Self {
-        let expires = self.expires_at().map(stored);
-        self.moved(db, key, expires)
+        let expires = self.expires_at().map(encode_expiry);
+        self.move_into_new(db, key, expires)
     }
 
     /// Moves the value and the extension into a new entry. `self` must not be used afterwards, except to drop it.
-    fn moved(&mut self, db: Database, key: &[u8], expires: Option<u64>) -> Self {
+    fn move_into_new(&mut self, db: Database, key: &[u8], expires: Option<u64>) -> Self {
         let extension = self.0.extension().to_vec();
-        self.moved_with(db, key, expires, &[&extension])
+        self.move_into_extended(db, key, expires, &[&extension])
     }
 
     /// Like [`Entry::move_into_new`], with a new extension that is concatenated from its parts.
-    fn moved_with(&mut self, db: Database, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
+    fn move_into_extended(&mut self, db: Database, key: &[u8], expires: Option<u64>, extension: &[&[u8]]) -> Self {
         Self(match self.0.area() {
             Some((area, bytes)) => Block::extended_area(db, key, area, &[bytes], expires, extension),
             None => {
-                let mut other = Block::extended_value(db, key, nothing(), expires, extension);
+                let mut other = Block::extended_value(db, key, placeholder(), expires, extension);
                 if let (Some(new), Some(old)) = (other.value_mut(), self.0.value_mut()) {
                     std::mem::swap(new, old);
                 }
@@ -403,13 +409,13 @@ impl Entry {
 
     /// Moves the entry and the box of its value out of sparse pages. [`Value::defragment`] moves the rest.
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) {
-        if relocator.must_move(self.0.place(), || self.0.len()) {
+        if relocator.must_move(self.0.as_ptr(), || self.0.len()) {
             self.0.relocate();
         }
         if let Some(value) = self.0.value_mut()
-            && relocator.must_move(value.place(), size_of::<Value>)
+            && relocator.must_move(value.as_ptr(), size_of::<Value>)
         {
-            *value = std::mem::replace(value, nothing()).reboxed();
+            *value = std::mem::replace(value, placeholder()).reboxed();
         }
     }
 
@@ -425,14 +431,14 @@ impl Entry {
     /// afterwards.
     pub(crate) fn take_slow_value(&mut self) -> Option<Value> {
         let value = self.0.value_mut().filter(|value| value.is_slow_to_drop())?;
-        Some(std::mem::replace(value, nothing()))
+        Some(std::mem::replace(value, placeholder()))
     }
 
     /// Writes bytes into a string at an offset, zero-filling any gap before it. Clears the `cas` mark, which identified
     /// the old value.
     pub(crate) fn splice(&mut self, offset: usize, bytes: &[u8]) -> Result<(), BadRecord> {
         if self.marks().cas != 0 {
-            self.extend(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);
+            self.set_marks(Marks { cas: 0, ..self.marks() }, self.stamped_extension().1);
         }
         let end = offset.checked_add(bytes.len()).ok_or(BadRecord::Diverged)?;
         let short = match self.0.area_mut() {
@@ -442,20 +448,20 @@ impl Entry {
                 if long.len() < end {
                     long.resize(end, 0);
                 }
-                if let Some(place) = long.get_mut(offset..end) {
-                    place.copy_from_slice(bytes);
+                if let Some(target) = long.get_mut(offset..end) {
+                    target.copy_from_slice(bytes);
                 }
                 return Ok(());
             }
         };
-        if let Some(place) = short.get_mut(offset..end) {
-            place.copy_from_slice(bytes);
+        if let Some(target) = short.get_mut(offset..end) {
+            target.copy_from_slice(bytes);
             return Ok(());
         }
         let mut string = short.to_vec();
         string.resize(end, 0);
-        if let Some(place) = string.get_mut(offset..end) {
-            place.copy_from_slice(bytes);
+        if let Some(target) = string.get_mut(offset..end) {
+            target.copy_from_slice(bytes);
         }
         let (extension, stamp) = self.stamped_extension();
         let longer = Self::extended((self.0.db(), self.0.key()), &string, self.expires_at(), &extension, stamp);
@@ -524,9 +530,9 @@ impl Entry {
 
 impl fmt::Debug for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("Entry");
-        shown.field("db", &self.db()).field("key", &self.key()).field("expires_at", &self.expires_at());
-        shown.field("value", &self.value()).finish()
+        let mut builder = f.debug_struct("Entry");
+        builder.field("db", &self.db()).field("key", &self.key()).field("expires_at", &self.expires_at());
+        builder.field("value", &self.value()).finish()
     }
 }
 
@@ -538,7 +544,7 @@ fn with_parts<R>(extension: &Extension<'_>, stamp: u64, write: impl FnOnce(&[&[u
 }
 
 /// Encodes an expiry for a block. 0 means no expiry, so time 0 becomes 1, which is equally in the past.
-fn stored(UnixMs(at): UnixMs) -> u64 {
+fn encode_expiry(UnixMs(at): UnixMs) -> u64 {
     at.max(1)
 }
 
@@ -549,6 +555,6 @@ fn fields_of(area: &[u8]) -> PackedRef<'_, 2> {
 }
 
 /// The placeholder that is left where a value was taken out.
-fn nothing() -> Value {
+fn placeholder() -> Value {
     Value::Bytes(Box::default())
 }

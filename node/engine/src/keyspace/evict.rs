@@ -50,7 +50,7 @@ impl Lane {
 
     /// Finds an entry at a sampled position that the policy may evict and that `is_victim` accepts.
     pub(crate) fn find_victim(&self, policy: Eviction, at: Hand, is_victim: impl Fn(&Entry) -> bool) -> Option<&Entry> {
-        let table = self.table_at(at.db, at.place.into())?;
+        let table = self.table_at(at.db, at.slot_index.into())?;
         table.entries.get(at.hash, |entry| policy.covers(entry) && is_victim(entry))
     }
 }

@@ -15,14 +15,14 @@ use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
 /// A list of keys, each as its database and name.
-pub(crate) type Names = Vec<(Database, Box<[u8]>)>;
+pub(crate) type KeyNames = Vec<(Database, Box<[u8]>)>;
 
 /// The result of a search for expired data.
 #[derive(Debug, Default)]
-pub(crate) struct Expired {
-    pub(crate) keys: Names,
+pub(crate) struct ExpiredKeys {
+    pub(crate) keys: KeyNames,
     /// Hashes that have not expired themselves but have expired fields.
-    pub(crate) hashes: Names,
+    pub(crate) hashes: KeyNames,
 }
 
 impl Lane {
@@ -30,30 +30,32 @@ impl Lane {
     ///
     /// Before it unlocks the lane, the caller must delete everything found, or call
     /// [`reschedule_expiry`](Self::reschedule_expiry) for each hash that it did not finish.
-    pub(crate) fn find_expired(&mut self, now: UnixMs, among: LaneSlots, budget: &mut usize) -> Expired {
+    pub(crate) fn find_expired(&mut self, now: UnixMs, among: LaneSlots, budget: &mut usize) -> ExpiredKeys {
         if self.next_expiry > now {
-            return Expired::default();
+            return ExpiredKeys::default();
         }
         // Databases take turns, or a large table would use up every budget before later ones.
         let last = self.buckets.last_swept;
         let mut search =
-            ExpirySearch { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: Expired::default() };
-        for (place, table) in self.slots.iter_mut().enumerate().filter(|(place, _)| among.has(*place)) {
-            search.look_at((Database::ZERO, place), table);
+            ExpirySearch { now, seed: self.seed, budget, sweeps: &mut self.sweeps, expired: ExpiredKeys::default() };
+        for (slot_index, table) in self.slots.iter_mut().enumerate().filter(|(slot_index, _)| among.has(*slot_index)) {
+            search.sweep_table((Database::ZERO, slot_index), table);
         }
         for databases in [(Excluded(last), Unbounded), (Unbounded, Included(last))] {
-            for (db, own) in self.buckets.of_db.range_mut(databases).filter(|(_, own)| own.next_expiry <= now) {
+            for (db, db_tables) in
+                self.buckets.by_db.range_mut(databases).filter(|(_, db_tables)| db_tables.next_expiry <= now)
+            {
                 if *search.budget > 0 {
                     self.buckets.last_swept = *db;
                 }
                 let mut earliest = UnixMs(u64::MAX);
-                for (place, table) in own.iter_mut() {
-                    if among.has(place) {
-                        search.look_at((*db, place), table);
+                for (slot_index, table) in db_tables.iter_mut() {
+                    if among.has(slot_index) {
+                        search.sweep_table((*db, slot_index), table);
                     }
                     earliest = earliest.min(table.next_expiry);
                 }
-                own.next_expiry = earliest;
+                db_tables.next_expiry = earliest;
             }
         }
         let expired = search.expired;
@@ -68,9 +70,9 @@ impl Lane {
     }
 
     /// Schedules a hash to be swept again when its next field expires.
-    pub(crate) fn look_again(&mut self, key: &Key<'_>) {
+    pub(crate) fn reschedule_expiry(&mut self, key: &Key<'_>) {
         if let Some(at) = self.entry(key).and_then(|entry| entry.next_field_expiry()) {
-            self.note_expiry(key, at);
+            self.schedule_expiry(key, at);
         }
     }
 }
@@ -80,12 +82,12 @@ struct ExpirySearch<'a> {
     seed: Seed,
     budget: &'a mut usize,
     sweeps: &'a mut BTreeMap<(Database, usize), (u64, UnixMs)>,
-    expired: Expired,
+    expired: ExpiredKeys,
 }
 
 impl ExpirySearch<'_> {
     /// Continues the sweep of a table, if it may have expired keys and the budget is not spent.
-    fn look_at(&mut self, sweep: (Database, usize), table: &mut SlotTable) {
+    fn sweep_table(&mut self, sweep: (Database, usize), table: &mut SlotTable) {
         let Self { now, seed, ref mut budget, ref mut sweeps, ref mut expired } = *self;
         if table.next_expiry > now || **budget == 0 {
             return;

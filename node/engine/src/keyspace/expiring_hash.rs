@@ -6,7 +6,7 @@
 
 use super::hash::{Rng, Seed};
 use super::hashes::{Hash, HashRef};
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 use super::sorted_sets::SortedSet;
 use crate::time::UnixMs;
 
@@ -57,9 +57,9 @@ impl ExpiringHash {
     }
 
     /// Defragments the expiry times first, using a sorted set's part numbers, and then the fields.
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         if from.part < SortedSet::PARTS {
-            return self.expiries.defragment(from, relocator).or(Some(Resume::start_of(SortedSet::PARTS)));
+            return self.expiries.defragment(from, relocator).or(Some(DefragCursor::start_of(SortedSet::PARTS)));
         }
         self.fields.defragment(from, relocator)
     }
@@ -79,7 +79,7 @@ impl ExpiringHash {
     }
 
     /// Clears a field's expiry. If no expiry remains, returns the fields as an ordinary hash.
-    pub(super) fn forget_expiry(&mut self, field: &[u8]) -> Option<Hash> {
+    pub(super) fn persist(&mut self, field: &[u8]) -> Option<Hash> {
         self.expiries.remove(self.seed, field);
         (self.expiries.len() == 0).then(|| std::mem::take(&mut self.fields))
     }
@@ -118,17 +118,17 @@ impl<'a> ExpiringRef<'a> {
     }
 
     /// Whether a field of the hash has not expired.
-    pub(super) fn keeps(self, field: &[u8]) -> bool {
+    pub(super) fn is_live(self, field: &[u8]) -> bool {
         self.now == UnixMs(0) || self.expiry(field).is_none_or(|at| at > self.now)
     }
 
     /// A uniformly random field.
     pub(super) fn sample(self, rng: &mut Rng) -> Option<(&'a [u8], &'a [u8])> {
         // A draw usually succeeds, because expired fields are soon deleted.
-        let drawn = (0..DRAWS_MAX).filter_map(|_| self.fields().sample(rng)).find(|(field, _)| self.keeps(field));
+        let drawn = (0..DRAWS_MAX).filter_map(|_| self.fields().sample(rng)).find(|(field, _)| self.is_live(field));
         drawn.or_else(|| {
             let rank = rng.below(self.len().max(1));
-            self.fields().iter().filter(|(field, _)| self.keeps(field)).nth(rank)
+            self.fields().iter().filter(|(field, _)| self.is_live(field)).nth(rank)
         })
     }
 }
@@ -158,7 +158,7 @@ mod tests {
         assert_eq!((view.get(seed, b"99"), view.get(seed, b"100")), (None, Some(&b"v"[..])));
         let mut rng = Rng::new(1);
         assert!((0..100).all(|_| view.sample(&mut rng).is_some_and(|(field, _)| view.get(seed, field).is_some())));
-        let left = (0..200).find_map(|number| hash.forget_expiry(format!("{number}").as_bytes()));
+        let left = (0..200).find_map(|number| hash.persist(format!("{number}").as_bytes()));
         assert_eq!(left.map(|left| left.len()), Some(300), "an ordinary hash is left");
     }
 }

@@ -75,9 +75,9 @@ impl ExtensionHead {
 
     fn add<const N: usize>(&mut self, bit: u8, mark: [u8; N]) {
         if mark != [0; N]
-            && let Some(place) = self.bytes.get_mut(self.len..self.len + N)
+            && let Some(target) = self.bytes.get_mut(self.len..self.len + N)
         {
-            place.copy_from_slice(&mark);
+            target.copy_from_slice(&mark);
             self.len += N;
             let [present, ..] = &mut self.bytes;
             *present |= bit;
@@ -90,8 +90,8 @@ fn take<const N: usize>(bit: u8, rest: &mut &[u8]) -> Option<[u8; N]> {
     if bit == 0 {
         return Some([0; N]);
     }
-    let (mark, behind) = rest.split_first_chunk()?;
-    *rest = behind;
+    let (mark, tail) = rest.split_first_chunk()?;
+    *rest = tail;
     Some(*mark)
 }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_extension_has_the_bytes_that_it_always_had() {
+    fn the_encoding_of_an_extension_is_stable() {
         let tags = [tag_of(b"row:7")];
         let extension = Extension { marks: Marks { flags: 0x0102, bits: 0, cas: 3 }, tags: &tags };
         let bytes = [extension.head().bytes(), tags.as_flattened()].concat();

@@ -17,12 +17,12 @@ pub(crate) struct Garbage {
 }
 
 impl Garbage {
-    pub(super) fn take_in(&mut self, table: SlotTable) {
+    pub(super) fn add_table(&mut self, table: SlotTable) {
         self.bytes += table.used_bytes;
         self.tables.push(table.entries);
     }
 
-    pub(super) fn take_in_all(&mut self, tables: Vec<SlotTable>) {
+    pub(super) fn add_tables(&mut self, tables: Vec<SlotTable>) {
         if !tables.is_empty() {
             self.bytes += tables.iter().map(|table| table.used_bytes).sum::<usize>();
             self.lists.push(tables);

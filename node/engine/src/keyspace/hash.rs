@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     #[allow(deprecated, reason = "the standard library's SipHash-2-4 is the reference here")]
-    fn two_four_rounds_give_what_the_standard_library_gives() {
+    fn siphash_2_4_matches_the_standard_library() {
         let bytes: Vec<u8> = (0..100).collect();
         for len in 0..bytes.len() {
             let mut reference = std::hash::SipHasher::new_with_keys(7, 1 << 60);

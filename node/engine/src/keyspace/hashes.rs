@@ -3,9 +3,9 @@
 
 use super::expiring_hash::ExpiringRef;
 use super::hash::{Rng, Seed};
-use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedRef};
+use super::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement, PackedRef};
 use super::prefetch::prefetch;
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
 use crate::time::UnixMs;
@@ -36,11 +36,11 @@ type HashedFields<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], &'a [u8]))> + '
 
 impl Element for Field {
     fn hash(&self, seed: Seed) -> u64 {
-        seed.hash(show(self).0)
+        seed.hash(split_field(self).0)
     }
 
     fn prefetch_hashed(&self) {
-        prefetch(self.place());
+        prefetch(self.as_ptr());
     }
 
     fn tag(&self) -> u16 {
@@ -101,9 +101,11 @@ impl<'a> HashRef<'a> {
 
     pub(crate) fn get(self, seed: Seed, field: &[u8]) -> Option<&'a [u8]> {
         match self {
-            Self::Packed(packed) => packed.find(field).map(|Found { items: [_, value], .. }| value),
-            Self::Table(fields) => fields.get(seed.hash(field), |held| show(held).0 == field).map(|held| show(held).1),
-            Self::Expiring(hash) => hash.fields().get(seed, field).filter(|_| hash.keeps(field)),
+            Self::Packed(packed) => packed.find(field).map(|PackedElement { items: [_, value], .. }| value),
+            Self::Table(fields) => fields
+                .get(seed.hash(field), |stored| split_field(stored).0 == field)
+                .map(|stored| split_field(stored).1),
+            Self::Expiring(hash) => hash.fields().get(seed, field).filter(|_| hash.is_live(field)),
         }
     }
 
@@ -111,8 +113,8 @@ impl<'a> HashRef<'a> {
     pub(crate) fn iter(self) -> Fields<'a> {
         match self {
             Self::Packed(packed) => Box::new(packed.iter().map(<(&[u8], &[u8])>::from)),
-            Self::Table(fields) => Box::new(fields.iter().map(show)),
-            Self::Expiring(hash) => Box::new(hash.fields().iter().filter(move |(field, _)| hash.keeps(field))),
+            Self::Table(fields) => Box::new(fields.iter().map(split_field)),
+            Self::Expiring(hash) => Box::new(hash.fields().iter().filter(move |(field, _)| hash.is_live(field))),
         }
     }
 
@@ -123,12 +125,12 @@ impl<'a> HashRef<'a> {
                 self.iter().for_each(|(field, value)| visit(field, value));
                 None
             }
-            Self::Table(fields) => fields.scan(seed, from, count, |held| {
-                let (field, value) = show(held);
+            Self::Table(fields) => fields.scan(seed, from, count, |stored| {
+                let (field, value) = split_field(stored);
                 visit(field, value);
             }),
             Self::Expiring(hash) => hash.fields().scan(seed, from, count, &mut |field, value| {
-                if hash.keeps(field) {
+                if hash.is_live(field) {
                     visit(field, value);
                 }
             }),
@@ -139,7 +141,7 @@ impl<'a> HashRef<'a> {
     pub(crate) fn sample(self, rng: &mut Rng) -> Option<(&'a [u8], &'a [u8])> {
         match self {
             Self::Packed(_) => self.iter().nth(rng.below(self.len())),
-            Self::Table(fields) => fields.sample(rng).map(show),
+            Self::Table(fields) => fields.sample(rng).map(split_field),
             Self::Expiring(hash) => hash.sample(rng),
         }
     }
@@ -148,10 +150,12 @@ impl<'a> HashRef<'a> {
     pub(crate) fn iter_from(self, seed: Seed, from: u64) -> HashedFields<'a> {
         match self {
             Self::Packed(_) => Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(pair.0), pair)))),
-            Self::Table(fields) => Box::new(fields.iter_from(seed, from).map(|(hash, held)| (hash, show(held)))),
+            Self::Table(fields) => {
+                Box::new(fields.iter_from(seed, from).map(|(hash, stored)| (hash, split_field(stored))))
+            }
             Self::Expiring(hash) => {
                 let fields = hash.fields().iter_from(seed, from);
-                Box::new(fields.filter(move |(_, (field, _))| hash.keeps(field)))
+                Box::new(fields.filter(move |(_, (field, _))| hash.is_live(field)))
             }
         }
     }
@@ -183,7 +187,7 @@ impl Hash {
         }
     }
 
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         match self {
             Self::Packed(packed) => {
                 packed.defragment(relocator);
@@ -191,8 +195,8 @@ impl Hash {
             }
             Self::Table { fields, .. } => {
                 relocator.boxed(fields);
-                let next = fields.defragment(from.at.0, relocator, |held, relocator| {
-                    held.defragment(relocator);
+                let next = fields.defragment(from.at.0, relocator, |stored, relocator| {
+                    stored.defragment(relocator);
                 });
                 next.map(|hash| from.at(hash))
             }
@@ -212,23 +216,23 @@ impl Hash {
         }
         let Self::Table { fields, heap_bytes } = self else { return };
         let hash = seed.hash(field);
-        *heap_bytes += taken_by(field.len() + value.len());
-        match fields.get_mut(hash, |held| show(held).0 == field) {
-            Some(held) => {
-                let old = show(held).1.len();
-                *heap_bytes -= taken_by(field.len() + old);
-                let place = held.bytes_mut().and_then(|bytes| bytes.get_mut(field.len()..));
-                match place {
-                    Some(place) if old == value.len() => place.copy_from_slice(value),
+        *heap_bytes += accounted_bytes(field.len() + value.len());
+        match fields.get_mut(hash, |stored| split_field(stored).0 == field) {
+            Some(stored) => {
+                let old = split_field(stored).1.len();
+                *heap_bytes -= accounted_bytes(field.len() + old);
+                let target = stored.bytes_mut().and_then(|bytes| bytes.get_mut(field.len()..));
+                match target {
+                    Some(target) if old == value.len() => target.copy_from_slice(value),
                     _ => {
-                        let mut other = make(field, value);
-                        other.set_tag(held.tag());
-                        *held = other;
+                        let mut other = new_field(field, value);
+                        other.set_tag(stored.tag());
+                        *stored = other;
                     }
                 }
             }
             None => {
-                fields.insert(seed, hash, make(field, value));
+                fields.insert(seed, hash, new_field(field, value));
             }
         }
     }
@@ -239,35 +243,37 @@ impl Hash {
                 let found = packed.view().find(field).map(|found| found.index);
                 found.map(|index| packed.remove(index)).is_some()
             }
-            Self::Table { fields, heap_bytes } => match fields.remove(seed, seed.hash(field), |f| show(f).0 == field) {
-                Some(held) => {
-                    *heap_bytes -= taken_by(held.bytes().len());
-                    true
+            Self::Table { fields, heap_bytes } => {
+                match fields.remove(seed, seed.hash(field), |f| split_field(f).0 == field) {
+                    Some(stored) => {
+                        *heap_bytes -= accounted_bytes(stored.bytes().len());
+                        true
+                    }
+                    None => false,
                 }
-                None => false,
-            },
+            }
         }
     }
 
     fn unpack(&mut self, seed: Seed) {
         let (mut fields, mut heap_bytes) = (Box::<HashTable<Field>>::default(), 0);
         for (field, value) in self.view().iter() {
-            heap_bytes += taken_by(field.len() + value.len());
-            fields.insert(seed, seed.hash(field), make(field, value));
+            heap_bytes += accounted_bytes(field.len() + value.len());
+            fields.insert(seed, seed.hash(field), new_field(field, value));
         }
         *self = Self::Table { fields, heap_bytes };
     }
 }
 
 /// The memory accounted for a field in a table, where `len` is the length of its name plus its value.
-fn taken_by(len: usize) -> usize {
+fn accounted_bytes(len: usize) -> usize {
     Field::allocated(len) + POINTER_BYTES
 }
 
-fn make(field: &[u8], value: &[u8]) -> Field {
+fn new_field(field: &[u8], value: &[u8]) -> Field {
     Thin::new(u32::try_from(field.len()).unwrap_or(u32::MAX), &[field, value])
 }
 
-fn show(held: &Field) -> (&[u8], &[u8]) {
-    held.bytes().split_at_checked(held.head() as usize).unwrap_or_default()
+fn split_field(stored: &Field) -> (&[u8], &[u8]) {
+    stored.bytes().split_at_checked(stored.head() as usize).unwrap_or_default()
 }

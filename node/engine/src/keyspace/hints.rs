@@ -23,7 +23,7 @@ const BATCH_BYTES: usize = 16 << 10;
 /// How often the budget is refilled, the period is adjusted, and a batch is closed before it is full.
 const ROUND_MS: u64 = 50;
 /// How long a closed batch is retained. A stream that has not read it by then misses it.
-const KEPT_MS: u64 = 2_000;
+const RETENTION_MS: u64 = 2_000;
 const PERIOD_MIN_MS: u64 = 64;
 const PERIOD_MAX_MS: u64 = 1 << 26;
 
@@ -54,7 +54,7 @@ pub struct HintCursor(Option<u64>);
 impl HintQueue {
     /// Reports that a key's usage has changed.
     #[inline]
-    pub(super) fn note(&self, key: &Key<'_>, kind: UsageKind, before: Usage, after: Usage, now: UnixMs) {
+    pub(super) fn record(&self, key: &Key<'_>, kind: UsageKind, before: Usage, after: Usage, now: UnixMs) {
         let is_due = match self.period_ms.load(Ordering::Relaxed) {
             0 => false,
             1 => true,
@@ -115,7 +115,7 @@ impl State {
         }
         self.budget_bytes = self.budget_bytes.saturating_add(earned).min(BURST_BYTES);
         self.round = Some((now, self.budget_bytes));
-        while self.closed.pop_front_if(|(closed_at, _)| now.0.abs_diff(closed_at.0) > KEPT_MS).is_some() {
+        while self.closed.pop_front_if(|(closed_at, _)| now.0.abs_diff(closed_at.0) > RETENTION_MS).is_some() {
             self.first += 1;
         }
         if !self.open.is_empty() {

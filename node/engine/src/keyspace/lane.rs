@@ -21,8 +21,8 @@ use super::tokens::Tokens;
 use super::usage::{Usage, UsageKind};
 use super::value::{Kind, Value};
 use super::waiting::BlockedQueues;
-use super::watches::{Fate, Watches};
-use super::{Key, SLOTS_PER_LANE, STRING_BYTES_MAX, place_of};
+use super::watches::{WatchEffect, Watches};
+use super::{Key, SLOTS_PER_LANE, STRING_BYTES_MAX, index_in_lane};
 use crate::engine::Eviction;
 use crate::record::{BadRecord, Change, RecordWriter};
 use crate::slots::LaneSlots;
@@ -62,13 +62,13 @@ pub(crate) struct Lane {
     len: usize,
     pub(super) volatile: usize,
     /// Key counts of databases 1 to 15, by database and slot index. Nearly always empty.
-    pub(super) in_others: BTreeMap<(Database, usize), KeyCounts>,
+    pub(super) other_db_counts: BTreeMap<(Database, usize), KeyCounts>,
     pub(super) watches: Watches,
 }
 
 /// State shared by all lanes of an engine.
 #[derive(Debug, Default)]
-pub(crate) struct LaneCommons {
+pub(crate) struct LaneShared {
     pub(crate) flushed_tags: Arc<FlushedTags>,
     pub(crate) tallies: Arc<BucketTallies>,
     pub(crate) cold: Arc<ColdTally>,
@@ -96,7 +96,7 @@ impl Default for SlotTable {
 }
 
 impl Lane {
-    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, common: &LaneCommons) -> Self {
+    pub(crate) fn new(seed: Seed, eviction: Eviction, number: usize, tokens: Tokens, common: &LaneShared) -> Self {
         let Seed([k0, _]) = seed;
         Self {
             slots: (0..SLOTS_PER_LANE).map(|_| SlotTable::default()).collect(),
@@ -120,7 +120,7 @@ impl Lane {
             cold: ColdCounts::new(Arc::clone(&common.cold)),
             len: 0,
             volatile: 0,
-            in_others: BTreeMap::new(),
+            other_db_counts: BTreeMap::new(),
             watches: Watches::default(),
         }
     }
@@ -135,7 +135,7 @@ impl Lane {
 
     /// The entry of a key, expired or not. An entry with a flushed tag counts as absent.
     pub(crate) fn entry(&self, key: &Key<'_>) -> Option<&Entry> {
-        let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.is(key.db, key.bytes));
+        let entry = self.entries(key.db, key.slot)?.get(key.hash, |entry| entry.has_key(key.db, key.bytes));
         entry.filter(|entry| !self.is_flushed(entry))
     }
 
@@ -145,12 +145,12 @@ impl Lane {
     }
 
     /// The address of the lane's array of slot tables, which is stable for the life of the lane.
-    pub(crate) fn tables_at(&self) -> usize {
+    pub(crate) fn tables_addr(&self) -> usize {
         self.slots.as_ptr().addr()
     }
 
     /// Prefetches one step of a lookup in a slot's table: see [`HashTable::prefetch`].
-    pub(crate) fn prefetch_place(&self, db: Database, slot: Slot, hash: u64, step: u8) -> bool {
+    pub(crate) fn prefetch_lookup(&self, db: Database, slot: Slot, hash: u64, step: u8) -> bool {
         self.entries(db, slot).is_some_and(|entries| entries.prefetch(hash, step))
     }
 
@@ -188,7 +188,7 @@ impl Lane {
     /// Applies a change to a key, from a command or from a record. An error means that a record does not match the
     /// data. The key may then be partly changed.
     pub(crate) fn apply(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) -> Result<(), BadRecord> {
-        self.signal(key, change, now);
+        self.notify_change(key, change, now);
         let seed = self.seed;
         match *change {
             Change::Put { value, expires_at } => {
@@ -221,7 +221,7 @@ impl Lane {
             }
             Change::Mark { marks } => self.change_present(key, now, |entry| {
                 (entry.value().kind() == Kind::String).then_some(()).ok_or(BadRecord::Diverged)?;
-                entry.extend(marks, entry.stamped_extension().1);
+                entry.set_marks(marks, entry.stamped_extension().1);
                 Ok(())
             }),
             Change::Splice { offset, bytes } => {
@@ -253,7 +253,7 @@ impl Lane {
                     entry.set_field_expiry(seed, field, at).then_some(()).ok_or(BadRecord::Diverged)
                 })?;
                 if let Some(at) = at {
-                    self.note_expiry(key, at);
+                    self.schedule_expiry(key, at);
                 }
                 Ok(())
             }
@@ -262,7 +262,7 @@ impl Lane {
                 key,
                 now,
                 || Value::SortedSet(Box::default()),
-                |held| match held {
+                |stored| match stored {
                     Value::SortedSet(set) if !score.is_nan() => {
                         set.set(seed, member, score);
                         Ok(())
@@ -278,7 +278,7 @@ impl Lane {
                 key,
                 now,
                 || Value::Set(Box::default()),
-                |held| match held {
+                |stored| match stored {
                     Value::Set(set) => {
                         set.add(seed, member);
                         Ok(())
@@ -296,7 +296,7 @@ impl Lane {
                     key,
                     now,
                     || Value::List(Box::default()),
-                    |held| match held {
+                    |stored| match stored {
                         Value::List(list) if index <= list.len() => {
                             list.insert(index, value);
                             Ok(())
@@ -315,7 +315,7 @@ impl Lane {
                 key,
                 now,
                 || Value::Stream(Box::default()),
-                |held| match held {
+                |stored| match stored {
                     Value::Stream(stream) => stream.apply(&change).ok_or(BadRecord::Diverged),
                     _ => Err(BadRecord::Diverged),
                 },
@@ -332,16 +332,16 @@ impl Lane {
     /// Removes every key of `db`, or of all databases, in the slots of `among`.
     pub(crate) fn flush(&mut self, db: Option<Database>, among: LaneSlots, now: UnixMs) {
         self.waiting.touch_all(db);
-        self.tokens.void_where(|of, slot| db.is_none_or(|db| db == of) && among.contains(slot));
+        self.tokens.void_where(|key_db, slot| db.is_none_or(|db| db == key_db) && among.contains(slot));
         if !self.watches.is_empty() {
             let mut watches = std::mem::take(&mut self.watches);
-            watches.tell_all(|of, bytes| {
-                let key = Key::new(self.seed, of, bytes);
+            watches.notify_all(|key_db, bytes| {
+                let key = Key::new(self.seed, key_db, bytes);
                 match self.entry(&key) {
-                    Some(entry) if db.is_none_or(|db| db == of) && among.contains(key.slot) => {
-                        Fate::of_taking(entry, now)
+                    Some(entry) if db.is_none_or(|db| db == key_db) && among.contains(key.slot) => {
+                        WatchEffect::of_removal(entry, now)
                     }
-                    _ => Fate::StaysAway,
+                    _ => WatchEffect::Unaffected,
                 }
             });
             self.watches = watches;
@@ -361,11 +361,11 @@ impl Lane {
 
     /// Empties slots whose keys now belong to another shard, or that another shard will send again. Changes to those
     /// keys can no longer be observed here, so their watches fire and their refill tokens are invalidated.
-    pub(crate) fn empty(&mut self, among: LaneSlots) {
+    pub(crate) fn clear_slots(&mut self, among: LaneSlots) {
         self.tokens.void_where(|_, slot| among.contains(slot));
-        self.watches.tell_all(|db, bytes| match among.contains(db.slot_of(bytes)) {
-            true => Fate::Changes,
-            false => Fate::StaysAway,
+        self.watches.notify_all(|db, bytes| match among.contains(db.slot_of(bytes)) {
+            true => WatchEffect::Changed,
+            false => WatchEffect::Unaffected,
         });
         self.take_tables(among);
     }
@@ -377,32 +377,33 @@ impl Lane {
 
     /// Removes whole slots, in a time that does not depend on their size.
     fn take_tables(&mut self, among: LaneSlots) {
-        let buckets: Vec<Database> = self.buckets.of_db.keys().copied().collect();
+        let buckets: Vec<Database> = self.buckets.by_db.keys().copied().collect();
         buckets.into_iter().for_each(|db| self.take_bucket(db, among));
         self.take_shared(among);
     }
 
     fn take_shared(&mut self, among: LaneSlots) {
-        for place in among.places() {
-            if let Some(table) = self.slots.get_mut(place).filter(|table| !table.entries.is_empty()).map(std::mem::take)
+        for slot_index in among.indexes() {
+            if let Some(table) =
+                self.slots.get_mut(slot_index).filter(|table| !table.entries.is_empty()).map(std::mem::take)
             {
-                self.discount(sweep_of(Database::ZERO, place), &table);
-                self.cold.remove_all(place);
-                self.garbage.take_in(table);
+                self.subtract_table(sweep_of(Database::ZERO, slot_index), &table);
+                self.cold.remove_all(slot_index);
+                self.garbage.add_table(table);
             }
         }
-        self.in_others.retain(|(_, place), _| !among.has(*place));
+        self.other_db_counts.retain(|(_, slot_index), _| !among.has(*slot_index));
         self.next_expiry = self.earliest_expiry();
     }
 
     fn take_bucket(&mut self, db: Database, among: LaneSlots) {
         let (slots, tables) = self.buckets.take(db, among);
-        slots.places().zip(&tables).for_each(|(place, table)| self.discount((db, place), table));
-        self.garbage.take_in_all(tables);
+        slots.indexes().zip(&tables).for_each(|(slot_index, table)| self.subtract_table((db, slot_index), table));
+        self.garbage.add_tables(tables);
     }
 
     /// Subtracts a removed table from the lane's counters.
-    fn discount(&mut self, sweep: (Database, usize), table: &SlotTable) {
+    fn subtract_table(&mut self, sweep: (Database, usize), table: &SlotTable) {
         self.used_bytes -= table.used_bytes;
         self.len -= table.entries.len();
         self.volatile -= table.entries.tally as usize;
@@ -419,7 +420,7 @@ impl Lane {
         if extension.tags.is_empty() {
             return 0;
         }
-        self.tagged = self.tagged.with(place_of(key.slot));
+        self.tagged = self.tagged.with(index_in_lane(key.slot));
         self.flushed_tags.stamp()
     }
 
@@ -435,14 +436,14 @@ impl Lane {
             Some(value) => change(value),
             None => Err(BadRecord::Diverged),
         };
-        let mut made = Ok(());
-        let make = || {
+        let mut created = Ok(());
+        let create = || {
             let mut entry = Entry::new(key.db, key.bytes, empty());
-            made = change_entry(&mut entry);
+            created = change_entry(&mut entry);
             entry
         };
-        self.change(key, now, make, change_entry)?;
-        made
+        self.change(key, now, create, change_entry)?;
+        created
     }
 
     /// Modifies an entry, which must exist.
@@ -465,10 +466,10 @@ impl Lane {
         &mut self,
         key: &Key<'_>,
         now: UnixMs,
-        make: impl FnOnce() -> Entry,
+        create: impl FnOnce() -> Entry,
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
-        self.change_entry(key, now, true, make, change)
+        self.change_entry(key, now, true, create, change)
     }
 
     /// Modifies or creates an entry, and updates the counters.
@@ -477,21 +478,21 @@ impl Lane {
         key: &Key<'_>,
         now: UnixMs,
         is_use: bool,
-        make: impl FnOnce() -> Entry,
+        create: impl FnOnce() -> Entry,
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
-        let (place, kind) = (place_of(key.slot), self.eviction.usage_kind());
+        let (slot_index, kind) = (index_in_lane(key.slot), self.eviction.usage_kind());
         if is_bucket(key.db) {
-            self.used_bytes += self.buckets.provide(key.db, place);
+            self.used_bytes += self.buckets.ensure_table(key.db, slot_index);
         }
         let Some(table) = table_of(&mut self.slots, &mut self.buckets, key) else { return Ok(()) };
-        let is = |entry: &Entry| entry.is(key.db, key.bytes);
-        let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is) {
+        let is_match = |entry: &Entry| entry.has_key(key.db, key.bytes);
+        let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is_match) {
             Some(entry) => {
                 let (before, was_volatile) = (entry.bytes(), entry.expires_at().is_some());
                 let saved_bytes = entry.cold().map(Cold::saved_bytes);
-                if self.flushed_tags.ends(entry) {
-                    self.garbage.extend(entry.replace(make()).take_slow_value());
+                if self.flushed_tags.is_flushed(entry) {
+                    self.garbage.extend(entry.replace(create()).take_slow_value());
                 } else {
                     change(entry)?;
                 }
@@ -499,19 +500,19 @@ impl Lane {
                     entry.set_usage(entry.usage().written(kind, now, || self.rng.next()));
                 }
                 if let Some(saved_bytes) = saved_bytes.filter(|_| entry.cold().is_none()) {
-                    self.cold.remove(place, saved_bytes);
+                    self.cold.remove(slot_index, saved_bytes);
                 }
                 (before, was_volatile, entry.expires_at(), entry.bytes())
             }
             None => {
-                let mut entry = make();
+                let mut entry = create();
                 entry.set_usage(Usage::first(kind, now));
                 if kind == UsageKind::Queue && self.ghosts.take(key.hash) {
                     entry.set_usage(Usage::queued(now, true, 0));
                 }
                 self.len += 1;
                 if key.db != Database::ZERO && !is_bucket(key.db) {
-                    let counts = self.in_others.entry((key.db, place)).or_default();
+                    let counts = self.other_db_counts.entry((key.db, slot_index)).or_default();
                     counts.keys += 1;
                     counts.volatile += usize::from(entry.expires_at().is_some());
                 }
@@ -530,14 +531,14 @@ impl Lane {
             table.entries.tally = table.entries.tally + u32::from(expires_at.is_some()) - u32::from(was_volatile);
             if key.db != Database::ZERO
                 && before_bytes > 0
-                && let Some(counts) = self.in_others.get_mut(&(key.db, place))
+                && let Some(counts) = self.other_db_counts.get_mut(&(key.db, slot_index))
             {
                 counts.volatile = counts.volatile + usize::from(expires_at.is_some()) - usize::from(was_volatile);
             }
         }
         if let Some(at) = expires_at {
             table.next_expiry = table.next_expiry.min(at);
-            self.note_expiry_in_lane(key, at);
+            self.schedule_lane_expiry(key, at);
         }
         if is_bucket(key.db) {
             self.buckets.tallies.change(key.db, (usize::from(before_bytes > 0), before_bytes), (1, bytes));
@@ -546,23 +547,23 @@ impl Lane {
     }
 
     /// Lowers the expiry bounds of a key's table and lane, so that the table is swept at `at`.
-    pub(super) fn note_expiry(&mut self, key: &Key<'_>, at: UnixMs) {
+    pub(super) fn schedule_expiry(&mut self, key: &Key<'_>, at: UnixMs) {
         if let Some(table) = table_of(&mut self.slots, &mut self.buckets, key) {
             table.next_expiry = table.next_expiry.min(at);
         }
-        self.note_expiry_in_lane(key, at);
+        self.schedule_lane_expiry(key, at);
     }
 
     #[inline]
-    fn note_expiry_in_lane(&mut self, key: &Key<'_>, at: UnixMs) {
+    fn schedule_lane_expiry(&mut self, key: &Key<'_>, at: UnixMs) {
         self.next_expiry = self.next_expiry.min(at);
-        if let Some((_, earliest)) = self.sweeps.get_mut(&sweep_of(key.db, place_of(key.slot))) {
+        if let Some((_, earliest)) = self.sweeps.get_mut(&sweep_of(key.db, index_in_lane(key.slot))) {
             *earliest = (*earliest).min(at);
         }
         if is_bucket(key.db)
-            && let Some(own) = self.buckets.of_db.get_mut(&key.db)
+            && let Some(db_tables) = self.buckets.by_db.get_mut(&key.db)
         {
-            own.next_expiry = own.next_expiry.min(at);
+            db_tables.next_expiry = db_tables.next_expiry.min(at);
         }
     }
 
@@ -591,36 +592,36 @@ impl Lane {
 
     /// Removes and returns an entry, so that it can be inserted elsewhere.
     pub(crate) fn take(&mut self, key: &Key<'_>, now: UnixMs) -> Option<Entry> {
-        self.signal(key, &Change::Del, now);
-        self.take_out(key)
+        self.notify_change(key, &Change::Del, now);
+        self.unlink(key)
     }
 
     /// Inserts an entry under a key that must be absent.
     pub(crate) fn put(&mut self, key: &Key<'_>, mut entry: Entry, now: UnixMs) {
-        self.signal(key, &Change::Put { value: b"", expires_at: None }, now);
+        self.notify_change(key, &Change::Put { value: b"", expires_at: None }, now);
         if !entry.extension().tags.is_empty() {
             // Restamp the entry, so that earlier tag flushes in its new database or slot do not apply to it.
             let stamp = self.stamp(key, &entry.extension());
-            entry.extend(entry.marks(), stamp);
+            entry.set_marks(entry.marks(), stamp);
         }
         let next_field_expiry = entry.next_field_expiry();
         let put = self.change(key, now, || entry, |_| Err(BadRecord::Diverged));
         if let Some(at) = next_field_expiry {
-            self.note_expiry(key, at);
+            self.schedule_expiry(key, at);
         }
         debug_assert!(put.is_ok(), "{key:?} is there");
     }
 
     pub(crate) fn remove(&mut self, key: &Key<'_>) {
-        if let Some(mut entry) = self.take_out(key) {
+        if let Some(mut entry) = self.unlink(key) {
             self.garbage.extend(entry.take_slow_value());
         }
     }
 
-    fn take_out(&mut self, key: &Key<'_>) -> Option<Entry> {
-        let place = place_of(key.slot);
+    fn unlink(&mut self, key: &Key<'_>) -> Option<Entry> {
+        let slot_index = index_in_lane(key.slot);
         let table = table_of(&mut self.slots, &mut self.buckets, key)?;
-        let entry = table.entries.remove(self.seed, key.hash, |entry| entry.is(key.db, key.bytes))?;
+        let entry = table.entries.remove(self.seed, key.hash, |entry| entry.has_key(key.db, key.bytes))?;
         let (bytes, is_volatile) = (entry.bytes(), entry.expires_at().is_some());
         self.used_bytes -= bytes;
         table.used_bytes -= bytes;
@@ -628,34 +629,34 @@ impl Lane {
         self.volatile -= usize::from(is_volatile);
         table.entries.tally -= u32::from(is_volatile);
         if let Some(cold) = entry.cold() {
-            self.cold.remove(place, cold.saved_bytes());
+            self.cold.remove(slot_index, cold.saved_bytes());
         }
         if is_bucket(key.db) {
             let is_last = table.entries.is_empty();
             self.buckets.tallies.change(key.db, (1, bytes), (0, 0));
             if is_last {
-                self.take_bucket(key.db, LaneSlots::NONE.with(place));
+                self.take_bucket(key.db, LaneSlots::NONE.with(slot_index));
             }
         } else if key.db != Database::ZERO
-            && let Some(counts) = self.in_others.get_mut(&(key.db, place))
+            && let Some(counts) = self.other_db_counts.get_mut(&(key.db, slot_index))
         {
             counts.keys -= 1;
             counts.volatile -= usize::from(is_volatile);
             if counts.keys == 0 {
-                self.in_others.remove(&(key.db, place));
+                self.other_db_counts.remove(&(key.db, slot_index));
             }
         }
         Some(entry)
     }
 
-    fn signal(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
-        if !self.waiting.is_empty() && may_end_a_wait(change) {
+    fn notify_change(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
+        if !self.waiting.is_empty() && may_unblock(change) {
             self.waiting.touch(key);
         }
         if !self.watches.is_empty() {
             let taken = self.entry(key).filter(|_| matches!(change, Change::Del));
-            let fate = taken.map_or(Fate::Changes, |entry| Fate::of_taking(entry, now));
-            self.watches.tell(key, fate);
+            let fate = taken.map_or(WatchEffect::Changed, |entry| WatchEffect::of_removal(entry, now));
+            self.watches.notify(key, fate);
         }
     }
 }
@@ -666,19 +667,23 @@ pub(super) fn table_of<'l>(
     buckets: &'l mut BucketTables,
     key: &Key<'_>,
 ) -> Option<&'l mut SlotTable> {
-    if is_bucket(key.db) { buckets.table_mut(key.db, place_of(key.slot)) } else { shared.get_mut(place_of(key.slot)) }
+    if is_bucket(key.db) {
+        buckets.table_mut(key.db, index_in_lane(key.slot))
+    } else {
+        shared.get_mut(index_in_lane(key.slot))
+    }
 }
 
 /// Identifies a table by its database (0 for the shared tables) and its slot's index in the lane.
-fn sweep_of(db: Database, place: usize) -> (Database, usize) {
-    (if is_bucket(db) { db } else { Database::ZERO }, place)
+fn sweep_of(db: Database, slot_index: usize) -> (Database, usize) {
+    (if is_bucket(db) { db } else { Database::ZERO }, slot_index)
 }
 
 /// Whether a change may unblock a client that is blocked on the key. Consumers' bookkeeping on existing stream entries
 /// cannot.
-fn may_end_a_wait(change: &Change<'_>) -> bool {
+fn may_unblock(change: &Change<'_>) -> bool {
     use StreamChange::{Consumer, ConsumerDelete, Delete, Pending, PendingDelete, Trim};
-    let of_consumers = |change: &StreamChange<'_>| {
+    let is_bookkeeping = |change: &StreamChange<'_>| {
         matches!(
             change,
             Consumer { .. }
@@ -690,5 +695,5 @@ fn may_end_a_wait(change: &Change<'_>) -> bool {
                 | Trim { .. }
         )
     };
-    !matches!(change, Change::Stream(change) if of_consumers(change))
+    !matches!(change, Change::Stream(change) if is_bookkeeping(change))
 }

@@ -16,7 +16,7 @@ pub(crate) const LANE_COUNT: usize = SLOT_COUNT as usize / SLOTS_PER_LANE;
 
 #[inline]
 pub(crate) fn lane_of(slot: Slot) -> usize {
-    (usize::from(slot.number()) + place_of(slot)) % LANE_COUNT
+    (usize::from(slot.number()) + index_in_lane(slot)) % LANE_COUNT
 }
 
 /// The lanes that can hold keys of a database. A bucket on one shard has one.
@@ -26,13 +26,13 @@ pub(crate) fn lanes_of(db: Database) -> Range<usize> {
 
 /// The index of a slot within its lane. Higher slots have higher indexes.
 #[inline]
-pub(crate) fn place_of(slot: Slot) -> usize {
+pub(crate) fn index_in_lane(slot: Slot) -> usize {
     usize::from(slot.number()) / LANE_COUNT
 }
 
 /// The inverse of [`lane_of`] and [`index_in_lane`]. `None` if either argument is out of range.
-pub(crate) fn slot_at(lane: usize, place: usize) -> Option<Slot> {
-    let number = place * LANE_COUNT + lane.wrapping_sub(place) % LANE_COUNT;
+pub(crate) fn slot_at(lane: usize, slot_index: usize) -> Option<Slot> {
+    let number = slot_index * LANE_COUNT + lane.wrapping_sub(slot_index) % LANE_COUNT;
     u16::try_from(number).ok().filter(|_| lane < LANE_COUNT).and_then(Slot::new)
 }
 
@@ -52,11 +52,12 @@ impl EmptySlots {
     }
 
     /// Adds the slots of lane `number` that are outside `among`, or whose table for `db` is empty.
-    pub(crate) fn learn(&mut self, number: usize, lane: &Lane, db: Database, among: LaneSlots) {
-        let has_keys = |place: &usize| lane.table_at(db, *place).is_some_and(|table| !table.entries.is_empty());
+    pub(crate) fn record_lane(&mut self, number: usize, lane: &Lane, db: Database, among: LaneSlots) {
+        let has_keys =
+            |slot_index: &usize| lane.table_at(db, *slot_index).is_some_and(|table| !table.entries.is_empty());
         let among = if lane.len() == 0 { LaneSlots::NONE } else { among };
         if let Some(candidates) = self.candidates.get_mut(number) {
-            *candidates = among.places().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with);
+            *candidates = among.indexes().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with);
         }
     }
 }
@@ -71,8 +72,8 @@ mod tests {
     use crate::slots::slots_of;
 
     #[test]
-    fn lane_and_place_identify_a_slot() {
-        assert!(Slot::all().all(|slot| slot_at(lane_of(slot), place_of(slot)) == Some(slot)));
+    fn lane_and_index_identify_a_slot() {
+        assert!(Slot::all().all(|slot| slot_at(lane_of(slot), index_in_lane(slot)) == Some(slot)));
         assert_eq!((slot_at(LANE_COUNT, 0), slot_at(0, SLOTS_PER_LANE)), (None, None));
         assert_eq!(lane_of(Slot::FIRST), 0, "a walk begins in the lane that guards scripts and functions");
     }

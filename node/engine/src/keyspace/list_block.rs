@@ -73,18 +73,18 @@ impl Block {
     }
 
     pub(super) fn replace(&mut self, index: usize, value: &[u8]) {
-        let place = self.offset_of(index)..self.offset_of(index + 1);
-        self.splice(place, Some(value));
+        let bytes = self.offset_of(index)..self.offset_of(index + 1);
+        self.splice(bytes, Some(value));
     }
 
     pub(super) fn remove(&mut self, range: Range<usize>) {
         let count = range.len().min(self.len().saturating_sub(range.start));
-        let place = self.offset_of(range.start)..self.offset_of(range.end);
-        self.splice(place, None);
+        let bytes = self.offset_of(range.start)..self.offset_of(range.end);
+        self.splice(bytes, None);
         self.len -= count as u32;
         if self.bytes.capacity() / 2 > self.elements().len() + STEP_BYTES {
             self.close_gap();
-            let capacity = roomy(self.bytes.len());
+            let capacity = capacity_for(self.bytes.len());
             shrink(&mut self.bytes, capacity);
         }
     }
@@ -94,7 +94,7 @@ impl Block {
         let at = self.offset_of(index);
         let right = Self { bytes: self.bytes.split_off(at), gap: 0, len: self.len.saturating_sub(index as u32) };
         self.len = self.len.min(index as u32);
-        shrink(&mut self.bytes, roomy(at));
+        shrink(&mut self.bytes, capacity_for(at));
         right
     }
 
@@ -122,14 +122,14 @@ impl Block {
     }
 
     /// Replaces a range of bytes with one element, or with nothing.
-    fn splice(&mut self, place: Range<usize>, value: Option<&[u8]>) {
-        let mut room = [0; LENGTH_BYTES_MAX];
+    fn splice(&mut self, range: Range<usize>, value: Option<&[u8]>) {
+        let mut buffer = [0; LENGTH_BYTES_MAX];
         let (length, value) = match value {
-            Some(value) => (length_of(value.len(), &mut room), value),
+            Some(value) => (encode_length(value.len(), &mut buffer), value),
             None => (&[][..], &[][..]),
         };
         let added = length.len() + value.len();
-        let start = self.make_place(place, added);
+        let start = self.resize_range(range, added);
         if let Some((at_length, at_value)) =
             self.bytes.get_mut(start..start + added).and_then(|at| at.split_at_mut_checked(length.len()))
         {
@@ -139,31 +139,31 @@ impl Block {
     }
 
     /// Resizes a range of bytes to `new_len`, and returns its new start.
-    fn make_place(&mut self, place: Range<usize>, wanted: usize) -> usize {
+    fn resize_range(&mut self, range: Range<usize>, new_len: usize) -> usize {
         let gap = self.gap as usize;
-        let is_first = place.start == gap && place.end < self.bytes.len();
+        let is_first = range.start == gap && range.end < self.bytes.len();
         if is_first {
-            if gap + place.len() < wanted {
-                self.widen_gap(wanted - place.len());
+            if gap + range.len() < new_len {
+                self.widen_gap(new_len - range.len());
             }
-            let start = self.gap as usize + place.len() - wanted;
+            let start = self.gap as usize + range.len() - new_len;
             self.gap = start as u32;
             return start;
         }
-        let more = wanted.saturating_sub(place.len());
+        let more = new_len.saturating_sub(range.len());
         if self.bytes.len() + more > self.bytes.capacity() {
             self.close_gap();
             let after = self.bytes.len() + more;
             if after > self.bytes.capacity() {
-                self.bytes.reserve_exact(roomy(after) - self.bytes.len());
+                self.bytes.reserve_exact(capacity_for(after) - self.bytes.len());
             }
         }
         // The gap may just have been closed.
-        let start = place.start + self.gap as usize - gap;
-        let (end, before) = (start + place.len(), self.bytes.len());
+        let start = range.start + self.gap as usize - gap;
+        let (end, before) = (start + range.len(), self.bytes.len());
         self.bytes.resize(before + more, 0);
-        self.bytes.copy_within(end..before, start + wanted);
-        self.bytes.truncate(before + wanted - place.len());
+        self.bytes.copy_within(end..before, start + new_len);
+        self.bytes.truncate(before + new_len - range.len());
         start
     }
 
@@ -172,9 +172,9 @@ impl Block {
     }
 
     /// Widens the gap to at least `min_len` bytes, plus the usual headroom for growth.
-    fn widen_gap(&mut self, wanted: usize) {
+    fn widen_gap(&mut self, min_len: usize) {
         let len = self.elements().len();
-        let gap = roomy(len + wanted) - len;
+        let gap = capacity_for(len + min_len) - len;
         let mut bytes = Vec::with_capacity(gap + len);
         bytes.resize(gap, 0);
         bytes.extend_from_slice(self.elements());
@@ -188,41 +188,41 @@ impl Block {
 }
 
 /// The capacity to allocate for `bytes` bytes, including headroom.
-fn roomy(bytes: usize) -> usize {
+fn capacity_for(bytes: usize) -> usize {
     (bytes + bytes / 4).next_multiple_of(STEP_BYTES).min(bytes.max(BLOCK_BYTES_MAX))
 }
 
 fn length_bytes(len: usize) -> usize {
-    length_of(len, &mut [0; LENGTH_BYTES_MAX]).len()
+    encode_length(len, &mut [0; LENGTH_BYTES_MAX]).len()
 }
 
-fn length_of(len: usize, room: &mut [u8; LENGTH_BYTES_MAX]) -> &[u8] {
+fn encode_length(len: usize, buffer: &mut [u8; LENGTH_BYTES_MAX]) -> &[u8] {
     let (mut rest, mut used) = (len, 0);
-    for place in room.iter_mut() {
+    for byte in buffer.iter_mut() {
         used += 1;
-        *place = (rest & 0x7f) as u8;
+        *byte = (rest & 0x7f) as u8;
         rest >>= 7;
         if rest == 0 {
             break;
         }
-        *place |= 0x80;
+        *byte |= 0x80;
     }
-    room.get(..used).unwrap_or_default()
+    buffer.get(..used).unwrap_or_default()
 }
 
 /// Takes one element from the front.
 fn take<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (mut len, mut shift) = (0usize, 0);
     loop {
-        let (&byte, behind) = rest.split_first()?;
-        *rest = behind;
+        let (&byte, tail) = rest.split_first()?;
+        *rest = tail;
         len |= usize::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             break;
         }
         shift += 7;
     }
-    let (element, behind) = rest.split_at_checked(len)?;
-    *rest = behind;
+    let (element, tail) = rest.split_at_checked(len)?;
+    *rest = tail;
     Some(element)
 }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use super::list_block::Block;
 use super::prefetch::prefetch;
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 
 /// This many blocks fill a group's deque exactly.
 const GROUP_BLOCKS_MAX: usize = 128;
@@ -58,61 +58,61 @@ impl List {
     }
 
     /// Defragments one group per call. `from.part` is the group's index.
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         relocator.vec(&mut self.groups);
         let group = self.groups.get_mut(from.part)?;
         relocator.deque(&mut group.blocks);
         group.blocks.iter_mut().for_each(|block| block.defragment(relocator));
-        (from.part + 1 < self.groups.len()).then(|| Resume::start_of(from.part + 1))
+        (from.part + 1 < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1))
     }
 
     /// The estimated size, which depends only on the elements.
-    pub(crate) fn reckoned_bytes(&self) -> usize {
+    pub(crate) fn estimated_bytes(&self) -> usize {
         self.bytes + self.len * ELEMENT_OVERHEAD_BYTES
     }
 
     pub(crate) fn get(&self, index: usize) -> Option<&[u8]> {
-        let place = self.place(index)?;
-        self.block(place)?.get(place.index)
+        let position = self.position(index)?;
+        self.block(position)?.get(position.index)
     }
 
     /// Inserts an element before the one at `index`, or at the end.
     pub(crate) fn insert(&mut self, index: usize, value: &[u8]) {
-        let place = match self.place(index) {
-            Some(place) => place,
+        let position = match self.position(index) {
+            Some(position) => position,
             None => self.end(),
         };
         self.len += 1;
         self.bytes += value.len();
-        let place = self.make_room(place, value);
-        self.change(place, |block| block.insert(place.index, value));
+        let position = self.make_room(position, value);
+        self.change(position, |block| block.insert(position.index, value));
     }
 
     pub(crate) fn replace(&mut self, index: usize, value: &[u8]) -> bool {
-        let Some(place) = self.place(index) else { return false };
+        let Some(position) = self.position(index) else { return false };
         let Some(before) = self.get(index).map(<[u8]>::len) else { return false };
         self.bytes = self.bytes + value.len() - before;
-        self.change(place, |block| block.replace(place.index, value));
-        self.split_large(place);
+        self.change(position, |block| block.replace(position.index, value));
+        self.split_large(position);
         true
     }
 
     /// Removes `count` elements starting at `index`. Returns false, and removes nothing, if they are not all there.
     pub(crate) fn remove(&mut self, index: usize, count: usize) -> bool {
-        let there = index.checked_add(count).is_some_and(|end| end <= self.len);
-        let mut missing = if there { count } else { 0 };
+        let in_range = index.checked_add(count).is_some_and(|end| end <= self.len);
+        let mut missing = if in_range { count } else { 0 };
         while missing > 0
-            && let Some(place) = self.place(index)
+            && let Some(position) = self.position(index)
         {
-            missing -= self.remove_in_block(place, missing);
+            missing -= self.remove_in_block(position, missing);
         }
-        there
+        in_range
     }
 
     /// Elements from `start` up to, not including, `end`.
     pub(crate) fn range(&self, start: usize, end: usize) -> impl Iterator<Item = &[u8]> {
         let count = end.min(self.len).saturating_sub(start);
-        let found = self.place(start).into_iter().flat_map(move |ElementIndex { group, block, index }| {
+        let found = self.position(start).into_iter().flat_map(move |ElementIndex { group, block, index }| {
             let groups = self.groups.get(group..).unwrap_or_default().iter();
             groups.flat_map(|group| &group.blocks).skip(block).flat_map(Block::iter).skip(index)
         });
@@ -122,7 +122,7 @@ impl List {
     /// Like [`List::range`], in reverse order.
     pub(crate) fn range_rev(&self, start: usize, end: usize) -> impl Iterator<Item = &[u8]> {
         let end = end.min(self.len);
-        let last = end.checked_sub(1).and_then(|last| self.place(last));
+        let last = end.checked_sub(1).and_then(|last| self.position(last));
         let found = last.into_iter().flat_map(move |ElementIndex { group, block, index }| {
             let groups = self.groups.get(..=group).unwrap_or_default();
             let (blocks, elements) = groups
@@ -136,7 +136,7 @@ impl List {
     }
 
     /// Finds the position of an element, searching from the nearer end.
-    fn place(&self, index: usize) -> Option<ElementIndex> {
+    fn position(&self, index: usize) -> Option<ElementIndex> {
         if index >= self.len {
             return None;
         }
@@ -174,12 +174,12 @@ impl List {
     }
 
     /// Makes room for `value` at an insertion point. Returns that point, which may have moved.
-    fn make_room(&mut self, place: ElementIndex, value: &[u8]) -> ElementIndex {
-        let ElementIndex { group, block, index } = place;
-        let Some(blocks) = self.groups.get_mut(group).map(|group| &mut group.blocks) else { return place };
-        let Some(present) = blocks.get_mut(block) else { return self.insert_block(place, Block::default()) };
+    fn make_room(&mut self, position: ElementIndex, value: &[u8]) -> ElementIndex {
+        let ElementIndex { group, block, index } = position;
+        let Some(blocks) = self.groups.get_mut(group).map(|group| &mut group.blocks) else { return position };
+        let Some(present) = blocks.get_mut(block) else { return self.insert_block(position, Block::default()) };
         if present.has_room_for(value) {
-            return place;
+            return position;
         }
         let len = present.len();
         if index == 0 {
@@ -189,32 +189,32 @@ impl List {
             {
                 return ElementIndex { group, block: before, index: other.len() };
             }
-            return self.insert_block(place, Block::default());
+            return self.insert_block(position, Block::default());
         }
         let behind = ElementIndex { group, block: block + 1, index: 0 };
         if index == len {
             return self.insert_block(behind, Block::default());
         }
-        let Some((left, right)) = self.split(place, index) else { return place };
+        let Some((left, right)) = self.split(position, index) else { return position };
         if self.block(left).is_some_and(|block| block.has_room_for(value)) {
             return ElementIndex { index, ..left };
         }
         self.insert_block(right, Block::default())
     }
 
-    fn block(&self, place: ElementIndex) -> Option<&Block> {
-        self.groups.get(place.group)?.blocks.get(place.block)
+    fn block(&self, position: ElementIndex) -> Option<&Block> {
+        self.groups.get(position.group)?.blocks.get(position.block)
     }
 
     /// Splits a block before its element `at`. Returns the positions at which the two halves start.
-    fn split(&mut self, place: ElementIndex, at: usize) -> Option<(ElementIndex, ElementIndex)> {
-        let ElementIndex { group, block, .. } = place;
-        let parted = self.groups.get_mut(group)?;
-        let present = parted.blocks.get_mut(block)?;
+    fn split(&mut self, position: ElementIndex, at: usize) -> Option<(ElementIndex, ElementIndex)> {
+        let ElementIndex { group, block, .. } = position;
+        let owner = self.groups.get_mut(group)?;
+        let present = owner.blocks.get_mut(block)?;
         let before = present.heap_bytes();
         let right = present.split_off(at);
         self.heap_bytes = self.heap_bytes + present.heap_bytes() - before;
-        parted.len -= right.len();
+        owner.len -= right.len();
         let right = self.insert_block(ElementIndex { group, block: block + 1, index: 0 }, right);
         // Both halves may be in another group now.
         let left = match right.block.checked_sub(1) {
@@ -225,9 +225,9 @@ impl List {
     }
 
     /// Inserts a block before the one at `position`, and returns the new block's position.
-    fn insert_block(&mut self, place: ElementIndex, new: Block) -> ElementIndex {
-        let ElementIndex { group: mut at, mut block, .. } = place;
-        let Some(group) = self.groups.get_mut(at) else { return place };
+    fn insert_block(&mut self, position: ElementIndex, new: Block) -> ElementIndex {
+        let ElementIndex { group: mut at, mut block, .. } = position;
+        let Some(group) = self.groups.get_mut(at) else { return position };
         if group.blocks.len() >= GROUP_BLOCKS_MAX {
             // Lists grow at their ends more often than in the middle, so a split at an end leaves the group full.
             let kept = match block {
@@ -244,7 +244,7 @@ impl List {
                 (at, block) = (at + 1, block - kept);
             }
         }
-        let Some(group) = self.groups.get_mut(at) else { return place };
+        let Some(group) = self.groups.get_mut(at) else { return position };
         let before = group.heap_bytes();
         group.len += new.len();
         self.heap_bytes += new.heap_bytes();
@@ -254,9 +254,9 @@ impl List {
     }
 
     /// Gives an element that became long its own block, so that other elements are not copied along with it.
-    fn split_large(&mut self, place: ElementIndex) {
-        let mut left = place;
-        for at in [place.index + 1, place.index] {
+    fn split_large(&mut self, position: ElementIndex) {
+        let mut left = position;
+        for at in [position.index + 1, position.index] {
             let Some(block) = self.block(left).filter(|block| !block.has_room_for(&[])) else { return };
             if (1..block.len()).contains(&at)
                 && let Some((rest, _)) = self.split(left, at)
@@ -267,25 +267,25 @@ impl List {
     }
 
     /// Removes up to `count` elements from one block, starting at `position`. Returns how many it removed.
-    fn remove_in_block(&mut self, place: ElementIndex, count: usize) -> usize {
-        let ElementIndex { group: at, block, index } = place;
-        let Some(present) = self.block(place) else { return count };
+    fn remove_in_block(&mut self, position: ElementIndex, count: usize) -> usize {
+        let ElementIndex { group: at, block, index } = position;
+        let Some(present) = self.block(position) else { return count };
         let end = present.len().min(index.saturating_add(count));
         let removed = end - index;
         let bytes: usize = present.iter().skip(index).take(removed).map(<[u8]>::len).sum();
         self.len -= removed;
         self.bytes -= bytes;
-        self.change(place, |block| block.remove(index..end));
+        self.change(position, |block| block.remove(index..end));
         let Some(group) = self.groups.get_mut(at) else { return removed };
         let before = group.heap_bytes();
         // Merge a block that became short with a neighbour.
-        let mut gone = (group.blocks.get(block).is_some_and(|block| block.len() == 0)).then_some(block);
+        let mut emptied = (group.blocks.get(block).is_some_and(|block| block.len() == 0)).then_some(block);
         for left in [block.checked_sub(1), Some(block)].into_iter().flatten() {
-            if gone.is_none() && group.join(left, &mut self.heap_bytes) {
-                gone = Some(left + 1);
+            if emptied.is_none() && group.join(left, &mut self.heap_bytes) {
+                emptied = Some(left + 1);
             }
         }
-        if let Some(block) = gone.and_then(|gone| group.blocks.remove(gone)) {
+        if let Some(block) = emptied.and_then(|emptied| group.blocks.remove(emptied)) {
             self.heap_bytes -= block.heap_bytes();
         }
         self.heap_bytes = self.heap_bytes + group.heap_bytes() - before;
@@ -297,9 +297,9 @@ impl List {
     }
 
     /// Modifies a block and updates the counters, except for `bytes` and the list's `len`.
-    fn change(&mut self, place: ElementIndex, change: impl FnOnce(&mut Block)) {
-        let Some(group) = self.groups.get_mut(place.group) else { return };
-        let Some(block) = group.blocks.get_mut(place.block) else { return };
+    fn change(&mut self, position: ElementIndex, change: impl FnOnce(&mut Block)) {
+        let Some(group) = self.groups.get_mut(position.group) else { return };
+        let Some(block) = group.blocks.get_mut(position.block) else { return };
         let (heap_bytes, len) = (block.heap_bytes(), block.len());
         change(block);
         self.heap_bytes = self.heap_bytes + block.heap_bytes() - heap_bytes;
@@ -417,9 +417,9 @@ mod tests {
                     }
                     Step::Remove(at, count) => {
                         let at = at.index(model.len() + 1);
-                        let there = at + count <= model.len();
-                        prop_assert_eq!(list.remove(at, count), there);
-                        if there {
+                        let in_range = at + count <= model.len();
+                        prop_assert_eq!(list.remove(at, count), in_range);
+                        if in_range {
                             model.drain(at..at + count);
                         }
                     }
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_costs_little_beside_its_bytes() {
+    fn an_element_has_little_overhead() {
         let mut list = List::default();
         (0..100_000).for_each(|n: usize| list.insert(n, format!("element-{n:08}").as_bytes()));
         assert!(list.heap_bytes() < 100_000 * 18, "{} bytes each", list.heap_bytes() as f64 / 1e5);

@@ -45,14 +45,14 @@ struct Mark {
 
 /// An element and its position.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Found<'a, const N: usize> {
+pub(crate) struct PackedElement<'a, const N: usize> {
     pub(crate) index: usize,
     /// The byte offset of its first item.
     pub(crate) offset: usize,
     pub(crate) items: [&'a [u8]; N],
 }
 
-impl<'a, const N: usize> Found<'a, N> {
+impl<'a, const N: usize> PackedElement<'a, N> {
     fn name(&self) -> &'a [u8] {
         self.items.first().copied().unwrap_or_default()
     }
@@ -89,42 +89,42 @@ impl<'a, const N: usize> PackedRef<'a, N> {
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = [&'a [u8]; N]> {
-        self.walk().map(|found| found.items)
+        self.elements().map(|found| found.items)
     }
 
-    pub(crate) fn find(self, name: &[u8]) -> Option<Found<'a, N>> {
+    pub(crate) fn find(self, name: &[u8]) -> Option<PackedElement<'a, N>> {
         let Some(marks) = self.marks else {
-            return self.walk().find(|found| is_same(found.name(), name));
+            return self.elements().find(|found| is_same(found.name(), name));
         };
         let tag = tag_of(name);
-        let alike = marks.iter().enumerate().filter(|(_, mark)| mark.tag == tag);
-        alike.filter_map(|(index, mark)| self.read(index, mark.offset())).find(|found| found.name() == name)
+        let candidates = marks.iter().enumerate().filter(|(_, mark)| mark.tag == tag);
+        candidates.filter_map(|(index, mark)| self.read(index, mark.offset())).find(|found| found.name() == name)
     }
 
-    pub(crate) fn get(self, index: usize) -> Option<Found<'a, N>> {
+    pub(crate) fn get(self, index: usize) -> Option<PackedElement<'a, N>> {
         match self.marks {
             Some(marks) => self.read(index, marks.get(index)?.offset()),
-            None => self.walk().nth(index),
+            None => self.elements().nth(index),
         }
     }
 
     /// The number of elements that satisfy the predicate, which must all come first.
-    pub(crate) fn partition_point(self, holds: impl Fn([&'a [u8]; N]) -> bool) -> usize {
+    pub(crate) fn partition_point(self, pred: impl Fn([&'a [u8]; N]) -> bool) -> usize {
         match self.marks {
             Some(marks) => {
-                marks.partition_point(|mark| self.read(0, mark.offset()).is_some_and(|found| holds(found.items)))
+                marks.partition_point(|mark| self.read(0, mark.offset()).is_some_and(|found| pred(found.items)))
             }
-            None => self.iter().take_while(|items| holds(*items)).count(),
+            None => self.iter().take_while(|items| pred(*items)).count(),
         }
     }
 
     pub(crate) fn to_packed(self) -> Packed<N> {
         let mut packed = Packed { bytes: self.bytes.to_vec(), len: self.len, marks: None };
-        packed.mark();
+        packed.build_marks();
         packed
     }
 
-    fn walk(self) -> impl Iterator<Item = Found<'a, N>> {
+    fn elements(self) -> impl Iterator<Item = PackedElement<'a, N>> {
         let mut offset = 0;
         (0..self.len).map_while(move |index| {
             let found = self.read(index, offset)?;
@@ -133,14 +133,14 @@ impl<'a, const N: usize> PackedRef<'a, N> {
         })
     }
 
-    fn read(self, index: usize, offset: usize) -> Option<Found<'a, N>> {
+    fn read(self, index: usize, offset: usize) -> Option<PackedElement<'a, N>> {
         let mut rest = self.bytes.get(offset..)?;
         let mut items: [&[u8]; N] = [&[]; N];
         for item in &mut items {
-            let (&len, behind) = rest.split_first()?;
-            (*item, rest) = behind.split_at_checked(usize::from(len))?;
+            let (&len, tail) = rest.split_first()?;
+            (*item, rest) = tail.split_at_checked(usize::from(len))?;
         }
-        Some(Found { index, offset, items })
+        Some(PackedElement { index, offset, items })
     }
 }
 
@@ -173,13 +173,13 @@ impl<const N: usize> Packed<N> {
                 marks.iter_mut().skip(index).for_each(|mark| mark.shift(0, added));
                 marks.insert(index, Mark::new(name, offset));
             }
-            None => self.mark(),
+            None => self.build_marks(),
         }
     }
 
     /// Replaces the items of an element. Its name must stay the same.
     pub(crate) fn replace(&mut self, index: usize, items: [&[u8]; N]) {
-        let Some(Found { offset, items: old, .. }) = self.view().get(index) else { return };
+        let Some(PackedElement { offset, items: old, .. }) = self.view().get(index) else { return };
         let (before, after) = (element_bytes(&old), element_bytes(&items));
         self.splice(offset, before, &items);
         if before != after {
@@ -192,13 +192,13 @@ impl<const N: usize> Packed<N> {
     }
 
     pub(crate) fn remove(&mut self, index: usize) {
-        let Some(Found { offset, items, .. }) = self.view().get(index) else { return };
-        let taken = element_bytes(&items);
-        self.splice(offset, taken, &[]);
+        let Some(PackedElement { offset, items, .. }) = self.view().get(index) else { return };
+        let old_len = element_bytes(&items);
+        self.splice(offset, old_len, &[]);
         self.len -= 1;
         if let Some(marks) = &mut self.marks {
             marks.remove(index);
-            marks.iter_mut().skip(index).for_each(|mark| mark.shift(taken, 0));
+            marks.iter_mut().skip(index).for_each(|mark| mark.shift(old_len, 0));
         }
         if self.len < MARKED_ELEMENTS_MIN {
             self.marks = None;
@@ -208,7 +208,7 @@ impl<const N: usize> Packed<N> {
     /// Moves the element at `from` to index `to`, shifting the elements in between.
     pub(crate) fn relocate(&mut self, from: usize, to: usize) {
         let (start, end) = (self.offset_of(from.min(to)), self.offset_of(from.max(to) + 1));
-        let Some(Found { items, .. }) = self.view().get(from) else { return };
+        let Some(PackedElement { items, .. }) = self.view().get(from) else { return };
         let size = element_bytes(&items);
         let Some(bytes) = self.bytes.get_mut(start..end) else { return };
         let marks = self.marks.as_mut().and_then(|marks| marks.get_mut(from.min(to)..=from.max(to)));
@@ -243,9 +243,9 @@ impl<const N: usize> Packed<N> {
     }
 
     /// Builds the marks, if the collection is large enough to have them.
-    fn mark(&mut self) {
+    fn build_marks(&mut self) {
         if self.len >= MARKED_ELEMENTS_MIN {
-            let marks = self.view().walk().map(|found| Mark::new(found.name(), found.offset)).collect();
+            let marks = self.view().elements().map(|found| Mark::new(found.name(), found.offset)).collect();
             self.marks = Some(Box::new(marks));
         }
     }
@@ -259,10 +259,10 @@ impl<const N: usize> Packed<N> {
     }
 
     /// Replaces `old_len` bytes at `offset` with `items`.
-    fn splice(&mut self, offset: usize, taken: usize, items: &[&[u8]]) {
-        let (len_before, wanted) = (self.bytes.len(), element_bytes(items));
-        if wanted > taken {
-            let more = wanted - taken;
+    fn splice(&mut self, offset: usize, old_len: usize, items: &[&[u8]]) {
+        let (len_before, new_len) = (self.bytes.len(), element_bytes(items));
+        if new_len > old_len {
+            let more = new_len - old_len;
             if self.bytes.capacity() - len_before < more {
                 // Doubling would waste much of what packing saves. Allocators round up to multiples of 16 bytes anyway.
                 let slack = if len_before < 256 { 0 } else { len_before / 8 };
@@ -270,17 +270,17 @@ impl<const N: usize> Packed<N> {
             }
             self.bytes.resize(len_before + more, 0);
         }
-        if wanted != taken {
-            self.bytes.copy_within(offset + taken..len_before, offset + wanted);
-            self.bytes.truncate(len_before + wanted - taken);
+        if new_len != old_len {
+            self.bytes.copy_within(offset + old_len..len_before, offset + new_len);
+            self.bytes.truncate(len_before + new_len - old_len);
         }
-        let mut place = self.bytes.get_mut(offset..).unwrap_or_default();
+        let mut target = self.bytes.get_mut(offset..).unwrap_or_default();
         for item in items {
-            let Some((len, behind)) = place.split_first_mut() else { return };
+            let Some((len, tail)) = target.split_first_mut() else { return };
             *len = item.len() as u8;
-            let Some((bytes, rest)) = behind.split_at_mut_checked(item.len()) else { return };
+            let Some((bytes, rest)) = tail.split_at_mut_checked(item.len()) else { return };
             bytes.copy_from_slice(item);
-            place = rest;
+            target = rest;
         }
         if self.bytes.capacity() > 2 * self.bytes.len() + 32 {
             self.bytes.shrink_to_fit();

@@ -8,14 +8,14 @@
 const CACHE_LINE_BYTES: usize = 64;
 
 /// Prefetches the cache line at an address. The address may be invalid or dangling.
-pub(crate) fn prefetch<T>(place: *const T) {
+pub(crate) fn prefetch<T>(address: *const T) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: a prefetch has no effect that the program can observe, and never faults.
     unsafe {
-        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(place.cast());
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = place;
+    let _ = address;
 }
 
 /// Prefetches up to the first `bytes_max` bytes of a slice.
@@ -26,8 +26,8 @@ pub(crate) fn prefetch_bytes(bytes: &[u8], bytes_max: usize) {
 
 /// Prefetches about `lines` cache lines from an address.
 #[inline]
-pub(super) fn prefetch_lines(place: *const u8, lines: usize) {
-    (0..lines).for_each(|line| prefetch(place.wrapping_add(line * CACHE_LINE_BYTES)));
+pub(super) fn prefetch_lines(address: *const u8, lines: usize) {
+    (0..lines).for_each(|line| prefetch(address.wrapping_add(line * CACHE_LINE_BYTES)));
     // Data that starts late in a cache line extends into one more line.
-    prefetch(place.wrapping_add(lines * CACHE_LINE_BYTES - CACHE_LINE_BYTES / 2 - 1));
+    prefetch(address.wrapping_add(lines * CACHE_LINE_BYTES - CACHE_LINE_BYTES / 2 - 1));
 }

@@ -26,7 +26,7 @@ pub(super) struct Ghosts(Vec<u16>);
 impl Ghosts {
     /// Removes a key's ghost, and returns whether there was one.
     pub(super) fn take(&mut self, hash: u64) -> bool {
-        self.place(hash).filter(|place| **place == fingerprint(hash)).map(|place| *place = 0).is_some()
+        self.cell(hash).filter(|cell| **cell == fingerprint(hash)).map(|cell| *cell = 0).is_some()
     }
 
     /// Adds a key that is being evicted from a lane of `len` entries.
@@ -34,14 +34,14 @@ impl Ghosts {
         if self.0.len() < len / 2 || self.0.is_empty() {
             self.0 = vec![0; (len / 2).next_power_of_two().max(GHOSTS_MIN)];
         }
-        if let Some(place) = self.place(hash) {
-            *place = fingerprint(hash);
+        if let Some(cell) = self.cell(hash) {
+            *cell = fingerprint(hash);
         }
     }
 
-    fn place(&mut self, hash: u64) -> Option<&mut u16> {
-        let places = self.0.len();
-        self.0.get_mut((hash as usize).checked_rem(places)?)
+    fn cell(&mut self, hash: u64) -> Option<&mut u16> {
+        let len = self.0.len();
+        self.0.get_mut((hash as usize).checked_rem(len)?)
     }
 }
 
@@ -76,7 +76,7 @@ impl Lane {
             (is_main, uses) => {
                 let requeued = Usage::queued(now, true, if is_main { uses - 1 } else { 0 });
                 self.set_usage(key, requeued);
-                self.hints.note(key, UsageKind::Queue, usage, requeued, now);
+                self.hints.record(key, UsageKind::Queue, usage, requeued, now);
             }
         }
         usage.queue_uses() > 0

@@ -17,12 +17,12 @@ const RUN_ENTRIES: usize = 64;
 
 /// Where the defragmentation of a large collection continues. What the numbers mean is up to the collection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Resume {
+pub(super) struct DefragCursor {
     pub(super) part: usize,
     pub(super) at: (u64, u64),
 }
 
-impl Resume {
+impl DefragCursor {
     pub(super) fn start_of(part: usize) -> Self {
         Self { part, at: (0, 0) }
     }
@@ -80,10 +80,10 @@ impl Relocator {
         }
     }
 
-    pub(super) fn boxed<T: Default>(&mut self, held: &mut Box<T>) {
-        if self.must_move(from_ref(&**held), size_of::<T>) {
-            let moved = Box::new(std::mem::take(&mut **held));
-            *held = moved;
+    pub(super) fn boxed<T: Default>(&mut self, stored: &mut Box<T>) {
+        if self.must_move(from_ref(&**stored), size_of::<T>) {
+            let moved = Box::new(std::mem::take(&mut **stored));
+            *stored = moved;
         }
     }
 
@@ -105,7 +105,7 @@ impl Relocator {
         if must_renew {
             let keys: Vec<K> = map.range(&from..).take(RUN_ENTRIES).map(|(key, _)| key.clone()).collect();
             let run: Vec<(K, V)> =
-                keys.into_iter().filter_map(|key| map.remove(&key).map(|held| (key, held))).collect();
+                keys.into_iter().filter_map(|key| map.remove(&key).map(|stored| (key, stored))).collect();
             if map.is_empty() {
                 // An emptied map keeps its root.
                 *map = BTreeMap::new();
@@ -118,6 +118,6 @@ impl Relocator {
 
 /// The same value in a new allocation.
 #[allow(clippy::boxed_local, reason = "the old box is to be freed")]
-pub(super) fn reboxed<T>(held: Box<T>) -> Box<T> {
-    Box::new(*held)
+pub(super) fn reboxed<T>(stored: Box<T>) -> Box<T> {
+    Box::new(*stored)
 }

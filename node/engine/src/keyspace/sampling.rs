@@ -24,14 +24,14 @@ pub(crate) struct Pool {
 pub(crate) struct Hand {
     /// The table's database, which is 0 outside buckets, and its slot's index in the lane.
     pub(super) db: Database,
-    pub(super) place: u8,
+    pub(super) slot_index: u8,
     /// The first bits of a hash.
     pub(super) hash: u64,
 }
 
 impl Hand {
     pub(crate) fn slot(self, lane: usize) -> Option<Slot> {
-        super::slot_at(lane, self.place.into())
+        super::slot_at(lane, self.slot_index.into())
     }
 }
 
@@ -39,7 +39,7 @@ impl Lane {
     /// The number of a pool's keys in the slots of `among`.
     pub(crate) fn pool_len(&self, pool: Pool, among: LaneSlots) -> usize {
         let in_lane = if pool.is_volatile { self.volatile } else { self.len() };
-        if in_lane == 0 || !is_bucket(pool.db) && among.is_all() && self.buckets.of_db.is_empty() {
+        if in_lane == 0 || !is_bucket(pool.db) && among.is_all() && self.buckets.by_db.is_empty() {
             return in_lane;
         }
         let tables = self.pool_tables(pool, among, Hand::default());
@@ -58,11 +58,11 @@ impl Lane {
         let is_in_pool = |entry: &Entry| !pool.is_volatile || entry.has_expiry();
         for start in [*hand, Hand::default()] {
             for (at, table) in self.pool_tables(pool, among, start).filter(|(_, table)| table.pool_len(pool) > 0) {
-                let from = if (at.db, at.place) == (start.db, start.place) { start.hash } else { 0 };
+                let from = if (at.db, at.slot_index) == (start.db, start.slot_index) { start.hash } else { 0 };
                 let visit = |hash, entry: &Entry| visit(Hand { hash, ..at }, entry);
                 *hand = match table.entries.visit_from(from, &mut count, is_in_pool, visit) {
                     Some(hash) => Hand { hash, ..at },
-                    None => Hand { place: at.place + 1, ..at },
+                    None => Hand { slot_index: at.slot_index + 1, ..at },
                 };
                 if count == 0 {
                     return;
@@ -73,13 +73,15 @@ impl Lane {
 
     /// A pool's tables, starting with the one that `from` points into, each with the position of its start.
     fn pool_tables(&self, pool: Pool, among: LaneSlots, from: Hand) -> impl Iterator<Item = (Hand, &SlotTable)> {
-        let at = |db, place: usize| Hand { db, place: place as u8, hash: 0 };
-        let slots_of = move |db| if db == from.db { among.starting_at(from.place.into()) } else { among };
+        let at = |db, slot_index: usize| Hand { db, slot_index: slot_index as u8, hash: 0 };
+        let slots_of = move |db| if db == from.db { among.starting_at(from.slot_index.into()) } else { among };
         let shared = if is_bucket(pool.db) { LaneSlots::NONE } else { slots_of(Database::ZERO) };
-        let shared = shared.places().filter_map(move |place| Some((at(Database::ZERO, place), self.slots.get(place)?)));
-        let own = self.buckets.of_db.range(pool.db.sibling_range()).filter(move |(db, _)| **db >= from.db);
-        shared.chain(own.flat_map(move |(db, own)| {
-            own.places_among(slots_of(*db)).map(move |(place, table)| (at(*db, place), table))
+        let shared = shared
+            .indexes()
+            .filter_map(move |slot_index| Some((at(Database::ZERO, slot_index), self.slots.get(slot_index)?)));
+        let bucket_tables = self.buckets.by_db.range(pool.db.sibling_range()).filter(move |(db, _)| **db >= from.db);
+        shared.chain(bucket_tables.flat_map(move |(db, bucket_tables)| {
+            bucket_tables.indexed_among(slots_of(*db)).map(move |(slot_index, table)| (at(*db, slot_index), table))
         }))
     }
 }

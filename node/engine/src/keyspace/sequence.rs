@@ -32,13 +32,13 @@ enum Node<T> {
 /// Where in the whole sequence an item is inserted. Sequences grow at their ends more often than in the middle, so a
 /// split at an end leaves the node full.
 #[derive(Debug, Clone, Copy)]
-enum Grows {
+enum InsertPosition {
     AtStart,
     Within,
     AtEnd,
 }
 
-impl Grows {
+impl InsertPosition {
     /// Where to split a node of this many parts.
     fn split_at(self, parts: usize) -> usize {
         match self {
@@ -70,13 +70,13 @@ impl<T> Sequence<T> {
     /// Inserts an item before the one at `rank`, or at the end.
     pub(crate) fn insert(&mut self, rank: usize, item: T) {
         let rank = rank.min(self.len);
-        let grows = match rank {
-            0 => Grows::AtStart,
-            _ if rank == self.len => Grows::AtEnd,
-            _ => Grows::Within,
+        let position = match rank {
+            0 => InsertPosition::AtStart,
+            _ if rank == self.len => InsertPosition::AtEnd,
+            _ => InsertPosition::Within,
         };
         self.len += 1;
-        if let Some(right) = self.root.insert(rank, item, grows) {
+        if let Some(right) = self.root.insert(rank, item, position) {
             let left = std::mem::replace(&mut self.root, Node::Inner(Vec::new()));
             self.root = Node::Inner(vec![Child::of(left), Child::of(right)]);
         }
@@ -114,13 +114,13 @@ impl<T> Sequence<T> {
     }
 
     /// The number of items that satisfy the predicate, which must all come first.
-    pub(crate) fn partition_point(&self, holds: impl Fn(&T) -> bool) -> usize {
+    pub(crate) fn partition_point(&self, pred: impl Fn(&T) -> bool) -> usize {
         let (mut node, mut before) = (&self.root, 0);
         loop {
             match node {
-                Node::Leaf(items) => return before + search(items, holds),
+                Node::Leaf(items) => return before + search(items, pred),
                 Node::Inner(children) => {
-                    let after = search(children, |child| child.node.first().is_some_and(&holds));
+                    let after = search(children, |child| child.node.first().is_some_and(&pred));
                     let at = after.saturating_sub(1);
                     before += children.iter().take(at).map(|child| child.count).sum::<usize>();
                     let Some(child) = children.get(at) else { return before };
@@ -179,7 +179,7 @@ impl<T> Node<T> {
             match node {
                 Self::Leaf(items) => return (rank < items.len()).then_some((items, rank)),
                 Self::Inner(children) => {
-                    let (at, inside) = place(children, rank);
+                    let (at, inside) = find_child(children, rank);
                     rank = inside;
                     node = &children.get(at)?.node;
                 }
@@ -195,7 +195,7 @@ impl<T> Node<T> {
                 Self::Leaf(items) => return (rank < items.len()).then_some((items, rank)),
                 Self::Inner(children) => {
                     visit(children);
-                    let (at, inside) = place(children, rank);
+                    let (at, inside) = find_child(children, rank);
                     rank = inside;
                     node = &mut children.get_mut(at)?.node;
                 }
@@ -204,22 +204,22 @@ impl<T> Node<T> {
     }
 
     /// Returns a right neighbour if the node had to split.
-    fn insert(&mut self, rank: usize, item: T, grows: Grows) -> Option<Self> {
+    fn insert(&mut self, rank: usize, item: T, position: InsertPosition) -> Option<Self> {
         match self {
             Self::Leaf(items) => {
                 reserve(items, LEAF_ITEMS_STEP);
                 items.insert(rank.min(items.len()), item);
                 (items.len() > LEAF_ITEMS_MAX).then(|| {
-                    let right = items.split_off(grows.split_at(items.len()));
+                    let right = items.split_off(position.split_at(items.len()));
                     shrink(items, items.len().next_multiple_of(LEAF_ITEMS_STEP));
                     Self::Leaf(right)
                 })
             }
             Self::Inner(children) => {
                 // An item that goes between two children goes to the end of the left one.
-                let (at, inside) = place_to_insert(children, rank);
+                let (at, inside) = find_child_to_insert(children, rank);
                 let child = children.get_mut(at)?;
-                let split = child.node.insert(inside, item, grows);
+                let split = child.node.insert(inside, item, position);
                 child.count += 1;
                 if let Some(right) = split {
                     let right = Child::of(right);
@@ -228,7 +228,7 @@ impl<T> Node<T> {
                     children.insert(at + 1, right);
                 }
                 (children.len() > CHILDREN_MAX).then(|| {
-                    let right = children.split_off(grows.split_at(children.len()));
+                    let right = children.split_off(position.split_at(children.len()));
                     shrink(children, children.len().next_multiple_of(CHILDREN_STEP));
                     Self::Inner(right)
                 })
@@ -240,7 +240,7 @@ impl<T> Node<T> {
         match self {
             Self::Leaf(items) => (rank < items.len()).then(|| items.remove(rank)),
             Self::Inner(children) => {
-                let (at, inside) = place(children, rank);
+                let (at, inside) = find_child(children, rank);
                 let child = children.get_mut(at)?;
                 let item = child.node.remove(inside)?;
                 child.count -= 1;
@@ -275,7 +275,7 @@ fn reserve<T>(parts: &mut Vec<T>, step: usize) {
 }
 
 /// The index of the child that holds a rank, and the rank within that child.
-fn place<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) {
+fn find_child<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) {
     for (at, child) in children.iter().enumerate() {
         if rank < child.count {
             return (at, rank);
@@ -285,7 +285,7 @@ fn place<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) {
     (children.len(), rank)
 }
 
-fn place_to_insert<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) {
+fn find_child_to_insert<T>(children: &[Child<T>], mut rank: usize) -> (usize, usize) {
     for (at, child) in children.iter().enumerate() {
         if rank <= child.count {
             return (at, rank);
@@ -325,14 +325,14 @@ fn join_neighbours<T>(children: &mut Vec<Child<T>>, at: usize) {
 
 /// Like [`slice::partition_point`]. Each probe may miss the cache, and a binary search pays for its misses one after
 /// another. Here the probes of a round are independent, so their misses overlap.
-fn search<T>(parts: &[T], holds: impl Fn(&T) -> bool) -> usize {
-    let (mut before, mut open) = (0, parts);
-    while !open.is_empty() {
-        let step = open.len() / SEARCH_PARTS + 1;
-        let looks = open.iter().skip(step - 1).step_by(step);
-        let passed = step * looks.map(|part| usize::from(holds(part))).sum::<usize>();
+fn search<T>(parts: &[T], pred: impl Fn(&T) -> bool) -> usize {
+    let (mut before, mut remaining) = (0, parts);
+    while !remaining.is_empty() {
+        let step = remaining.len() / SEARCH_PARTS + 1;
+        let probes = remaining.iter().skip(step - 1).step_by(step);
+        let passed = step * probes.map(|part| usize::from(pred(part))).sum::<usize>();
         before += passed;
-        open = open.get(passed..open.len().min(passed + step - 1)).unwrap_or_default();
+        remaining = remaining.get(passed..remaining.len().min(passed + step - 1)).unwrap_or_default();
     }
     before
 }

@@ -1,9 +1,9 @@
 //! Sets. Small ones are packed, in the order of insertion; large ones are tables, in hash order.
 
 use super::hash::{Rng, Seed};
-use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
+use super::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
 use super::prefetch::prefetch;
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
 
@@ -25,7 +25,7 @@ impl Element for Member {
     }
 
     fn prefetch_hashed(&self) {
-        prefetch(self.place());
+        prefetch(self.as_ptr());
     }
 
     fn tag(&self) -> u16 {
@@ -69,7 +69,7 @@ impl Set {
         }
     }
 
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         match self {
             Self::Packed(packed) => {
                 packed.defragment(relocator);
@@ -103,7 +103,7 @@ impl Set {
             self.unpack(seed);
         }
         let Self::Table { members, heap_bytes } = self else { return };
-        *heap_bytes += taken_by(member);
+        *heap_bytes += accounted_bytes(member);
         members.insert(seed, seed.hash(member), Thin::new((), &[member]));
     }
 
@@ -116,7 +116,7 @@ impl Set {
             Self::Table { members, heap_bytes } => {
                 let removed = members.remove(seed, seed.hash(member), |m| m.bytes() == member).is_some();
                 if removed {
-                    *heap_bytes -= taken_by(member);
+                    *heap_bytes -= accounted_bytes(member);
                 }
                 removed
             }
@@ -145,7 +145,7 @@ impl Set {
     pub(crate) fn sample(&self, rng: &mut Rng) -> Option<&[u8]> {
         match self {
             Self::Packed(packed) => {
-                packed.view().get(rng.below(packed.len())).map(|Found { items: [member], .. }| member)
+                packed.view().get(rng.below(packed.len())).map(|PackedElement { items: [member], .. }| member)
             }
             Self::Table { members, .. } => members.sample(rng).map(Thin::bytes),
         }
@@ -166,7 +166,7 @@ impl Set {
     fn unpack(&mut self, seed: Seed) {
         let (mut members, mut heap_bytes) = (Box::<HashTable<Member>>::default(), 0);
         for member in self.iter() {
-            heap_bytes += taken_by(member);
+            heap_bytes += accounted_bytes(member);
             members.insert(seed, seed.hash(member), Thin::new((), &[member]));
         }
         *self = Self::Table { members, heap_bytes };
@@ -174,6 +174,6 @@ impl Set {
 }
 
 /// The memory accounted for a member in a table.
-fn taken_by(member: &[u8]) -> usize {
+fn accounted_bytes(member: &[u8]) -> usize {
     Member::allocated(member.len()) + POINTER_BYTES
 }

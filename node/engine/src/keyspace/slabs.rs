@@ -37,24 +37,24 @@ const SLAB_BYTES: usize = 64 << 10;
 // SAFETY: `SLAB_BYTES` is a power of two, and far too small to overflow.
 const SLAB: Layout = unsafe { Layout::from_size_align_unchecked(SLAB_BYTES, SLAB_BYTES) };
 
-const SHELF_COUNT: usize = (CELL_BYTES_MAX - CELL_BYTES_MIN) / (2 * WORD_BYTES) + 1;
-static SHELVES: [Apart; SHELF_COUNT] = [const { Apart(Mutex::new(Shelf::EMPTY)) }; SHELF_COUNT];
+const POOL_COUNT: usize = (CELL_BYTES_MAX - CELL_BYTES_MIN) / (2 * WORD_BYTES) + 1;
+static POOLS: [PaddedPool; POOL_COUNT] = [const { PaddedPool(Mutex::new(SlabPool::EMPTY)) }; POOL_COUNT];
 
 /// Memory checkers cannot see the boundaries between cells, so `ci/asan`, `ci/valgrind` and Miri run without slabs.
 const HAS_SLABS: bool = !cfg!(miri) && option_env!("RINGMASTER_NO_SLABS").is_none();
 
 /// A lock on its own cache line, so that threads that allocate different sizes do not slow each other down.
 #[repr(align(64))]
-struct Apart(Mutex<Shelf>);
+struct PaddedPool(Mutex<SlabPool>);
 
 /// The slabs of one cell size: a list of those with a cell available, and a list of closed ones.
-struct Shelf {
+struct SlabPool {
     first: *mut Head,
     closed: *mut Head,
 }
 
 // SAFETY: only the pool accesses the slab heads and free cells that it points to (2).
-unsafe impl Send for Shelf {}
+unsafe impl Send for SlabPool {}
 
 struct Head {
     previous: *mut Head,
@@ -80,9 +80,9 @@ pub(super) fn cell_bytes(bytes: usize) -> Option<usize> {
 /// # Safety
 /// The layout's size must not be zero.
 #[inline]
-pub(super) unsafe fn take(layout: Layout) -> NonNull<u8> {
-    let at = match shelf_of(layout) {
-        Some((shelf, cell)) => shelf.lock().unwrap_or_else(PoisonError::into_inner).take(cell),
+pub(super) unsafe fn allocate(layout: Layout) -> NonNull<u8> {
+    let at = match pool_of(layout) {
+        Some((pool, cell)) => pool.lock().unwrap_or_else(PoisonError::into_inner).allocate(cell),
         // SAFETY: guaranteed by the caller.
         None => unsafe { alloc(layout) },
     };
@@ -92,10 +92,10 @@ pub(super) unsafe fn take(layout: Layout) -> NonNull<u8> {
 /// # Safety
 /// `at` must come from [`allocate`] with this layout, and the memory must not be used afterwards.
 #[inline]
-pub(super) unsafe fn give_back(at: *mut u8, layout: Layout) {
-    match shelf_of(layout) {
+pub(super) unsafe fn deallocate(at: *mut u8, layout: Layout) {
+    match pool_of(layout) {
         // SAFETY: for the same layout, `allocate` used this pool.
-        Some((shelf, cell)) => unsafe { shelf.lock().unwrap_or_else(PoisonError::into_inner).give_back(at, cell) },
+        Some((pool, cell)) => unsafe { pool.lock().unwrap_or_else(PoisonError::into_inner).deallocate(at, cell) },
         // SAFETY: for the same layout, `allocate` used the global allocator.
         None => unsafe { dealloc(at, layout) },
     }
@@ -106,15 +106,15 @@ pub(super) unsafe fn give_back(at: *mut u8, layout: Layout) {
 /// # Safety
 /// `at` must come from [`allocate`] with this layout, and must not have been deallocated.
 pub(super) unsafe fn close_slab_of(at: *mut u8, layout: Layout) {
-    if let Some((shelf, cell)) = shelf_of(layout) {
+    if let Some((pool, cell)) = pool_of(layout) {
         // SAFETY: for the same layout, `allocate` used this pool, and the live cell keeps its slab allocated (3).
-        unsafe { shelf.lock().unwrap_or_else(PoisonError::into_inner).set_closed(slab_of(at), cell, true) };
+        unsafe { pool.lock().unwrap_or_else(PoisonError::into_inner).set_closed(slab_of(at), cell, true) };
     }
 }
 
 pub(super) fn reopen_all() {
-    for (shelf, cell) in shelves() {
-        shelf.lock().unwrap_or_else(PoisonError::into_inner).reopen(cell);
+    for (pool, cell) in pools() {
+        pool.lock().unwrap_or_else(PoisonError::into_inner).reopen(cell);
     }
 }
 
@@ -122,9 +122,9 @@ pub(super) fn reopen_all() {
 /// adjacent ones.
 pub(super) fn with_room() -> Vec<Page> {
     let mut slabs = Vec::new();
-    for (shelf, cell_bytes) in shelves() {
-        let shelf = shelf.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut slab = shelf.first;
+    for (pool, cell_bytes) in pools() {
+        let pool = pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slab = pool.first;
         while !slab.is_null() {
             // SAFETY: listed slabs are valid (4), and the lock is held (2).
             let Head { next, used, .. } = unsafe { slab.read() };
@@ -139,8 +139,8 @@ pub(super) fn with_room() -> Vec<Page> {
 }
 
 /// All pools, each with its cell size.
-fn shelves() -> impl Iterator<Item = (&'static Mutex<Shelf>, usize)> {
-    SHELVES.iter().map(|shelf| &shelf.0).zip((CELL_BYTES_MIN..).step_by(2 * WORD_BYTES))
+fn pools() -> impl Iterator<Item = (&'static Mutex<SlabPool>, usize)> {
+    POOLS.iter().map(|pool| &pool.0).zip((CELL_BYTES_MIN..).step_by(2 * WORD_BYTES))
 }
 
 fn slab_of(cell: *mut u8) -> *mut Head {
@@ -148,9 +148,9 @@ fn slab_of(cell: *mut u8) -> *mut Head {
 }
 
 #[inline]
-fn shelf_of(layout: Layout) -> Option<(&'static Mutex<Shelf>, usize)> {
+fn pool_of(layout: Layout) -> Option<(&'static Mutex<SlabPool>, usize)> {
     let cell = cell_bytes(layout.size()).filter(|_| HAS_SLABS && layout.align() <= WORD_BYTES)?;
-    Some((&SHELVES.get((cell - CELL_BYTES_MIN) / (2 * WORD_BYTES))?.0, cell))
+    Some((&POOLS.get((cell - CELL_BYTES_MIN) / (2 * WORD_BYTES))?.0, cell))
 }
 
 impl Head {
@@ -163,11 +163,11 @@ impl Head {
     }
 }
 
-impl Shelf {
+impl SlabPool {
     const EMPTY: Self = Self { first: null_mut(), closed: null_mut() };
 
     /// Returns null if out of memory. `cell` must be the same in every call.
-    fn take(&mut self, cell: usize) -> *mut u8 {
+    fn allocate(&mut self, cell: usize) -> *mut u8 {
         if self.first.is_null() && !self.add_slab() {
             return null_mut();
         }
@@ -192,7 +192,7 @@ impl Shelf {
 
     /// # Safety
     /// The cell must have been allocated from this pool, and must not be used afterwards.
-    unsafe fn give_back(&mut self, at: *mut u8, cell: usize) {
+    unsafe fn deallocate(&mut self, at: *mut u8, cell: usize) {
         let slab = slab_of(at);
         // SAFETY: the cell is counted in `used`, so its slab is valid (1, 3). The cell is aligned and large enough for
         // a pointer.
@@ -303,19 +303,19 @@ mod tests {
     use super::*;
     use crate::keyspace::Rng;
 
-    fn listed(shelf: &Shelf) -> usize {
+    fn listed(pool: &SlabPool) -> usize {
         // SAFETY: listed slabs are valid.
-        std::iter::successors(NonNull::new(shelf.first), |slab| NonNull::new(unsafe { slab.as_ref().next })).count()
+        std::iter::successors(NonNull::new(pool.first), |slab| NonNull::new(unsafe { slab.as_ref().next })).count()
     }
 
     #[test]
-    fn cells_keep_what_is_written_and_slabs_go_back_with_their_last_cell() {
+    fn cells_keep_their_contents_and_a_slab_is_freed_with_its_last_cell() {
         for cell in [CELL_BYTES_MIN, 88, CELL_BYTES_MAX] {
-            let (mut shelf, mut rng, mut held) = (Shelf::EMPTY, Rng::new(7), Vec::new());
+            let (mut pool, mut rng, mut held) = (SlabPool::EMPTY, Rng::new(7), Vec::new());
             let in_a_slab = (SLAB_BYTES - size_of::<Head>()) / cell;
             for count in [5 * in_a_slab, 3, 5 * in_a_slab, in_a_slab, 5 * in_a_slab, 0] {
                 while held.len() < count {
-                    let (at, byte) = (shelf.take(cell), rng.next() as u8);
+                    let (at, byte) = (pool.allocate(cell), rng.next() as u8);
                     assert!(!at.is_null() && at.addr().is_multiple_of(WORD_BYTES));
                     // SAFETY: this test owns the cell.
                     unsafe { at.write_bytes(byte, cell) };
@@ -328,46 +328,46 @@ mod tests {
                     // SAFETY: this test owns the cell until it deallocates it.
                     unsafe {
                         assert!(std::slice::from_raw_parts(at, cell).iter().all(|found| *found == byte));
-                        shelf.give_back(at, cell);
+                        pool.deallocate(at, cell);
                     }
                 }
             }
-            assert_eq!(listed(&shelf), 1);
+            assert_eq!(listed(&pool), 1);
             // SAFETY: none of the slab's cells is allocated, and the pool is not used again.
-            unsafe { dealloc(shelf.first.cast(), SLAB) };
+            unsafe { dealloc(pool.first.cast(), SLAB) };
         }
     }
 
     #[test]
-    fn a_closed_slab_gives_no_cell_until_it_is_reopened_and_goes_with_its_last_cell() {
-        let (mut shelf, cell) = (Shelf::EMPTY, CELL_BYTES_MAX);
+    fn a_closed_slab_is_skipped_until_reopened_and_is_freed_with_its_last_cell() {
+        let (mut pool, cell) = (SlabPool::EMPTY, CELL_BYTES_MAX);
         let in_a_slab = (SLAB_BYTES - size_of::<Head>()) / cell;
-        let mut held: Vec<_> = (0..in_a_slab).map(|_| shelf.take(cell)).collect();
+        let mut held: Vec<_> = (0..in_a_slab).map(|_| pool.allocate(cell)).collect();
         let full = slab_of(held[0]);
         // SAFETY: all cells and slabs belong to this pool, and each cell is deallocated once.
         unsafe {
-            shelf.set_closed(full, cell, true);
-            shelf.give_back(held.pop().unwrap(), cell);
-            let elsewhere = shelf.take(cell);
+            pool.set_closed(full, cell, true);
+            pool.deallocate(held.pop().unwrap(), cell);
+            let elsewhere = pool.allocate(cell);
             assert_ne!(slab_of(elsewhere), full);
-            shelf.reopen(cell);
-            held.push(shelf.take(cell));
+            pool.reopen(cell);
+            held.push(pool.allocate(cell));
             assert!(held.iter().all(|at| slab_of(*at) == full));
-            shelf.set_closed(full, cell, true);
-            shelf.set_closed(slab_of(elsewhere), cell, true);
-            held.into_iter().chain([elsewhere]).for_each(|at| shelf.give_back(at, cell));
+            pool.set_closed(full, cell, true);
+            pool.set_closed(slab_of(elsewhere), cell, true);
+            held.into_iter().chain([elsewhere]).for_each(|at| pool.deallocate(at, cell));
         }
-        assert!(shelf.first.is_null() && shelf.closed.is_null());
+        assert!(pool.first.is_null() && pool.closed.is_null());
     }
 
     #[test]
-    fn each_size_between_two_classes_has_a_shelf_of_its_own() {
+    fn each_size_between_two_classes_has_its_own_pool() {
         let cells: BTreeSet<_> = (1..1_000)
-            .filter_map(|bytes| shelf_of(Layout::from_size_align(bytes, 8).unwrap()))
-            .map(|(shelf, cell)| (std::ptr::from_ref(shelf), cell))
+            .filter_map(|bytes| pool_of(Layout::from_size_align(bytes, 8).unwrap()))
+            .map(|(pool, cell)| (std::ptr::from_ref(pool), cell))
             .collect();
         assert!(cells.iter().map(|(_, cell)| *cell).eq([24, 40, 56, 72, 88, 104, 120]));
-        assert_eq!(cells.iter().map(|(shelf, _)| *shelf).collect::<BTreeSet<_>>().len(), SHELF_COUNT);
-        assert!(shelf_of(Layout::from_size_align(88, 16).unwrap()).is_none());
+        assert_eq!(cells.iter().map(|(pool, _)| *pool).collect::<BTreeSet<_>>().len(), POOL_COUNT);
+        assert!(pool_of(Layout::from_size_align(88, 16).unwrap()).is_none());
     }
 }

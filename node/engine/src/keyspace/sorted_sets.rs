@@ -4,9 +4,9 @@
 use std::cmp::Ordering;
 
 use super::hash::{Rng, Seed};
-use super::packed::{Found, PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed};
+use super::packed::{PACKED_ELEMENTS_MAX, PACKED_ITEM_BYTES_MAX, Packed, PackedElement};
 use super::prefetch::prefetch;
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 use super::sequence::{HANDLE_BYTES, Sequence};
 use super::table::{Element, HashTable, POINTER_BYTES, in_hash_order};
 use super::thin::Thin;
@@ -16,7 +16,7 @@ pub(crate) enum SortedSet {
     /// Members with their scores; a score is the 8 bytes of the double.
     Packed(Packed<2>),
     /// Both are boxed to keep the enum small, since most sorted sets are packed.
-    Indexed { by_member: Box<HashTable<Scored>>, by_score: Box<Sequence<Scored>>, heap_bytes: usize },
+    Indexed { by_member: Box<HashTable<ScoredMember>>, by_score: Box<Sequence<ScoredMember>>, heap_bytes: usize },
 }
 
 /// An iterator over members and their scores.
@@ -26,9 +26,9 @@ type HashedMembers<'a> = Box<dyn Iterator<Item = (u64, (&'a [u8], f64))> + 'a>;
 
 /// A member with its score. The table and the sequence each hold a handle to it.
 #[derive(Debug, Clone)]
-pub(crate) struct Scored(Thin<f64>);
+pub(crate) struct ScoredMember(Thin<f64>);
 
-impl Scored {
+impl ScoredMember {
     fn new(member: &[u8], score: f64) -> Self {
         Self(Thin::new(score, &[member]))
     }
@@ -41,22 +41,22 @@ impl Scored {
         self.0.bytes()
     }
 
-    pub(super) fn place(&self) -> *const u8 {
-        self.0.place()
+    pub(super) fn as_ptr(&self) -> *const u8 {
+        self.0.as_ptr()
     }
 
-    fn show(&self) -> (&[u8], f64) {
+    fn as_pair(&self) -> (&[u8], f64) {
         (self.member(), self.score())
     }
 }
 
-impl Element for Scored {
+impl Element for ScoredMember {
     fn hash(&self, seed: Seed) -> u64 {
         seed.hash(self.member())
     }
 
     fn prefetch_hashed(&self) {
-        prefetch(self.place());
+        prefetch(self.as_ptr());
     }
 
     fn tag(&self) -> u16 {
@@ -107,7 +107,7 @@ impl SortedSet {
         }
     }
 
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         match self {
             Self::Packed(packed) => {
                 packed.defragment(relocator);
@@ -123,7 +123,7 @@ impl SortedSet {
                         by_score.replace(rank, scored.clone());
                     }
                 });
-                Some(next.map_or(Resume::start_of(1), |hash| from.at(hash)))
+                Some(next.map_or(DefragCursor::start_of(1), |hash| from.at(hash)))
             }
             Self::Indexed { by_score, .. } => {
                 relocator.boxed(by_score);
@@ -134,9 +134,11 @@ impl SortedSet {
 
     pub(crate) fn score(&self, seed: Seed, member: &[u8]) -> Option<f64> {
         match self {
-            Self::Packed(packed) => packed.view().find(member).map(|Found { items, .. }| show(items).1),
+            Self::Packed(packed) => {
+                packed.view().find(member).map(|PackedElement { items, .. }| decode_packed(items).1)
+            }
             Self::Indexed { by_member, .. } => {
-                by_member.get(seed.hash(member), |scored| scored.member() == member).map(Scored::score)
+                by_member.get(seed.hash(member), |scored| scored.member() == member).map(ScoredMember::score)
             }
         }
     }
@@ -153,8 +155,8 @@ impl SortedSet {
         }
         self.remove(seed, member);
         let Self::Indexed { by_member, by_score, heap_bytes } = self else { return };
-        let scored = Scored::new(member, score);
-        *heap_bytes += taken_by(member);
+        let scored = ScoredMember::new(member, score);
+        *heap_bytes += accounted_bytes(member);
         let rank = by_score.partition_point(|other| order((other.score(), other.member()), (score, member)).is_lt());
         by_member.insert(seed, seed.hash(member), scored.clone());
         by_score.insert(rank, scored);
@@ -173,20 +175,20 @@ impl SortedSet {
                 let rank = by_score
                     .partition_point(|other| order((other.score(), other.member()), (found.score(), member)).is_lt());
                 by_score.remove(rank);
-                *heap_bytes -= taken_by(member);
+                *heap_bytes -= accounted_bytes(member);
                 true
             }
         }
     }
 
     /// The number of members that satisfy the predicate, which must all come first.
-    pub(crate) fn partition_point(&self, holds: impl Fn(f64, &[u8]) -> bool) -> usize {
+    pub(crate) fn partition_point(&self, pred: impl Fn(f64, &[u8]) -> bool) -> usize {
         match self {
             Self::Packed(packed) => packed.view().partition_point(|items| {
-                let (member, score) = show(items);
-                holds(score, member)
+                let (member, score) = decode_packed(items);
+                pred(score, member)
             }),
-            Self::Indexed { by_score, .. } => by_score.partition_point(|scored| holds(scored.score(), scored.member())),
+            Self::Indexed { by_score, .. } => by_score.partition_point(|scored| pred(scored.score(), scored.member())),
         }
     }
 
@@ -201,14 +203,14 @@ impl SortedSet {
         match self {
             Self::Packed(packed) => {
                 let count = end.saturating_sub(start);
-                let part = packed.view().iter().skip(start).take(count).map(show);
+                let part = packed.view().iter().skip(start).take(count).map(decode_packed);
                 if reverse { Box::new(part.collect::<Vec<_>>().into_iter().rev()) } else { Box::new(part) }
             }
             Self::Indexed { by_score, .. } => {
                 if reverse {
-                    Box::new(by_score.range_rev(start, end).map(Scored::show))
+                    Box::new(by_score.range_rev(start, end).map(ScoredMember::as_pair))
                 } else {
-                    Box::new(by_score.range(start, end).map(Scored::show))
+                    Box::new(by_score.range(start, end).map(ScoredMember::as_pair))
                 }
             }
         }
@@ -243,7 +245,7 @@ impl SortedSet {
         match self {
             Self::Packed(_) => Box::new(in_hash_order(from, self.iter().map(move |pair| (seed.hash(pair.0), pair)))),
             Self::Indexed { by_member, .. } => {
-                Box::new(by_member.iter_from(seed, from).map(|(hash, scored)| (hash, scored.show())))
+                Box::new(by_member.iter_from(seed, from).map(|(hash, scored)| (hash, scored.as_pair())))
             }
         }
     }
@@ -252,8 +254,8 @@ impl SortedSet {
         let (mut by_member, mut by_score, mut heap_bytes) =
             (Box::<HashTable<_>>::default(), Box::<Sequence<_>>::default(), 0);
         for (member, score) in self.iter() {
-            let scored = Scored::new(member, score);
-            heap_bytes += taken_by(member);
+            let scored = ScoredMember::new(member, score);
+            heap_bytes += accounted_bytes(member);
             by_member.insert(seed, seed.hash(member), scored.clone());
             by_score.insert(by_score.len(), scored);
         }
@@ -268,7 +270,7 @@ fn set_packed(packed: &mut Packed<2>, member: &[u8], score: f64) -> bool {
         return false;
     }
     let rank = packed.view().partition_point(|items| {
-        let (other, at) = show(items);
+        let (other, at) = decode_packed(items);
         order((at, other), (score, member)).is_lt()
     });
     let items = [member, &score.to_le_bytes()];
@@ -290,11 +292,11 @@ fn order(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
 }
 
 /// The memory accounted for a member of a large sorted set, including its handles in the table and the sequence.
-fn taken_by(member: &[u8]) -> usize {
+fn accounted_bytes(member: &[u8]) -> usize {
     Thin::<f64>::allocated(member.len()) + POINTER_BYTES + HANDLE_BYTES
 }
 
 /// A packed member and its score.
-fn show([member, score]: [&[u8]; 2]) -> (&[u8], f64) {
+fn decode_packed([member, score]: [&[u8]; 2]) -> (&[u8], f64) {
     (member, score.first_chunk().map_or(0.0, |bytes| f64::from_le_bytes(*bytes)))
 }

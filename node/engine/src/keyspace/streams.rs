@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
-use super::relocator::{Relocator, Resume};
+use super::relocator::{DefragCursor, Relocator};
 use super::stream_position::{GroupPosition, StreamPosition};
 use super::value::digest_of;
 use crate::record::take_bytes;
@@ -75,20 +75,20 @@ impl Stream {
 
     /// Part 0 is the entries, and each further part is the pending entries of one group. Only the first few dozen
     /// groups and consumers are moved, since they are small compared with their entries.
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         let id = Some(EntryId { ms: from.at.0, seq: from.at.1 });
         let next = match from.part.checked_sub(1) {
             None => relocator.map(&mut self.entries, id, |fields, relocator| relocator.bytes(fields)),
             Some(number) => relocator.map(&mut self.groups.values_mut().nth(number)?.pending, id, |_, _| {}),
         };
-        if from == Resume::default() {
+        if from == DefragCursor::default() {
             relocator.map(&mut self.groups, None, |group, relocator| {
                 relocator.map(&mut group.consumers, None, |_, _| {});
             });
         }
         match next {
-            Some(id) => Some(Resume { at: (id.ms, id.seq), ..from }),
-            None => (from.part < self.groups.len()).then(|| Resume::start_of(from.part + 1)),
+            Some(id) => Some(DefragCursor { at: (id.ms, id.seq), ..from }),
+            None => (from.part < self.groups.len()).then(|| DefragCursor::start_of(from.part + 1)),
         }
     }
 
@@ -256,8 +256,8 @@ impl Group {
             StreamChange::ConsumerDelete { consumer: name, .. } => {
                 let consumer = self.consumers.remove(name)?;
                 consumer.pending.iter().for_each(|id| drop(self.pending.remove(id)));
-                let gone = name.len() + CONSUMER_OVERHEAD_BYTES + consumer.pending.len() * PENDING_OVERHEAD_BYTES;
-                Some(-gone.cast_signed())
+                let freed = name.len() + CONSUMER_OVERHEAD_BYTES + consumer.pending.len() * PENDING_OVERHEAD_BYTES;
+                Some(-freed.cast_signed())
             }
             StreamChange::Pending { consumer, id, delivered_ms, deliveries, .. } => {
                 let (name, _) = self.consumers.get_key_value(consumer)?;

@@ -43,7 +43,7 @@ pub(crate) struct HashTable<T> {
     /// Segment 0, which begins at hash 0 however often it splits.
     first: Segment<T>,
     /// None while there is one segment.
-    more: Option<Box<More<T>>>,
+    more: Option<Box<MoreSegments<T>>>,
     /// 32 bits suffice: more items would take tens of gigabytes.
     len: u32,
     /// A counter that the table's owner maintains. It is stored here because it fits in the padding.
@@ -52,7 +52,7 @@ pub(crate) struct HashTable<T> {
 
 /// The additional state of a table with several segments.
 #[derive(Debug)]
-struct More<T> {
+struct MoreSegments<T> {
     /// How many top bits of a hash index the directory.
     depth: u8,
     /// Segment numbers, 2^depth of them.
@@ -106,15 +106,15 @@ impl<T: Element> HashTable<T> {
         self.len == 0
     }
 
-    pub(crate) fn get(&self, hash: u64, is: impl Fn(&T) -> bool) -> Option<&T> {
+    pub(crate) fn get(&self, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<&T> {
         let segment = self.segment(self.number_of(hash))?;
-        segment.items.get(segment.find(hash, is)?)
+        segment.items.get(segment.find(hash, is_match)?)
     }
 
-    pub(crate) fn get_mut(&mut self, hash: u64, is: impl Fn(&T) -> bool) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<&mut T> {
         let number = self.number_of(hash);
         let segment = self.segment_mut(number)?;
-        let at = segment.find(hash, is)?;
+        let at = segment.find(hash, is_match)?;
         segment.items.get_mut(at)
     }
 
@@ -125,7 +125,7 @@ impl<T: Element> HashTable<T> {
         match (self.more.as_deref(), step) {
             (Some(more), 0) => prefetch(more),
             (Some(more), 1) => {
-                prefetch(more.directory.as_ptr().wrapping_add(more.place_of(hash)));
+                prefetch(more.directory.as_ptr().wrapping_add(more.index_of(hash)));
                 prefetch(more.pages.as_ptr());
             }
             (Some(_), 2) => self.segment(self.number_of(hash)).into_iter().for_each(|segment| prefetch(segment)),
@@ -154,10 +154,10 @@ impl<T: Element> HashTable<T> {
         }
     }
 
-    pub(crate) fn remove(&mut self, seed: Seed, hash: u64, is: impl Fn(&T) -> bool) -> Option<T> {
+    pub(crate) fn remove(&mut self, seed: Seed, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<T> {
         let number = self.number_of(hash);
         let segment = self.segment_mut(number)?;
-        let at = segment.find(hash, is)?;
+        let at = segment.find(hash, is_match)?;
         let item = segment.remove(at);
         self.len -= 1;
         if self.len == 0 {
@@ -193,7 +193,7 @@ impl<T: Element> HashTable<T> {
         mut visit: impl FnMut(&mut T, &mut Relocator),
     ) -> Option<u64> {
         let number = self.number_of(from);
-        if self.more.as_deref().is_some_and(|more| relocator.must_move(more, size_of::<More<T>>)) {
+        if self.more.as_deref().is_some_and(|more| relocator.must_move(more, size_of::<MoreSegments<T>>)) {
             self.more = self.more.take().map(reboxed);
         }
         if let Some(more) = &mut self.more {
@@ -214,8 +214,8 @@ impl<T: Element> HashTable<T> {
     pub(crate) fn iter_from(&self, seed: Seed, hash: u64) -> impl Iterator<Item = (u64, &T)> {
         let items = self.segments_from(hash).flat_map(move |Segment { items, .. }| {
             items.iter().take(HASHED_AHEAD).for_each(T::prefetch_hashed);
-            items.iter().enumerate().map(move |(place, item)| {
-                items.get(place + HASHED_AHEAD).into_iter().for_each(T::prefetch_hashed);
+            items.iter().enumerate().map(move |(index, item)| {
+                items.get(index + HASHED_AHEAD).into_iter().for_each(T::prefetch_hashed);
                 (item.hash(seed), item)
             })
         });
@@ -265,7 +265,7 @@ impl<T: Element> HashTable<T> {
     ) -> Option<u64> {
         let mut last = None;
         for segment in self.segments_from(from) {
-            let first = if from > segment.prefix() { segment.place_of(from, |_| false) } else { 0 };
+            let first = if from > segment.prefix() { segment.lower_bound(from, |_| false) } else { 0 };
             let items = segment.items.get(first..).unwrap_or_default();
             items.iter().filter(|item| is_wanted(item)).take(*count).for_each(T::prefetch_hashed);
             for item in items {
@@ -293,10 +293,10 @@ impl<T: Element> HashTable<T> {
             // Accept a segment only through its first directory entry, and retry if the drawn index is unoccupied.
             // Otherwise items of sparse segments would be picked more often.
             let depth = self.depth();
-            let place = prefix.checked_shr(64 - u32::from(depth)).unwrap_or(0);
-            let first_place = place.trailing_zeros() >= u32::from(depth - segment.depth());
-            let places = SEGMENT_ITEMS_MAX.max(segment.items.len());
-            if let (true, Some(item)) = (first_place, segment.items.get(rng.below(places))) {
+            let index = prefix.checked_shr(64 - u32::from(depth)).unwrap_or(0);
+            let is_first_entry = index.trailing_zeros() >= u32::from(depth - segment.depth());
+            let capacity = SEGMENT_ITEMS_MAX.max(segment.items.len());
+            if let (true, Some(item)) = (is_first_entry, segment.items.get(rng.below(capacity))) {
                 return Some(item);
             }
         }
@@ -308,7 +308,7 @@ impl<T: Element> HashTable<T> {
 
     fn number_of(&self, hash: u64) -> usize {
         let Some(more) = &self.more else { return 0 };
-        more.directory.get(more.place_of(hash)).map_or(0, |&number| number as usize)
+        more.directory.get(more.index_of(hash)).map_or(0, |&number| number as usize)
     }
 
     fn segment(&self, number: usize) -> Option<&Segment<T>> {
@@ -326,15 +326,15 @@ impl<T: Element> HashTable<T> {
         let Some(low) = self.segment_mut(number) else { return };
         let high = low.split(seed);
         let (prefix, depth) = (high.prefix(), high.depth());
-        let more = self
-            .more
-            .get_or_insert_with(|| Box::new(More { depth: 0, directory: vec![0], pages: Vec::with_capacity(1) }));
+        let more = self.more.get_or_insert_with(|| {
+            Box::new(MoreSegments { depth: 0, directory: vec![0], pages: Vec::with_capacity(1) })
+        });
         if depth > more.depth {
             more.directory = more.directory.iter().flat_map(|&number| [number, number]).collect();
             more.depth += 1;
         }
         let high_number = more.push_segment(high);
-        more.name(prefix, depth, high_number);
+        more.assign(prefix, depth, high_number);
     }
 
     /// Joins a segment with its other half if both fit easily into one.
@@ -360,7 +360,7 @@ impl<T: Element> HashTable<T> {
             low.set_depth(seed, depth - 1);
         }
         if let Some(more) = &mut self.more {
-            more.name(prefix & !half, depth - 1, low);
+            more.assign(prefix & !half, depth - 1, low);
         }
         self.halve_directory(low);
     }
@@ -387,9 +387,9 @@ impl<T: Element> HashTable<T> {
     }
 }
 
-impl<T> More<T> {
+impl<T> MoreSegments<T> {
     /// The directory index of a hash.
-    fn place_of(&self, hash: u64) -> usize {
+    fn index_of(&self, hash: u64) -> usize {
         hash.checked_shr(64 - u32::from(self.depth)).unwrap_or(0) as usize
     }
 
@@ -408,12 +408,12 @@ impl<T> More<T> {
     }
 
     /// Points all directory entries for a prefix at segment `number`.
-    fn name(&mut self, prefix: u64, depth: u8, number: usize) {
-        let first = self.place_of(prefix);
-        let places = 1usize << (self.depth - depth);
+    fn assign(&mut self, prefix: u64, depth: u8, number: usize) {
+        let first = self.index_of(prefix);
+        let count = 1usize << (self.depth - depth);
         let Ok(number) = u32::try_from(number) else { return };
-        for place in self.directory.iter_mut().skip(first).take(places) {
-            *place = number;
+        for entry in self.directory.iter_mut().skip(first).take(count) {
+            *entry = number;
         }
     }
 
@@ -428,10 +428,10 @@ impl<T> More<T> {
         if number == last_number {
             return Some(last);
         }
-        self.name(last.prefix(), last.depth(), number);
+        self.assign(last.prefix(), last.depth(), number);
         let at = number.checked_sub(1)?;
-        let place = self.pages.get_mut(at / PAGE_SEGMENTS)?.get_mut(at % PAGE_SEGMENTS)?;
-        Some(std::mem::replace(place, last))
+        let target = self.pages.get_mut(at / PAGE_SEGMENTS)?.get_mut(at % PAGE_SEGMENTS)?;
+        Some(std::mem::replace(target, last))
     }
 }
 
@@ -460,7 +460,7 @@ impl<T: Element> Segment<T> {
 
     /// The index of the first item that is not before `hash`. `is_before` decides for items whose tag equals that of
     /// `hash`.
-    fn place_of(&self, hash: u64, is_before: impl Fn(&T) -> bool) -> usize {
+    fn lower_bound(&self, hash: u64, is_before: impl Fn(&T) -> bool) -> usize {
         let items = self.items.as_slice();
         let tag = tag_of(hash, self.base());
         let is_before = |item: &T| match item.tag().cmp(&tag) {
@@ -487,7 +487,7 @@ impl<T: Element> Segment<T> {
         ((u128::from(within) * self.items.len() as u128) >> 64) as usize
     }
 
-    fn find(&self, hash: u64, is: impl Fn(&T) -> bool) -> Option<usize> {
+    fn find(&self, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<usize> {
         let (items, tag) = (self.items.as_slice(), tag_of(hash, self.base()));
         let mut at = self.guess(hash);
         while let Some(before) = at.checked_sub(1)
@@ -498,7 +498,7 @@ impl<T: Element> Segment<T> {
         loop {
             let item = items.get(at)?;
             match item.tag().cmp(&tag) {
-                Ordering::Equal if is(item) => return Some(at),
+                Ordering::Equal if is_match(item) => return Some(at),
                 Ordering::Less | Ordering::Equal => at += 1,
                 Ordering::Greater => return None,
             }
@@ -511,17 +511,17 @@ impl<T: Element> Segment<T> {
 
     fn insert(&mut self, seed: Seed, hash: u64, mut item: T) {
         if self.items.len() == self.items.capacity() {
-            self.items.reserve_exact(roomy(self.items.len()) - self.items.len());
+            self.items.reserve_exact(capacity_for(self.items.len()) - self.items.len());
         }
-        let at = self.place_of(hash, |other| other.hash(seed) < hash);
+        let at = self.lower_bound(hash, |other| other.hash(seed) < hash);
         item.set_tag(tag_of(hash, self.base()));
         self.items.insert(at, item);
     }
 
     fn remove(&mut self, at: usize) -> T {
         let item = self.items.remove(at);
-        if roomy(self.items.len() + SEGMENT_ITEMS_STEP) < self.items.capacity() {
-            let capacity = roomy(self.items.len());
+        if capacity_for(self.items.len() + SEGMENT_ITEMS_STEP) < self.items.capacity() {
+            let capacity = capacity_for(self.items.len());
             shrink(&mut self.items, capacity);
         }
         item
@@ -531,11 +531,11 @@ impl<T: Element> Segment<T> {
     fn split(&mut self, seed: Seed) -> Self {
         let depth = self.depth() + 1;
         let prefix = self.prefix() | 1 << (64 - u32::from(depth));
-        let at = self.place_of(prefix, |item| item.hash(seed) < prefix);
-        let mut items = Vec::with_capacity(roomy(self.items.len() - at));
+        let at = self.lower_bound(prefix, |item| item.hash(seed) < prefix);
+        let mut items = Vec::with_capacity(capacity_for(self.items.len() - at));
         items.extend(self.items.drain(at..));
         let mut high = Self { bounds: prefix | u64::from(self.depth()), items };
-        shrink(&mut self.items, roomy(at));
+        shrink(&mut self.items, capacity_for(at));
         self.set_depth(seed, depth);
         high.set_depth(seed, depth);
         high
@@ -558,7 +558,7 @@ impl<T: Element> Segment<T> {
 }
 
 /// The capacity to allocate so that one more item fits.
-fn roomy(items: usize) -> usize {
+fn capacity_for(items: usize) -> usize {
     (items + 1).next_multiple_of(if items < SEGMENT_ITEMS_MAX / 2 { SEGMENT_ITEMS_STEP } else { SEGMENT_ITEMS_MAX })
 }
 
@@ -642,12 +642,12 @@ mod tests {
         }
 
         #[test]
-        fn scan_meets_what_was_there_throughout(steps in prop::collection::vec((0u16..400, any::<bool>(), 0usize..5), 1..600)) {
+        fn a_scan_visits_items_that_were_present_throughout_exactly_once(steps in prop::collection::vec((0u16..400, any::<bool>(), 0usize..5), 1..600)) {
             let mut table = HashTable::default();
             for number in 400..500u16 {
                 table.insert(SEED, hash_of(number), Tagged(number, 0));
             }
-            let (mut met, mut cursor) = (Vec::new(), Some(0));
+            let (mut visited, mut cursor) = (Vec::new(), Some(0));
             for (number, add, count) in steps {
                 let hash = hash_of(number);
                 match (add, table.get(hash, |n| n.0 == number).is_some()) {
@@ -656,35 +656,35 @@ mod tests {
                     _ => {}
                 }
                 if let Some(from) = cursor {
-                    cursor = table.scan(SEED, from, count, |n| met.push(n.0));
+                    cursor = table.scan(SEED, from, count, |n| visited.push(n.0));
                 }
             }
             while let Some(from) = cursor {
-                cursor = table.scan(SEED, from, 10, |n| met.push(n.0));
+                cursor = table.scan(SEED, from, 10, |n| visited.push(n.0));
             }
             for number in 400..500 {
-                prop_assert_eq!(met.iter().filter(|n| **n == number).count(), 1);
+                prop_assert_eq!(visited.iter().filter(|n| **n == number).count(), 1);
             }
         }
     }
 
     #[test]
-    fn visits_in_steps_meet_each_item_once_and_find_it_again() {
+    fn visit_from_yields_each_item_once_with_a_hash_that_finds_it() {
         let mut table = HashTable::default();
         (0..20_000).for_each(|number| table.insert(SEED, hash_of(number), Tagged(number, 0)));
         for step in [1, 7, 100] {
-            let (mut met, mut next) = (Vec::new(), Some(0));
+            let (mut visited, mut next) = (Vec::new(), Some(0));
             while let Some(from) = next {
-                next = table.visit_from(from, &mut { step }, |n| n.0 % 5 > 0, |hash, n| met.push((n.0, hash)));
+                next = table.visit_from(from, &mut { step }, |n| n.0 % 5 > 0, |hash, n| visited.push((n.0, hash)));
             }
-            assert!(met.iter().all(|(number, hash)| table.get(*hash, |n| n.0 == *number).is_some()));
-            met.sort_unstable();
-            assert!(met.into_iter().map(|(number, _)| number).eq((0..20_000).filter(|n| n % 5 > 0)), "{step}");
+            assert!(visited.iter().all(|(number, hash)| table.get(*hash, |n| n.0 == *number).is_some()));
+            visited.sort_unstable();
+            assert!(visited.into_iter().map(|(number, _)| number).eq((0..20_000).filter(|n| n % 5 > 0)), "{step}");
         }
     }
 
     #[test]
-    fn sampling_favours_nobody() {
+    fn sampling_is_uniform() {
         let (mut table, mut rng) = (HashTable::default(), super::Rng::new(5));
         for number in 0..300u16 {
             table.insert(SEED, hash_of(number), Tagged(number, 0));

@@ -4,7 +4,7 @@ use ringmaster_ring::{DATABASES, Database, Slot};
 
 use super::buckets::is_bucket;
 use super::hash::Rng;
-use super::{Entry, HashTable, Lane, SLOTS_PER_LANE, SlotTable, place_of};
+use super::{Entry, HashTable, Lane, SLOTS_PER_LANE, SlotTable, index_in_lane};
 use crate::slots::LaneSlots;
 use crate::time::UnixMs;
 
@@ -19,18 +19,18 @@ impl Lane {
     /// The table that holds a database's keys in a slot.
     #[inline]
     pub(crate) fn entries(&self, db: Database, slot: Slot) -> Option<&HashTable<Entry>> {
-        self.table_at(db, place_of(slot)).map(|table| &table.entries)
+        self.table_at(db, index_in_lane(slot)).map(|table| &table.entries)
     }
 
     #[inline]
-    pub(super) fn table_at(&self, db: Database, place: usize) -> Option<&SlotTable> {
-        if is_bucket(db) { self.buckets.table(db, place) } else { self.slots.get(place) }
+    pub(super) fn table_at(&self, db: Database, slot_index: usize) -> Option<&SlotTable> {
+        if is_bucket(db) { self.buckets.table(db, slot_index) } else { self.slots.get(slot_index) }
     }
 
     /// The key count and size of all tables of a slot, including values in the disk tier.
     pub(crate) fn keys_and_bytes(&self, slot: Slot) -> (u64, u64) {
-        let tables = self.tables(LaneSlots::NONE.with(place_of(slot)));
-        tables.fold((0, self.cold.saved_bytes(place_of(slot))), |(keys, bytes), table| {
+        let tables = self.tables(LaneSlots::NONE.with(index_in_lane(slot)));
+        tables.fold((0, self.cold.saved_bytes(index_in_lane(slot))), |(keys, bytes), table| {
             (keys + table.entries.len() as u64, bytes + table.used_bytes as u64)
         })
     }
@@ -39,7 +39,7 @@ impl Lane {
     /// table also yields the entries of other databases.
     pub(crate) fn entries_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &Entry> {
         let entries = self.tables_with(db, among).flat_map(|table| table.entries.iter());
-        entries.filter(|entry| !self.flushed_tags.ends(entry))
+        entries.filter(|entry| !self.flushed_tags.is_flushed(entry))
     }
 
     /// Whether an entry is visible to commands: neither expired nor flushed by a tag.
@@ -49,12 +49,12 @@ impl Lane {
 
     #[inline]
     pub(crate) fn is_flushed(&self, entry: &Entry) -> bool {
-        self.flushed_tags.ends(entry)
+        self.flushed_tags.is_flushed(entry)
     }
 
     /// The entries of all tables of a slot, in hash order, starting at the hash `from`.
     pub(crate) fn in_hash_order(&self, slot: Slot, from: u64) -> impl Iterator<Item = (u64, &Entry)> {
-        let tables = self.tables(LaneSlots::NONE.with(place_of(slot))).filter(|table| !table.entries.is_empty());
+        let tables = self.tables(LaneSlots::NONE.with(index_in_lane(slot))).filter(|table| !table.entries.is_empty());
         let mut heads: Vec<_> = tables.map(|table| table.entries.iter_from(self.seed, from).peekable()).collect();
         std::iter::from_fn(move || {
             let heads = heads.iter_mut().filter_map(|head| Some((head.peek()?.0, head)));
@@ -69,8 +69,8 @@ impl Lane {
 
     /// The slots of `among` that have a key in any database.
     pub(crate) fn slots_with_keys(&self, among: LaneSlots) -> LaneSlots {
-        let has_keys = |place: &usize| self.len_among(LaneSlots::NONE.with(*place)) > 0;
-        among.places().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with)
+        let has_keys = |slot_index: &usize| self.len_among(LaneSlots::NONE.with(*slot_index)) > 0;
+        among.indexes().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with)
     }
 
     /// The number of keys with an expiry in the slots of `among`.
@@ -96,7 +96,7 @@ impl Lane {
         let sum = |from, to| self.counts_of_others(from, to, among).map(|counts| counts.volatile).sum::<usize>();
         let in_tables = || self.tables_with(db, among).map(|table| table.entries.tally as usize).sum::<usize>();
         match db.account() {
-            0 if self.buckets.of_db.is_empty() => self.volatile(among) - sum(1, DATABASES - 1),
+            0 if self.buckets.by_db.is_empty() => self.volatile(among) - sum(1, DATABASES - 1),
             0 => in_tables() - sum(1, DATABASES - 1),
             _ if is_bucket(db) => in_tables(),
             _ => sum(db.number(), db.number()),
@@ -114,13 +114,14 @@ impl Lane {
     /// The key counts of the databases `from` to `to` in the slots of `among`. These databases share their tables with
     /// database 0.
     fn counts_of_others(&self, from: u8, to: u8, among: LaneSlots) -> impl Iterator<Item = &KeyCounts> {
-        let counts = self.in_others.range((Database::from_byte(from), 0)..=(Database::from_byte(to), SLOTS_PER_LANE));
-        counts.filter(move |((_, place), _)| among.has(*place)).map(|(_, counts)| counts)
+        let counts =
+            self.other_db_counts.range((Database::from_byte(from), 0)..=(Database::from_byte(to), SLOTS_PER_LANE));
+        counts.filter(move |((_, slot_index), _)| among.has(*slot_index)).map(|(_, counts)| counts)
     }
 
     /// The number of keys in the tables that `db` uses, in the slots of `among`.
     pub(super) fn len_with(&self, db: Database, among: LaneSlots) -> usize {
-        if !is_bucket(db) && self.buckets.of_db.is_empty() {
+        if !is_bucket(db) && self.buckets.by_db.is_empty() {
             return self.len_among(among);
         }
         self.tables_with(db, among).map(|table| table.entries.len()).sum()
@@ -140,8 +141,8 @@ impl Lane {
 
     pub(super) fn tables_with(&self, db: Database, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
         let shared = if is_bucket(db) { LaneSlots::NONE } else { among };
-        let own = self.buckets.of_db.get(&db).into_iter().flat_map(move |own| own.among(among));
-        shared.places().filter_map(|place| self.slots.get(place)).chain(own)
+        let db_tables = self.buckets.by_db.get(&db).into_iter().flat_map(move |db_tables| db_tables.among(among));
+        shared.indexes().filter_map(|slot_index| self.slots.get(slot_index)).chain(db_tables)
     }
 
     fn tables(&self, among: LaneSlots) -> impl Iterator<Item = &SlotTable> {
@@ -150,7 +151,7 @@ impl Lane {
 
     /// A lower bound on the expiry times in this lane, recomputed from its tables.
     pub(super) fn earliest_expiry(&self) -> UnixMs {
-        let of_buckets = self.buckets.of_db.values().map(|own| own.next_expiry);
+        let of_buckets = self.buckets.by_db.values().map(|db_tables| db_tables.next_expiry);
         self.slots.iter().map(|table| table.next_expiry).chain(of_buckets).min().unwrap_or(UnixMs(u64::MAX))
     }
 }

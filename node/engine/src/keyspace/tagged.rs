@@ -12,9 +12,9 @@ const ADDRESS: usize = (1 << TAG_SHIFT) - 1 - FLAG;
 
 /// A non-null pointer to a `T`, with a tag and a flag.
 #[derive(Debug)]
-pub(super) struct Tagged<T>(NonNull<T>);
+pub(super) struct TaggedPtr<T>(NonNull<T>);
 
-impl<T> Tagged<T> {
+impl<T> TaggedPtr<T> {
     /// The tag starts at 0. `None` if the address uses the spare bits. Linux returns such high addresses only on
     /// request.
     pub(super) fn new(at: NonNull<T>, flag: bool) -> Option<Self> {
@@ -25,7 +25,7 @@ impl<T> Tagged<T> {
         self.0.addr().get() & FLAG != 0
     }
 
-    pub(super) fn at(self) -> *mut T {
+    pub(super) fn as_ptr(self) -> *mut T {
         self.0.as_ptr().map_addr(|addr| addr & ADDRESS)
     }
 
@@ -40,10 +40,10 @@ impl<T> Tagged<T> {
     }
 }
 
-impl<T> Clone for Tagged<T> {
+impl<T> Clone for TaggedPtr<T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T> Copy for Tagged<T> {}
+impl<T> Copy for TaggedPtr<T> {}

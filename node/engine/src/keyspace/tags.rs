@@ -12,8 +12,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use ringmaster_ring::{Database, Slot, SlotRange};
 
 use super::extension::Tag;
-use super::watches::Fate;
-use super::{Entry, Key, Lane, place_of};
+use super::watches::WatchEffect;
+use super::{Entry, Key, Lane, index_in_lane};
 use crate::slots::LaneSlots;
 
 /// The most memory that one flush takes in both maps, whose nodes may be half empty.
@@ -25,19 +25,19 @@ pub(crate) struct FlushedTags {
     counter: Arc<AtomicU64>,
     /// The number of the last flush.
     newest: AtomicU64,
-    kept: RwLock<Kept>,
+    flushes: RwLock<FlushIndex>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
-    numbers: BTreeMap<TagName, u64>,
-    by_age: BTreeMap<u64, TagName>,
+struct FlushIndex {
+    numbers: BTreeMap<FlushScope, u64>,
+    by_age: BTreeMap<u64, FlushScope>,
     /// By [`Database::account`].
-    of_db: BTreeMap<u8, OfDatabase>,
+    by_account: BTreeMap<u8, AccountFlushes>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct TagName {
+struct FlushScope {
     db: Database,
     tag: Tag,
     first: Slot,
@@ -45,8 +45,8 @@ struct TagName {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct OfDatabase {
-    kept: usize,
+struct AccountFlushes {
+    flushes: usize,
     /// The number of the most recent flush that has been forgotten.
     forgotten: u64,
 }
@@ -65,25 +65,25 @@ impl FlushedTags {
         self.newest.load(Ordering::Acquire)
     }
 
-    pub(crate) fn note(&self, db: Database, tag: Tag, SlotRange { first, last }: SlotRange) {
-        let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
-        let (name, number) = (TagName { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
-        match kept.numbers.insert(name, number) {
-            Some(former) => drop(kept.by_age.remove(&former)),
-            None => kept.of_db.entry(db.account()).or_default().kept += 1,
+    pub(crate) fn record(&self, db: Database, tag: Tag, SlotRange { first, last }: SlotRange) {
+        let mut flushes = self.flushes.write().unwrap_or_else(PoisonError::into_inner);
+        let (name, number) = (FlushScope { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
+        match flushes.numbers.insert(name, number) {
+            Some(former) => drop(flushes.by_age.remove(&former)),
+            None => flushes.by_account.entry(db.account()).or_default().flushes += 1,
         }
-        kept.by_age.insert(number, name);
+        flushes.by_age.insert(number, name);
         self.newest.store(number, Ordering::Release);
     }
 
     /// Whether an entry is flushed. For an entry without tags, this tests a single bit.
     #[inline]
-    pub(crate) fn ends(&self, entry: &Entry) -> bool {
-        entry.may_be_extended() && self.ends_extended(entry)
+    pub(crate) fn is_flushed(&self, entry: &Entry) -> bool {
+        entry.may_be_extended() && self.is_extended_flushed(entry)
     }
 
     #[inline(never)]
-    fn ends_extended(&self, entry: &Entry) -> bool {
+    fn is_extended_flushed(&self, entry: &Entry) -> bool {
         let (extension, stamp) = entry.stamped_extension();
         !extension.tags.is_empty()
             && stamp < self.newest()
@@ -95,9 +95,9 @@ impl FlushedTags {
         if tags.is_empty() || number > self.newest() {
             return false;
         }
-        let kept = self.read();
-        kept.of_db.get(&key.db.account()).is_some_and(|of| of.forgotten > number)
-            || kept.has_since(number, key.db, tags, || key.slot)
+        let flushes = self.read();
+        flushes.by_account.get(&key.db.account()).is_some_and(|account| account.forgotten > number)
+            || flushes.has_since(number, key.db, tags, || key.slot)
     }
 
     /// How many flushes are stored.
@@ -106,32 +106,32 @@ impl FlushedTags {
     }
 
     pub(crate) fn len_of_db(&self, db: Database) -> usize {
-        self.read().of_db.get(&db.account()).map_or(0, |of| of.kept)
+        self.read().by_account.get(&db.account()).map_or(0, |account| account.flushes)
     }
 
     /// Forgets at most `count` flushes up to this number. The caller must have freed the entries that they invalidated.
     pub(crate) fn forget_through(&self, number: u64, count: usize) {
-        let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
+        let mut flushes = self.flushes.write().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..count {
-            let Some(oldest) = kept.by_age.first_entry().filter(|oldest| *oldest.key() <= number) else { break };
+            let Some(oldest) = flushes.by_age.first_entry().filter(|oldest| *oldest.key() <= number) else { break };
             let (forgotten, name) = oldest.remove_entry();
-            kept.numbers.remove(&name);
-            let of = kept.of_db.entry(name.db.account()).or_default();
-            *of = OfDatabase { kept: of.kept - 1, forgotten };
+            flushes.numbers.remove(&name);
+            let account = flushes.by_account.entry(name.db.account()).or_default();
+            *account = AccountFlushes { flushes: account.flushes - 1, forgotten };
         }
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Kept> {
-        self.kept.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> RwLockReadGuard<'_, FlushIndex> {
+        self.flushes.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Kept {
+impl FlushIndex {
     fn has_since(&self, since: u64, db: Database, tags: &[Tag], slot: impl Fn() -> Slot) -> bool {
         tags.iter().any(|&tag| {
-            let at = |slot| TagName { db, tag, first: slot, last: slot };
-            let mut flushes = self.numbers.range(at(Slot::FIRST)..=at(Slot::LAST));
-            flushes.any(|(name, number)| *number > since && (name.first..=name.last).contains(&slot()))
+            let at = |slot| FlushScope { db, tag, first: slot, last: slot };
+            let mut candidates = self.numbers.range(at(Slot::FIRST)..=at(Slot::LAST));
+            candidates.any(|(name, number)| *number > since && (name.first..=name.last).contains(&slot()))
         })
     }
 }
@@ -143,10 +143,14 @@ impl Lane {
             return;
         }
         let mut watches = std::mem::take(&mut self.watches);
-        watches.tell_all(|of, bytes| {
-            let key = Key::new(self.seed, of, bytes);
+        watches.notify_all(|account, bytes| {
+            let key = Key::new(self.seed, account, bytes);
             let has_tag = self.entry(&key).is_some_and(|entry| entry.extension().tags.contains(&tag));
-            if of == db && slots.contains(key.slot) && has_tag { Fate::Changes } else { Fate::StaysAway }
+            if account == db && slots.contains(key.slot) && has_tag {
+                WatchEffect::Changed
+            } else {
+                WatchEffect::Unaffected
+            }
         });
         self.watches = watches;
     }
@@ -159,7 +163,7 @@ impl Lane {
     /// Frees the flushed entries of a slot, starting at the hash `from`. Examines at most `budget` entries, and
     /// subtracts them from `budget`. Returns the hash at which to resume, if entries remain.
     pub(crate) fn free_flushed(&mut self, slot: Slot, from: u64, budget: &mut usize) -> Option<u64> {
-        let place = place_of(slot);
+        let slot_index = index_in_lane(slot);
         let (mut flushed, mut has_tags, mut next) = (Vec::new(), false, None);
         for (hash, entry) in self.in_hash_order(slot, from) {
             if *budget == 0 {
@@ -167,14 +171,14 @@ impl Lane {
                 break;
             }
             *budget -= 1;
-            if self.flushed_tags.ends(entry) {
+            if self.flushed_tags.is_flushed(entry) {
                 flushed.push((entry.db(), hash, Box::<[u8]>::from(entry.key())));
             } else {
                 has_tags |= !entry.extension().tags.is_empty();
             }
         }
         if from == 0 && next.is_none() && !has_tags {
-            self.tagged = self.tagged.without(place);
+            self.tagged = self.tagged.without(slot_index);
         }
         flushed.iter().for_each(|(db, hash, bytes)| self.remove(&Key { db: *db, slot, hash: *hash, bytes }));
         next

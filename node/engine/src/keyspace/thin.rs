@@ -23,11 +23,11 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 use super::relocator::Relocator;
 use super::size_class::allocated;
 use super::slabs;
-use super::tagged::Tagged;
+use super::tagged::TaggedPtr;
 
 /// One handle of an element.
 pub(crate) struct Thin<H: Copy> {
-    tagged: Tagged<Inner<H>>,
+    tagged: TaggedPtr<Inner<H>>,
     owns: PhantomData<Inner<H>>,
 }
 
@@ -50,10 +50,10 @@ impl<H: Copy> Thin<H> {
         let len = u32::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).unwrap_or(u32::MAX);
         let layout = layout::<H>(len);
         // SAFETY: the layout's size is not zero, since it includes the count.
-        let at = unsafe { slabs::take(layout) };
-        let Some(tagged) = Tagged::new(at.cast::<Inner<H>>(), false) else { handle_alloc_error(layout) };
+        let at = unsafe { slabs::allocate(layout) };
+        let Some(tagged) = TaggedPtr::new(at.cast::<Inner<H>>(), false) else { handle_alloc_error(layout) };
         // SAFETY: the new allocation starts with aligned space for an `Inner`.
-        unsafe { tagged.at().write(Inner { head, handles: AtomicU32::new(1), len }) };
+        unsafe { tagged.as_ptr().write(Inner { head, handles: AtomicU32::new(1), len }) };
         let mut written = 0;
         for part in parts {
             let count = part.len().min(len as usize - written);
@@ -99,17 +99,17 @@ impl<H: Copy> Thin<H> {
     }
 
     /// The address of the allocation.
-    pub(super) fn place(&self) -> *const u8 {
-        self.at().cast()
+    pub(super) fn as_ptr(&self) -> *const u8 {
+        self.inner_ptr().cast()
     }
 
     /// If the element is in a sparse page, points this handle at a new copy and returns true. Other handles keep the
     /// old element.
     pub(super) fn defragment(&mut self, relocator: &mut Relocator) -> bool {
-        let moves = relocator.must_move(self.place(), || Self::allocated(self.bytes().len()));
+        let moves = relocator.must_move(self.as_ptr(), || Self::allocated(self.bytes().len()));
         if moves {
             // SAFETY: the element was allocated with this layout, and this handle keeps it alive (1, 2).
-            unsafe { slabs::close_slab_of(self.at().cast::<u8>(), layout::<H>(self.inner().len)) };
+            unsafe { slabs::close_slab_of(self.inner_ptr().cast::<u8>(), layout::<H>(self.inner().len)) };
             let mut moved = Self::new(self.head(), &[self.bytes()]);
             moved.set_tag(self.tag());
             *self = moved;
@@ -117,19 +117,19 @@ impl<H: Copy> Thin<H> {
         moves
     }
 
-    fn at(&self) -> *mut Inner<H> {
-        self.tagged.at()
+    fn inner_ptr(&self) -> *mut Inner<H> {
+        self.tagged.as_ptr()
     }
 
     fn inner(&self) -> &Inner<H> {
         // SAFETY: the allocation lives as long as any handle (1, 2).
-        unsafe { &*self.at() }
+        unsafe { &*self.inner_ptr() }
     }
 
     /// A pointer into the allocation. `offset` must not exceed its size.
     fn byte(&self, offset: usize) -> *mut u8 {
         // SAFETY: all callers pass offsets within the allocation (1).
-        unsafe { self.at().cast::<u8>().add(offset) }
+        unsafe { self.inner_ptr().cast::<u8>().add(offset) }
     }
 }
 
@@ -151,7 +151,7 @@ impl<H: Copy> Drop for Thin<H> {
         fence(Ordering::Acquire);
         // SAFETY: it was allocated with this layout, and this was the last handle (1, 2); a head that is `Copy` needs
         // no drop.
-        unsafe { slabs::give_back(self.at().cast::<u8>(), layout::<H>(len)) };
+        unsafe { slabs::deallocate(self.inner_ptr().cast::<u8>(), layout::<H>(len)) };
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handles_share_one_element_and_note_their_own_tags() {
+    fn handles_share_one_element_and_keep_their_own_tags() {
         let mut one = Thin::new(1.5f64, &[b"mem", b"", b"ber"]);
         assert_eq!((one.head(), one.bytes(), one.tag()), (1.5, &b"member"[..], 0));
         let mut other = one.clone();

@@ -19,9 +19,9 @@ pub(crate) const TOKEN_KEY_BYTES: usize = 160;
 /// A lane's refill tokens. Empty unless refills are in progress, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
-    of_key: BTreeMap<Name, Given>,
+    by_key: BTreeMap<KeyId, IssuedTokens>,
     /// The same keys by their [`Database::account`] and the number of their last token.
-    by_age: BTreeMap<(u8, u64), Name>,
+    by_age: BTreeMap<(u8, u64), KeyId>,
     /// The tenure (this process's time as primary in one epoch) in which these tokens were issued.
     tenure: u64,
     counter: Arc<AtomicU64>,
@@ -32,12 +32,12 @@ pub(crate) struct Tokens {
 #[derive(Debug)]
 pub(crate) struct TokenCounts {
     total: AtomicUsize,
-    of_db: [AtomicUsize; 256],
+    by_account: [AtomicUsize; 256],
 }
 
 impl Default for TokenCounts {
     fn default() -> Self {
-        Self { total: AtomicUsize::new(0), of_db: [const { AtomicUsize::new(0) }; 256] }
+        Self { total: AtomicUsize::new(0), by_account: [const { AtomicUsize::new(0) }; 256] }
     }
 }
 
@@ -47,17 +47,17 @@ impl TokenCounts {
     }
 
     fn of(&self, db: Database) -> usize {
-        self.of_db.get(usize::from(db.account())).map_or(0, |count| count.load(Ordering::Relaxed))
+        self.by_account.get(usize::from(db.account())).map_or(0, |count| count.load(Ordering::Relaxed))
     }
 
     fn add(&self, db: Database) {
-        for count in self.of_db.get(usize::from(db.account())).into_iter().chain([&self.total]) {
+        for count in self.by_account.get(usize::from(db.account())).into_iter().chain([&self.total]) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     fn subtract(&self, db: Database) {
-        for count in self.of_db.get(usize::from(db.account())).into_iter().chain([&self.total]) {
+        for count in self.by_account.get(usize::from(db.account())).into_iter().chain([&self.total]) {
             count.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -66,14 +66,14 @@ impl TokenCounts {
 /// Identifies a key by its hash, so that a long name costs no more than a short one. Two keys with the same hash would
 /// void each other's tokens, which is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Name {
+struct KeyId {
     hash: u64,
     db: Database,
     slot: Slot,
 }
 
 #[derive(Debug)]
-pub(crate) struct Given {
+pub(crate) struct IssuedTokens {
     first: u64,
     last: u64,
     /// No other caller gets a token before this time.
@@ -82,7 +82,7 @@ pub(crate) struct Given {
     chosen_cas: u64,
 }
 
-impl Name {
+impl KeyId {
     fn of(key: &Key<'_>) -> Self {
         Self { hash: key.hash, db: key.db, slot: key.slot }
     }
@@ -90,11 +90,11 @@ impl Name {
 
 impl Tokens {
     pub(crate) fn counted_in(counts: Arc<TokenCounts>, counter: Arc<AtomicU64>) -> Self {
-        Self { of_key: BTreeMap::new(), by_age: BTreeMap::new(), tenure: 0, counter, counts }
+        Self { by_key: BTreeMap::new(), by_age: BTreeMap::new(), tenure: 0, counter, counts }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.of_key.is_empty()
+        self.by_key.is_empty()
     }
 
     /// Voids the tokens of any other tenure.
@@ -106,31 +106,31 @@ impl Tokens {
 
     /// Whether the last caller that got a token still has the refill to itself.
     pub(crate) fn is_held(&self, key: &Key<'_>, now: UnixMs) -> bool {
-        self.of_key.get(&Name::of(key)).is_some_and(|given| now < given.held_until)
+        self.by_key.get(&KeyId::of(key)).is_some_and(|issued| now < issued.held_until)
     }
 
     /// Issues a token and returns its number. All lanes together keep tokens for about `keys_max` keys, but each lane
     /// can keep at least one key per database.
-    pub(crate) fn give(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
-        let (name, last) = (Name::of(key), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
+    pub(crate) fn issue(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
+        let (name, last) = (KeyId::of(key), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
         let first = self.remove(name).map_or(last, |before| before.first);
         // Any lane may use half of the capacity, since hash tags put many keys into one lane. The other half is divided
         // among the lanes, so that a full lane does not starve the others.
         let half = keys_max / 2;
-        if self.counts.total() >= half && self.of_key.len() >= half / LANE_COUNT {
-            self.push_out_for(name.db);
+        if self.counts.total() >= half && self.by_key.len() >= half / LANE_COUNT {
+            self.evict_for(name.db);
             // Evict again if an earlier call found nothing to evict, and so left the lane with one key too many.
             if self.counts.total() >= keys_max {
-                self.push_out_for(name.db);
+                self.evict_for(name.db);
             }
         }
-        self.put_back(key, Given { first, last, held_until, chosen_cas: 0 });
+        self.put_back(key, IssuedTokens { first, last, held_until, chosen_cas: 0 });
         last
     }
 
     /// Forgets the oldest key of the database that has the most tokens, but none of a database that has fewer than
     /// `db`.
-    fn push_out_for(&mut self, db: Database) {
+    fn evict_for(&mut self, db: Database) {
         let own = self.counts.of(db);
         let counted = self.oldest_of_each().map(|(_, name)| (self.counts.of(name.db), name));
         if let Some((_, name)) = counted.filter(|(count, name)| name.db.account() == db.account() || *count > own).max()
@@ -140,20 +140,20 @@ impl Tokens {
     }
 
     pub(crate) fn accepts(&self, key: &Key<'_>, number: u64) -> bool {
-        self.of_key.get(&Name::of(key)).is_some_and(|given| (given.first..=given.last).contains(&number))
+        self.by_key.get(&KeyId::of(key)).is_some_and(|issued| (issued.first..=issued.last).contains(&number))
     }
 
     /// Returns whether the key had tokens.
     #[inline]
     pub(super) fn void(&mut self, key: &Key<'_>) -> bool {
-        !self.is_empty() && self.remove(Name::of(key)).is_some()
+        !self.is_empty() && self.remove(KeyId::of(key)).is_some()
     }
 
     /// Voids the tokens of the keys whose database and slot match the predicate.
-    pub(crate) fn void_where(&mut self, is_meant: impl Fn(Database, Slot) -> bool) {
-        self.by_age.retain(|_, name| !is_meant(name.db, name.slot));
-        self.of_key.retain(|name, _| {
-            let is_void = is_meant(name.db, name.slot);
+    pub(crate) fn void_where(&mut self, is_match: impl Fn(Database, Slot) -> bool) {
+        self.by_age.retain(|_, name| !is_match(name.db, name.slot));
+        self.by_key.retain(|name, _| {
+            let is_void = is_match(name.db, name.slot);
             if is_void {
                 self.counts.subtract(name.db);
             }
@@ -165,7 +165,7 @@ impl Tokens {
     pub(crate) fn forget_before(&mut self, instant: UnixMs) {
         let mut db = Some(0);
         while let Some((_, oldest)) = db.and_then(|db| self.oldest_from(db)) {
-            if self.of_key.get(&oldest).is_some_and(|given| given.held_until < instant) {
+            if self.by_key.get(&oldest).is_some_and(|issued| issued.held_until < instant) {
                 self.remove(oldest);
             } else {
                 db = oldest.db.account().checked_add(1);
@@ -180,42 +180,42 @@ impl Tokens {
 
     /// The number of the first token since the key's last change.
     pub(crate) fn first(&self, key: &Key<'_>) -> Option<u64> {
-        self.of_key.get(&Name::of(key)).map(|given| given.first)
+        self.by_key.get(&KeyId::of(key)).map(|issued| issued.first)
     }
 
     pub(crate) fn held_until(&self, key: &Key<'_>) -> Option<UnixMs> {
-        self.of_key.get(&Name::of(key)).map(|given| given.held_until)
+        self.by_key.get(&KeyId::of(key)).map(|issued| issued.held_until)
     }
 
     pub(crate) fn chosen_cas(&mut self, key: &Key<'_>) -> Option<&mut u64> {
-        self.of_key.get_mut(&Name::of(key)).map(|given| &mut given.chosen_cas)
+        self.by_key.get_mut(&KeyId::of(key)).map(|issued| &mut issued.chosen_cas)
     }
 
     /// Removes a key's tokens temporarily, for a change that must not void them.
-    pub(crate) fn set_aside(&mut self, key: &Key<'_>) -> Option<Given> {
-        self.remove(Name::of(key))
+    pub(crate) fn set_aside(&mut self, key: &Key<'_>) -> Option<IssuedTokens> {
+        self.remove(KeyId::of(key))
     }
 
-    pub(crate) fn put_back(&mut self, key: &Key<'_>, given: Given) {
-        self.by_age.insert((key.db.account(), given.last), Name::of(key));
-        self.of_key.insert(Name::of(key), given);
+    pub(crate) fn put_back(&mut self, key: &Key<'_>, issued: IssuedTokens) {
+        self.by_age.insert((key.db.account(), issued.last), KeyId::of(key));
+        self.by_key.insert(KeyId::of(key), issued);
         self.counts.add(key.db);
     }
 
     /// The oldest key of the first database from `db` on that has any, with its number.
-    fn oldest_from(&self, db: u8) -> Option<(u64, Name)> {
+    fn oldest_from(&self, db: u8) -> Option<(u64, KeyId)> {
         self.by_age.range((db, 0)..).next().map(|((_, number), name)| (*number, *name))
     }
 
-    fn oldest_of_each(&self) -> impl Iterator<Item = (u64, Name)> {
+    fn oldest_of_each(&self) -> impl Iterator<Item = (u64, KeyId)> {
         std::iter::successors(self.oldest_from(0), |(_, name)| self.oldest_from(name.db.account().checked_add(1)?))
     }
 
     #[inline(never)]
-    fn remove(&mut self, name: Name) -> Option<Given> {
-        let given = self.of_key.remove(&name)?;
-        self.by_age.remove(&(name.db.account(), given.last));
+    fn remove(&mut self, name: KeyId) -> Option<IssuedTokens> {
+        let issued = self.by_key.remove(&name)?;
+        self.by_age.remove(&(name.db.account(), issued.last));
         self.counts.subtract(name.db);
-        Some(given)
+        Some(issued)
     }
 }

@@ -34,7 +34,7 @@ impl Lane {
     /// Sets a key's usage. This changes no data and produces no hint.
     pub(crate) fn set_usage(&mut self, key: &Key<'_>, usage: Usage) {
         let table = table_of(&mut self.slots, &mut self.buckets, key);
-        if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.is(key.db, key.bytes))) {
+        if let Some(entry) = table.and_then(|table| table.entries.get_mut(key.hash, |e| e.has_key(key.db, key.bytes))) {
             entry.set_usage(usage);
         }
     }
@@ -43,15 +43,15 @@ impl Lane {
     fn touch(&mut self, key: &Key<'_>, now: UnixMs, adjust: impl FnOnce(Usage) -> Usage) -> Option<&Entry> {
         let (kind, rng) = (self.eviction.usage_kind(), &mut self.rng);
         let table = table_of(&mut self.slots, &mut self.buckets, key)?;
-        let entry = table.entries.get_mut(key.hash, |entry| entry.is(key.db, key.bytes))?;
-        if entry.is_expired(now) || self.flushed_tags.ends(entry) {
+        let entry = table.entries.get_mut(key.hash, |entry| entry.has_key(key.db, key.bytes))?;
+        if entry.is_expired(now) || self.flushed_tags.is_flushed(entry) {
             return None;
         }
         let (before, after) = (entry.usage(), adjust(entry.usage().touched(kind, now, || rng.next())));
         // Most reads of a hot key change nothing, and then its cache line stays clean.
         if after != before || kind == UsageKind::Queue && rng.next().is_multiple_of(READS_PER_REPEATED_HINT) {
             entry.set_usage(after);
-            self.hints.note(key, kind, before, after, now);
+            self.hints.record(key, kind, before, after, now);
         }
         Some(entry)
     }

@@ -72,7 +72,7 @@ impl UndoLog {
             return;
         }
         let Some(entry) = lane.entry(key) else { return self.push(key, Action::Restore(None)) };
-        match (change, entry.value_apart()) {
+        match (change, entry.heap_value()) {
             (Change::Del, _) => return self.push(key, Action::Restore(lane.take(key, now))),
             (Change::Put { .. } | Change::PutExtended { .. }, _) => {
                 // An overwritten key keeps its usage, so a placeholder carries that over.
@@ -184,7 +184,7 @@ fn invert(entry: &Entry, change: &Change<'_>, seed: Seed, emit: &mut impl FnMut(
     match (*change, entry.value()) {
         (Change::Expire { .. }, _) => {}
         (Change::Mark { .. }, _) => emit(Change::Mark { marks: entry.marks() }),
-        (Change::Splice { .. }, _) if entry.value_apart().is_none() => entry.describe(emit),
+        (Change::Splice { .. }, _) if entry.heap_value().is_none() => entry.describe(emit),
         (Change::Splice { offset, bytes }, ValueRef::String(old)) => {
             let tail = old.get(offset as usize..).unwrap_or_default();
             emit(Change::Splice { offset, bytes: tail.get(..bytes.len()).unwrap_or(tail) });

@@ -8,9 +8,9 @@ use super::hash::Seed;
 use super::hashes::{Hash, HashRef};
 use super::lists::List;
 use super::prefetch::{prefetch, prefetch_lines};
-use super::relocator::{Relocator, Resume, reboxed};
+use super::relocator::{DefragCursor, Relocator, reboxed};
 use super::sets::Set;
-use super::sorted_sets::{Scored, SortedSet};
+use super::sorted_sets::{ScoredMember, SortedSet};
 use super::streams::Stream;
 use super::thin::Thin;
 use crate::resp::parse_int;
@@ -92,7 +92,7 @@ impl Value {
             (Self::SortedSet(set), 0) => prefetch(&**set),
             (Self::List(list), _) => return list.prefetch(step - 1),
             _ => {
-                let place = match self.view() {
+                let address = match self.view() {
                     ValueRef::String(bytes) => bytes.as_ptr(),
                     ValueRef::Hash(HashRef::Packed(fields)) => fields.bytes().as_ptr(),
                     ValueRef::Hash(HashRef::Table(fields)) => from_ref(fields).cast(),
@@ -102,7 +102,7 @@ impl Value {
                     ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => from_ref(&**by_member).cast(),
                     _ => return false,
                 };
-                prefetch(place);
+                prefetch(address);
                 return false;
             }
         }
@@ -120,7 +120,7 @@ impl Value {
     }
 
     /// Prefetches one step of a lookup in the value's table: see [`HashTable::prefetch`](super::HashTable::prefetch).
-    pub(crate) fn prefetch_place(&self, hash: u64, step: u8) -> bool {
+    pub(crate) fn prefetch_lookup(&self, hash: u64, step: u8) -> bool {
         match self.view() {
             ValueRef::Hash(HashRef::Table(fields)) => fields.prefetch(hash, step),
             ValueRef::Set(Set::Table { members, .. }) => members.prefetch(hash, step),
@@ -131,15 +131,15 @@ impl Value {
 
     /// Prefetches the element that most likely has this hash.
     pub(crate) fn prefetch_element(&self, hash: u64) {
-        let place = match self.view() {
-            ValueRef::Hash(HashRef::Table(fields)) => fields.get(hash, |_| true).map(Thin::place),
-            ValueRef::Set(Set::Table { members, .. }) => members.get(hash, |_| true).map(Thin::place),
+        let address = match self.view() {
+            ValueRef::Hash(HashRef::Table(fields)) => fields.get(hash, |_| true).map(Thin::as_ptr),
+            ValueRef::Set(Set::Table { members, .. }) => members.get(hash, |_| true).map(Thin::as_ptr),
             ValueRef::SortedSet(SortedSet::Indexed { by_member, .. }) => {
-                by_member.get(hash, |_| true).map(Scored::place)
+                by_member.get(hash, |_| true).map(ScoredMember::as_ptr)
             }
             _ => None,
         };
-        place.into_iter().for_each(|place| prefetch_lines(place, 2));
+        address.into_iter().for_each(|address| prefetch_lines(address, 2));
     }
 
     pub(crate) fn view(&self) -> ValueRef<'_> {
@@ -198,7 +198,7 @@ impl Value {
     }
 
     /// The address of the value's box.
-    pub(super) fn place(&self) -> *const u8 {
+    pub(super) fn as_ptr(&self) -> *const u8 {
         match self {
             Self::Bytes(bytes) => from_ref::<Vec<u8>>(bytes).cast(),
             Self::Hash(hash) => from_ref(&**hash).cast(),
@@ -226,7 +226,7 @@ impl Value {
     }
 
     /// Moves a few dozen of its allocations out of sparse pages. Returns where to continue, if there are more.
-    pub(super) fn defragment(&mut self, from: Resume, relocator: &mut Relocator) -> Option<Resume> {
+    pub(super) fn defragment(&mut self, from: DefragCursor, relocator: &mut Relocator) -> Option<DefragCursor> {
         match self {
             Self::Bytes(bytes) => {
                 relocator.vec(bytes);
@@ -277,7 +277,7 @@ impl<'a> ValueRef<'a> {
             Self::String(_) => "raw",
             Self::Hash(hash) if hash.is_packed() => "listpack",
             Self::Hash(_) => "hashtable",
-            Self::List(list) if list.reckoned_bytes() <= LISTPACK_BYTES_MAX => "listpack",
+            Self::List(list) if list.estimated_bytes() <= LISTPACK_BYTES_MAX => "listpack",
             Self::List(_) => "quicklist",
             Self::Set(set) if set.is_packed() && set.iter().all(|member| parse_int(member).is_some()) => "intset",
             Self::Set(set) if set.is_packed() => "listpack",

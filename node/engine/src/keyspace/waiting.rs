@@ -37,16 +37,16 @@ impl BlockedQueues {
         }
     }
 
-    pub(crate) fn get(&self, key: &Key<'_>, place: usize) -> Option<Arc<Waiter>> {
-        self.queues.get(&(key.db, key.bytes.into()))?.get(place).cloned()
+    pub(crate) fn get(&self, key: &Key<'_>, index: usize) -> Option<Arc<Waiter>> {
+        self.queues.get(&(key.db, key.bytes.into()))?.get(index).cloned()
     }
 
     /// The index of the next waiter, from `index` on, that is served although its key is absent. Either it must be told
     /// that its consumer group is gone, or it gets a token because no other caller holds the refill.
-    pub(crate) fn next_without_data(&self, key: &Key<'_>, place: usize, is_held: bool) -> Option<usize> {
+    pub(crate) fn next_without_data(&self, key: &Key<'_>, index: usize, is_held: bool) -> Option<usize> {
         let queue = self.queues.get(&(key.db, key.bytes.into()))?;
         let is_served = |waiter: &Waiter| waiter.reads_group() || !is_held && waiter.awaits_refill();
-        queue.iter().enumerate().skip(place).find(|(_, waiter)| is_served(waiter)).map(|(place, _)| place)
+        queue.iter().enumerate().skip(index).find(|(_, waiter)| is_served(waiter)).map(|(index, _)| index)
     }
 
     /// The keys for whose refill a request waits.
@@ -76,7 +76,7 @@ impl BlockedQueues {
 
     /// Marks all keys of `db`, or of all databases, as changed.
     pub(crate) fn touch_all(&mut self, db: Option<Database>) {
-        let all = self.queues.keys().filter(|(of, _)| db.is_none_or(|db| db == *of));
+        let all = self.queues.keys().filter(|(key_db, _)| db.is_none_or(|db| db == *key_db));
         let new: Vec<DbKey> = all.filter(|name| !self.touched.contains(name)).cloned().collect();
         self.touched.extend(new);
     }

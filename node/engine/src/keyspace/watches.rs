@@ -12,7 +12,7 @@ use crate::time::UnixMs;
 /// Nearly always empty, so a write usually pays only an emptiness check.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
-    of_key: BTreeMap<(Database, Box<[u8]>), Vec<Watcher>>,
+    by_key: BTreeMap<(Database, Box<[u8]>), Vec<Watcher>>,
     /// The bytes added since the last sweep of abandoned watches, and the bytes that remained after it.
     added_bytes: usize,
     kept_bytes: usize,
@@ -32,24 +32,24 @@ struct Watcher {
 
 /// The effect of an operation on a watched key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    Changes,
+pub(super) enum WatchEffect {
+    Changed,
     /// The key had expired, and is removed.
-    GoesExpired,
+    ExpiredRemoved,
     /// The operation does not affect the key.
-    StaysAway,
+    Unaffected,
 }
 
-impl Fate {
+impl WatchEffect {
     /// The effect of removing this entry.
-    pub(super) fn of_taking(entry: &Entry, now: UnixMs) -> Self {
-        if entry.is_expired(now) { Self::GoesExpired } else { Self::Changes }
+    pub(super) fn of_removal(entry: &Entry, now: UnixMs) -> Self {
+        if entry.is_expired(now) { Self::ExpiredRemoved } else { Self::Changed }
     }
 }
 
 impl Watches {
     pub(super) fn is_empty(&self) -> bool {
-        self.of_key.is_empty()
+        self.by_key.is_empty()
     }
 
     /// Registers `changed` to be set when the key changes, unless the watcher has dropped it by then.
@@ -58,38 +58,38 @@ impl Watches {
         if self.added_bytes > self.kept_bytes.max(SWEPT_BYTES_MIN) {
             self.sweep();
         }
-        let watchers = self.of_key.entry((key.db, key.bytes.into())).or_default();
+        let watchers = self.by_key.entry((key.db, key.bytes.into())).or_default();
         watchers.retain(|watcher| watcher.changed.strong_count() > 0);
         watchers.push(Watcher { changed: Arc::downgrade(changed), found_expired });
     }
 
     /// Removes the keys that are no longer watched. Otherwise a key that never changes would stay here forever.
     fn sweep(&mut self) {
-        self.of_key.retain(|_, watchers| watchers.iter().any(|watcher| watcher.changed.strong_count() > 0));
-        self.kept_bytes = self.of_key.keys().map(|(_, bytes)| bytes.len() + WATCHED_BYTES).sum();
+        self.by_key.retain(|_, watchers| watchers.iter().any(|watcher| watcher.changed.strong_count() > 0));
+        self.kept_bytes = self.by_key.keys().map(|(_, bytes)| bytes.len() + WATCHED_BYTES).sum();
         self.added_bytes = 0;
     }
 
-    pub(super) fn tell(&mut self, key: &Key<'_>, fate: Fate) {
+    pub(super) fn notify(&mut self, key: &Key<'_>, effect: WatchEffect) {
         let name = (key.db, key.bytes.into());
-        if self.of_key.get_mut(&name).is_some_and(|watchers| tell(watchers, fate)) {
-            self.of_key.remove(&name);
+        if self.by_key.get_mut(&name).is_some_and(|watchers| notify(watchers, effect)) {
+            self.by_key.remove(&name);
         }
     }
 
     /// Notifies the watchers of every key of its effect, which `effect` computes from the key's database and name.
-    pub(super) fn tell_all(&mut self, fate: impl Fn(Database, &[u8]) -> Fate) {
-        self.of_key.retain(|(db, bytes), watchers| !tell(watchers, fate(*db, bytes)));
+    pub(super) fn notify_all(&mut self, effect: impl Fn(Database, &[u8]) -> WatchEffect) {
+        self.by_key.retain(|(db, bytes), watchers| !notify(watchers, effect(*db, bytes)));
     }
 }
 
 /// Applies an effect to a key's watchers. Returns whether no watchers remain.
-fn tell(watchers: &mut Vec<Watcher>, fate: Fate) -> bool {
-    if fate == Fate::StaysAway {
+fn notify(watchers: &mut Vec<Watcher>, effect: WatchEffect) -> bool {
+    if effect == WatchEffect::Unaffected {
         return false;
     }
     watchers.retain_mut(|watcher| {
-        let was_gone = std::mem::take(&mut watcher.found_expired) && fate == Fate::GoesExpired;
+        let was_gone = std::mem::take(&mut watcher.found_expired) && effect == WatchEffect::ExpiredRemoved;
         if let Some(changed) = watcher.changed.upgrade().filter(|_| !was_gone) {
             changed.store(true, Ordering::Release);
         }

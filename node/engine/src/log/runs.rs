@@ -35,7 +35,7 @@ pub(super) struct Runs {
     pub(super) end: Position,
     pub(super) kept_after: Seq,
     /// Whether records are retained for readers.
-    pub(super) keeps: bool,
+    pub(super) is_retaining: bool,
     /// Sealed runs, oldest first, consecutive up to the open run.
     pub(super) sealed: VecDeque<Batch>,
     sealed_bytes: usize,
@@ -72,7 +72,7 @@ impl Runs {
             epoch: ShardEpoch(0),
             end: Position::default(),
             kept_after: Seq(0),
-            keeps: true,
+            is_retaining: true,
             sealed: VecDeque::new(),
             sealed_bytes: 0,
             appended_bytes: 0,
@@ -88,7 +88,7 @@ impl Runs {
     }
 
     /// Advances the log past a record that is not retained.
-    pub(super) fn number(&mut self, end: Position) {
+    pub(super) fn skip_to(&mut self, end: Position) {
         self.end = end;
         (self.kept_after, self.open_first) = (end.seq, end.seq.next());
     }
@@ -185,12 +185,12 @@ impl Runs {
     /// Drops the oldest runs until the rest fits the budget. The open run always stays.
     pub(super) fn trim(&mut self, bytes_max: usize, held: HeldThrough) {
         while self.bytes() > bytes_max {
-            let beside_bytes = match self.sealed.front().map_or(Seq(0), |oldest| oldest.last) {
+            let exempt_bytes = match self.sealed.front().map_or(Seq(0), |oldest| oldest.last) {
                 last if last > held.in_sync => self.kept_long_bytes.max(self.longest_bytes),
                 last if last > held.all => self.longest_bytes,
                 _ => 0,
             };
-            if self.bytes() - beside_bytes <= bytes_max {
+            if self.bytes() - exempt_bytes <= bytes_max {
                 return;
             }
             let Some(oldest) = self.sealed.pop_front() else { return };
@@ -242,8 +242,8 @@ fn find(run: &[u8], from: Mark, first: Seq, through: Seq, bytes_max: usize) -> (
     let Mark { mut seq, offset } = from;
     let (mut start, mut end, mut last) = (offset, offset, seq);
     let mut rest = run.get(offset..).unwrap_or_default();
-    while let Some((_, behind)) = record::split_frame(rest) {
-        let record_end = run.len() - behind.len();
+    while let Some((_, tail)) = record::split_frame(rest) {
+        let record_end = run.len() - tail.len();
         if seq < first {
             start = record_end;
         } else if seq > through || (seq > first && record_end - start > bytes_max) {
@@ -253,7 +253,7 @@ fn find(run: &[u8], from: Mark, first: Seq, through: Seq, bytes_max: usize) -> (
         }
         end = record_end;
         seq = seq.next();
-        rest = behind;
+        rest = tail;
     }
     (last, start..end)
 }

@@ -120,12 +120,14 @@ impl<'a> Packet<'a> {
             Command::Increment => count('I'),
             Command::Decrement => count('D'),
             Command::Flush if extra(0, 4) == 0 => Request::FlushAll,
-            Command::Flush => Request::Answered(Status::NotSupported.saying(b"flush with a delay is not supported")),
+            Command::Flush => {
+                Request::Answered(Status::NotSupported.with_value(b"flush with a delay is not supported"))
+            }
             Command::Stats => Request::Stats,
             Command::Noop => Request::Answered(Status::Success.into()),
             Command::Version => Request::Version,
             Command::Quit => Request::Quit,
-            Command::SaslList => Request::Answered(Status::Success.saying(b"PLAIN")),
+            Command::SaslList => Request::Answered(Status::Success.with_value(b"PLAIN")),
             Command::SaslAuth => {
                 // RFC 4616. The first part names an identity to act as, which grants nothing here.
                 let mut parts = value.splitn(3, |byte| *byte == 0).skip(1);

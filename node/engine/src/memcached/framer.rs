@@ -40,7 +40,7 @@ pub enum Arrival<'a> {
     /// A binary header is invalid. The rest of the stream cannot be parsed.
     Malformed(Header),
     /// The line is too long. The rest of the stream cannot be parsed.
-    Endless,
+    LineTooLong,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,9 +73,9 @@ impl Framer {
         if self.scanned > LINE_BYTES_MAX
             && (self.scanned > limits.line_bytes_max || !bytes.get(..LINE_BYTES_MAX).is_some_and(takes_many_keys))
         {
-            return Arrival::Endless;
+            return Arrival::LineTooLong;
         }
-        let Some((text, [_, behind @ ..])) = bytes.split_at_checked(self.scanned) else {
+        let Some((text, [_, tail @ ..])) = bytes.split_at_checked(self.scanned) else {
             return Arrival::Incomplete(1);
         };
         let mut len = text.len() + 1;
@@ -88,7 +88,7 @@ impl Framer {
                 ValueBlock::Dropped
             }
             Some(count) => {
-                let Some(block) = behind.get(..count + 2) else { return Arrival::Incomplete(count + 2 - behind.len()) };
+                let Some(block) = tail.get(..count + 2) else { return Arrival::Incomplete(count + 2 - tail.len()) };
                 len += block.len();
                 block.strip_suffix(b"\r\n").map_or(ValueBlock::BadEnd, ValueBlock::Block)
             }

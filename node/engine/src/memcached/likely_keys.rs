@@ -30,7 +30,7 @@ impl<'a> Iterator for LikelyKeys<'a> {
                     key => return Some(key),
                 }
             }
-            let (line, behind) = requests.split_at_checked(find(b'\n', requests)?)?;
+            let (line, tail) = requests.split_at_checked(find(b'\n', requests)?)?;
             let mut words = Words(line.strip_suffix(b"\r").unwrap_or(line));
             let (key, length) = match words.next().unwrap_or_default() {
                 b"get" | b"gets" => {
@@ -42,7 +42,7 @@ impl<'a> Iterator for LikelyKeys<'a> {
                 _ => (words.next(), None),
             };
             let data_bytes = length.and_then(data_length).map_or(0, |length| length + 2);
-            self.requests = behind.get(1 + data_bytes..).unwrap_or_default();
+            self.requests = tail.get(1 + data_bytes..).unwrap_or_default();
             if key.is_some() {
                 return key;
             }

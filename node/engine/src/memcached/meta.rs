@@ -24,8 +24,8 @@ pub(super) fn parse(verb: Verb, mut words: Words<'_>) -> Result<Operation<'_>, &
     let (mut mode, mut opaque_bytes) = (None, 0);
     for (&letter, token) in words.filter_map(<[u8]>::split_first) {
         // For these two commands memcached does not say what is wrong with a flag.
-        let shown = |error| if matches!(verb, Verb::Delete | Verb::Count) { BAD_FLAG } else { error };
-        take_flag(&mut operation, letter, token).map_err(shown)?;
+        let reported = |error| if matches!(verb, Verb::Delete | Verb::Count) { BAD_FLAG } else { error };
+        take_flag(&mut operation, letter, token).map_err(reported)?;
         match letter {
             b'M' => mode = token.first(),
             b'O' => opaque_bytes = 1 + token.len(),

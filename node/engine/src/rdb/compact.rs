@@ -18,14 +18,14 @@ impl Item<'_> {
 }
 
 pub(super) fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
-    let (taken, behind) = rest.split_at_checked(len)?;
-    *rest = behind;
+    let (taken, tail) = rest.split_at_checked(len)?;
+    *rest = tail;
     Some(taken)
 }
 
 pub(super) fn take_array<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (taken, behind) = rest.split_first_chunk::<N>()?;
-    *rest = behind;
+    let (taken, tail) = rest.split_first_chunk::<N>()?;
+    *rest = tail;
     Some(*taken)
 }
 

@@ -53,7 +53,7 @@ impl BadRdb {
         let offset = input.offset();
         match (std::mem::take(&mut input.fault), key.map(quoted)) {
             (Fault::Io(error), _) => Self::Io(error),
-            (Fault::Cut, _) => Self::Cut(offset),
+            (Fault::Truncated, _) => Self::Cut(offset),
             (Fault::TooLong, Some(key)) => {
                 Self::Unsupported { key, what: "damaged data or a string above 512 MiB".into() }
             }

@@ -17,9 +17,9 @@ pub use summary::{Affected, ExportError, ExportedLibrary, Loss, Summary};
 
 use super::opcode;
 use super::write::{self, Offset, Piece};
-use crate::engine::{Engine, Eviction, Fetches, HeldLane};
+use crate::engine::{Engine, Eviction, Fetches, LaneGuard};
 use crate::keyspace::{
-    Entry, Extension, Key, Kind, Lane, LaneCommons, Locator, Tokens, ValueRef, describe_cold, lane_of,
+    Entry, Extension, Key, Kind, Lane, LaneShared, Locator, Tokens, ValueRef, describe_cold, lane_of,
 };
 use crate::slots::SlotState;
 use crate::time::UnixMs;
@@ -165,10 +165,10 @@ impl<'a> Export<'a> {
     }
 
     /// Locks the lane of a slot that this shard serves.
-    fn lock(&mut self, slot: Slot) -> Result<HeldLane<'a>, ExportError> {
+    fn lock(&mut self, slot: Slot) -> Result<LaneGuard<'a>, ExportError> {
         let engine = self.engine;
         loop {
-            if let Some(lane) = engine.try_hold(lane_of(slot)).filter(|_| engine.slots().is_current()) {
+            if let Some(lane) = engine.try_lock_lane(lane_of(slot)).filter(|_| engine.slots().is_current()) {
                 match engine.slots().of(slot) {
                     SlotState::Served => return Ok(lane),
                     SlotState::Elsewhere => return Err(ExportError::SlotsMoved),
@@ -186,7 +186,7 @@ impl<'a> Export<'a> {
         }
         let next = Piece { pads_lengths: self.request.pads_lengths, ..piece }.write(value, &mut self.out);
         if matches!(value, ValueRef::Stream(stream) if write::depends_on_padding(stream, piece.from, next)) {
-            self.summary.unportable_stream = Some(summary::shown(entry.key()));
+            self.summary.unportable_stream = Some(summary::quote_name(entry.key()));
         }
         next
     }
@@ -212,7 +212,7 @@ impl<'a> Export<'a> {
         }
         keys.sort_unstable_by_key(|key| key.locator.id());
         let (fetches, mut lane) = (Fetches::default(), self.private_lane());
-        keys.iter().for_each(|key| self.engine.fetch_for_walk(&key.locator, &fetches));
+        keys.iter().for_each(|key| self.engine.fetch_for_scan(&key.locator, &fetches));
         fetches.wait(Duration::MAX);
         for ColdKey { db, name, kind, expires_at, locator } in &keys {
             let (key, mut fits) = (Key::new(self.engine.seed, *db, name), true);
@@ -228,7 +228,7 @@ impl<'a> Export<'a> {
 
     /// An empty lane outside the keyspace, in which to rebuild values.
     fn private_lane(&self) -> Lane {
-        Lane::new(self.engine.seed, Eviction::NoEviction, 0, Tokens::default(), &LaneCommons::default())
+        Lane::new(self.engine.seed, Eviction::NoEviction, 0, Tokens::default(), &LaneShared::default())
     }
 
     fn flush(&mut self) -> Result<(), ExportError> {

@@ -15,7 +15,7 @@ const LZF_RATIO_MAX: usize = 88;
 pub(super) enum Fault {
     #[default]
     Format,
-    Cut,
+    Truncated,
     Io(io::Error),
     /// One string exceeds its limit.
     TooLong,
@@ -111,10 +111,10 @@ impl<'a> Input<'a> {
     fn pass(&mut self, mut len: usize, mut sink: impl FnMut(&[u8])) -> Option<()> {
         while len > 0 {
             let rest = match self.reader.fill_buf() {
-                Ok([]) => return self.fail(Fault::Cut),
+                Ok([]) => return self.fail(Fault::Truncated),
                 Ok(buffer) => buffer.get(self.parsed..)?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.fail(Fault::Cut),
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.fail(Fault::Truncated),
                 Err(error) => return self.fail(Fault::Io(error)),
             };
             if let Some(all) = rest.get(..len) {
@@ -133,8 +133,8 @@ impl<'a> Input<'a> {
     #[inline]
     pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let mut array = [0; N];
-        let mut places = array.iter_mut();
-        self.pass(N, |part| part.iter().zip(&mut places).for_each(|(byte, place)| *place = *byte))?;
+        let mut targets = array.iter_mut();
+        self.pass(N, |part| part.iter().zip(&mut targets).for_each(|(byte, target)| *target = *byte))?;
         Some(array)
     }
 

@@ -5,7 +5,7 @@ mod stream;
 
 use super::compact::{Form, Item, Items};
 use super::input::Input;
-use super::{STAYS, kind};
+use super::{NO_EXPIRY, kind};
 use crate::record::Change;
 use crate::resp::parse_double;
 use crate::time::UnixMs;
@@ -113,7 +113,7 @@ fn hash(expiry: FieldExpiry, input: &mut Input<'_>, [field, value]: &mut Buffers
         }
         let (field, value) = (input.string(field)?, input.string(value)?);
         if expiry == FieldExpiry::After {
-            at = Some(i64::from_le_bytes(input.array()?)).filter(|at| *at != STAYS);
+            at = Some(i64::from_le_bytes(input.array()?)).filter(|at| *at != NO_EXPIRY);
         }
         set_field(field, value, at, visit)?;
     }

@@ -13,7 +13,7 @@ use ringmaster_ring::{SLOT_COUNT, ShardId, Slot, SlotRange};
 use super::error::quoted;
 use super::input::Input;
 use super::read::{self, Buffers, foreign};
-use super::{BadRdb, Pieces, STAYS, VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9, kind, opcode};
+use super::{BadRdb, NO_EXPIRY, Pieces, VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9, kind, opcode};
 use crate::time::UnixMs;
 
 const VERSION_WITH_CHECKSUM: u16 = 5;
@@ -210,5 +210,5 @@ fn version_of(header: &[u8]) -> Result<u16, BadRdb> {
 }
 
 fn expiry(unix_ms: i64) -> Option<UnixMs> {
-    (unix_ms != STAYS).then_some(UnixMs(unix_ms.max(1).cast_unsigned()))
+    (unix_ms != NO_EXPIRY).then_some(UnixMs(unix_ms.max(1).cast_unsigned()))
 }

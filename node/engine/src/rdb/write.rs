@@ -5,7 +5,7 @@ mod stream;
 pub(super) use stream::depends_on_padding;
 
 use super::export::RdbVersion;
-use super::{STAYS, kind};
+use super::{NO_EXPIRY, kind};
 use crate::keyspace::{HashRef, Seed, ValueRef};
 
 /// The latest field expiry that Redis accepts, in the year 4199.
@@ -100,7 +100,7 @@ impl Piece {
             string(value, out);
             if kind == kind::HASH_2 {
                 let at = hash.expiry(field).and_then(|at| i64::try_from(at.0).ok());
-                out.extend_from_slice(&at.unwrap_or(STAYS).to_le_bytes());
+                out.extend_from_slice(&at.unwrap_or(NO_EXPIRY).to_le_bytes());
             }
         };
         match self.seed {

@@ -25,18 +25,18 @@ pub(crate) fn write_varint(value: u64, out: &mut Vec<u8>) {
 }
 
 /// Encodes a varint at the start of `buffer`, and returns the bytes written.
-pub(super) fn varint(mut value: u64, room: &mut [u8; FRAME_BYTES_MAX]) -> &[u8] {
+pub(super) fn varint(mut value: u64, buffer: &mut [u8; FRAME_BYTES_MAX]) -> &[u8] {
     let mut len = 0;
-    for place in room.iter_mut() {
+    for byte in buffer.iter_mut() {
         len += 1;
-        *place = (value & 0x7f) as u8;
+        *byte = (value & 0x7f) as u8;
         value >>= 7;
         if value == 0 {
             break;
         }
-        *place |= 0x80;
+        *byte |= 0x80;
     }
-    room.get(..len).unwrap_or_default()
+    buffer.get(..len).unwrap_or_default()
 }
 
 pub(crate) fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
@@ -71,14 +71,14 @@ pub(super) fn take_database(rest: &mut &[u8]) -> Option<Database> {
 }
 
 pub(crate) fn take_u8(rest: &mut &[u8]) -> Option<u8> {
-    let (&first, behind) = rest.split_first()?;
-    *rest = behind;
+    let (&first, tail) = rest.split_first()?;
+    *rest = tail;
     Some(first)
 }
 
 pub(crate) fn take_u64(rest: &mut &[u8]) -> Option<u64> {
-    let (bytes, behind) = rest.split_first_chunk::<8>()?;
-    *rest = behind;
+    let (bytes, tail) = rest.split_first_chunk::<8>()?;
+    *rest = tail;
     Some(u64::from_le_bytes(*bytes))
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
 
 pub(crate) fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_varint(rest)?).ok()?;
-    let (bytes, behind) = rest.split_at_checked(len)?;
-    *rest = behind;
+    let (bytes, tail) = rest.split_at_checked(len)?;
+    *rest = tail;
     Some(bytes)
 }

@@ -126,7 +126,7 @@ impl RecordWriter {
                 self.bytes.push(op::EMPTY_SLOTS);
                 write_range(&slots, &mut self.bytes);
             }
-            Effect::Import(Import { slots, begun, from, position, whole, ring }) => {
+            Effect::Import(Import { slots, started_in: begun, from, position, slots_done: whole, ring }) => {
                 self.bytes.push(op::IMPORT);
                 write_range(&slots, &mut self.bytes);
                 let Position { epoch, seq } = position;
@@ -188,8 +188,8 @@ impl RecordWriter {
         let mut length = [0; FRAME_BYTES_MAX];
         let length = varint(self.content().len() as u64, &mut length);
         let start = FRAME_BYTES_MAX - length.len();
-        if let Some(place) = self.bytes.get_mut(start..FRAME_BYTES_MAX) {
-            place.copy_from_slice(length);
+        if let Some(target) = self.bytes.get_mut(start..FRAME_BYTES_MAX) {
+            target.copy_from_slice(length);
         }
         start
     }

@@ -1,12 +1,12 @@
 //! Numbers as Redis reads and writes them. Clients compare these texts, so each rule here is one of Redis's own.
 
 /// Writes the decimal text of an integer at the end of `buffer`, and returns it.
-pub(crate) fn write_int(value: i64, room: &mut [u8; 20]) -> &[u8] {
+pub(crate) fn write_int(value: i64, buffer: &mut [u8; 20]) -> &[u8] {
     let mut rest = value.unsigned_abs();
-    let mut start = room.len();
+    let mut start = buffer.len();
     loop {
         start = start.saturating_sub(1);
-        if let Some(digit) = room.get_mut(start) {
+        if let Some(digit) = buffer.get_mut(start) {
             *digit = b'0' + u8::try_from(rest % 10).unwrap_or(0);
         }
         rest /= 10;
@@ -16,11 +16,11 @@ pub(crate) fn write_int(value: i64, room: &mut [u8; 20]) -> &[u8] {
     }
     if value < 0 {
         start = start.saturating_sub(1);
-        if let Some(sign) = room.get_mut(start) {
+        if let Some(sign) = buffer.get_mut(start) {
             *sign = b'-';
         }
     }
-    room.get(start..).unwrap_or_default()
+    buffer.get(start..).unwrap_or_default()
 }
 
 /// An integer in its one canonical form: no `+`, no leading zeros, no spaces, no `-0` (Redis: `string2ll`).
@@ -57,8 +57,8 @@ pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     }
     let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     // Rust reads "1e999" as infinity; Redis calls that out of range.
-    let said_infinity = text.iter().any(|b| matches!(b, b'i' | b'I'));
-    (!value.is_nan() && (value.is_finite() || said_infinity)).then_some(value)
+    let spells_infinity = text.iter().any(|b| matches!(b, b'i' | b'I'));
+    (!value.is_nan() && (value.is_finite() || spells_infinity)).then_some(value)
 }
 
 /// The shortest text that reads back as the same double, laid out as Redis does: integers without a point, and an
@@ -249,15 +249,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn integers_survive_their_text(value: i64) {
-            let mut room = [0; 20];
-            let text = write_int(value, &mut room);
+        fn integers_round_trip_through_text(value: i64) {
+            let mut buffer = [0; 20];
+            let text = write_int(value, &mut buffer);
             prop_assert_eq!(text.to_vec(), value.to_string().into_bytes());
             prop_assert_eq!(parse_int(text), Some(value));
         }
 
         #[test]
-        fn doubles_survive_their_text(value: f64) {
+        fn doubles_round_trip_through_text(value: f64) {
             prop_assume!(!value.is_nan());
             let text = double(value);
             prop_assert_eq!(parse_double(text.as_bytes()), Some(value), "{}", text);

@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_is_said_as_each_protocol_says_it() {
+    fn each_type_is_encoded_for_each_protocol() {
         assert_eq!(both(|r| r.null()), ["$-1\r\n", "_\r\n"]);
         assert_eq!(both(|r| r.null_array()), ["*-1\r\n", "_\r\n"]);
         assert_eq!(both(|r| r.boolean(true)), [":1\r\n", "#t\r\n"]);
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_longer_than_its_limit_grows_no_more() {
+    fn a_buffer_over_its_limit_stops_growing() {
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         reply.limit(20);
         for _ in 0..1_000 {

@@ -43,7 +43,7 @@ impl Default for ParseLimits {
 
 /// The result of parsing the request at the front of a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Parsed {
+pub enum ParseStatus {
     /// The request has not arrived in full.
     Incomplete,
     /// The first `consumed` bytes were a request. An empty line or an empty array gives a request without arguments,
@@ -115,7 +115,7 @@ impl RequestParser {
     }
 
     /// Continues parsing. An error is final, because the stream has lost its framing.
-    pub fn advance(&mut self, buf: &[u8], limits: &ParseLimits) -> Result<Parsed, ProtocolError> {
+    pub fn advance(&mut self, buf: &[u8], limits: &ParseLimits) -> Result<ParseStatus, ProtocolError> {
         if self.state == State::Done {
             self.state = State::Start;
             self.at = 0;
@@ -126,10 +126,10 @@ impl RequestParser {
         loop {
             match self.state {
                 State::Start => match buf.first() {
-                    None => return Ok(Parsed::Incomplete),
+                    None => return Ok(ParseStatus::Incomplete),
                     Some(b'*') => {
                         let line = self.line(buf, limits, ProtocolError::TooBigMultibulkCount)?;
-                        let Some(line) = line else { return Ok(Parsed::Incomplete) };
+                        let Some(line) = line else { return Ok(ParseStatus::Incomplete) };
                         let missing = multibulk_length(line, limits)?;
                         self.args.reserve(missing.min(ARGS_RESERVED));
                         self.state = State::Args { missing };
@@ -139,18 +139,18 @@ impl RequestParser {
                 State::Args { missing: 0 } => return Ok(self.complete()),
                 State::Args { missing } => {
                     match buf.get(self.at) {
-                        None => return Ok(Parsed::Incomplete),
+                        None => return Ok(ParseStatus::Incomplete),
                         Some(b'$') => {}
                         Some(&other) => return Err(ProtocolError::ExpectedBulk(other)),
                     }
                     let line = self.line(buf, limits, ProtocolError::TooBigBulkCount)?;
-                    let Some(line) = line else { return Ok(Parsed::Incomplete) };
+                    let Some(line) = line else { return Ok(ParseStatus::Incomplete) };
                     self.state = State::Bulk { missing, len: bulk_length(line, limits)? };
                 }
                 State::Bulk { missing, len } => {
                     let end = self.at.saturating_add(len);
                     match buf.get(end..end.saturating_add(2)) {
-                        None => return Ok(Parsed::Incomplete),
+                        None => return Ok(ParseStatus::Incomplete),
                         Some(b"\r\n") => {}
                         Some(_) => return Err(ProtocolError::InvalidCrlf),
                     }
@@ -163,7 +163,7 @@ impl RequestParser {
                     self.at = end.saturating_add(2);
                     self.state = State::Args { missing: missing.saturating_sub(1) };
                 }
-                State::Done => return Ok(Parsed::Incomplete),
+                State::Done => return Ok(ParseStatus::Incomplete),
             }
         }
     }
@@ -183,7 +183,7 @@ impl RequestParser {
 
     /// Whether the parser is in the middle of an array.
     #[must_use]
-    pub fn is_amid(&self) -> bool {
+    pub fn is_mid_request(&self) -> bool {
         matches!(self.state, State::Args { .. } | State::Bulk { .. })
     }
 
@@ -209,9 +209,9 @@ impl RequestParser {
         self.args.capacity().saturating_mul(size_of::<Range<usize>>()).saturating_add(self.unquoted.capacity())
     }
 
-    fn complete(&mut self) -> Parsed {
+    fn complete(&mut self) -> ParseStatus {
         self.state = State::Done;
-        Parsed::Complete { consumed: self.at }
+        ParseStatus::Complete { consumed: self.at }
     }
 
     /// Returns the `*…\r
@@ -235,14 +235,14 @@ impl RequestParser {
         Ok(rest.get(..end))
     }
 
-    fn inline(&mut self, buf: &[u8], limits: &ParseLimits) -> Result<Parsed, ProtocolError> {
+    fn inline(&mut self, buf: &[u8], limits: &ParseLimits) -> Result<ParseStatus, ProtocolError> {
         let rest = buf.get(self.at..).unwrap_or_default();
         let Some(newline) = rest.iter().position(|&b| b == b'\n') else {
             if buf.len() > limits.inline_bytes_max {
                 return Err(ProtocolError::TooBigInline);
             }
             self.at = buf.len();
-            return Ok(Parsed::Incomplete);
+            return Ok(ParseStatus::Incomplete);
         };
         let end = self.at.saturating_add(newline);
         if end > limits.inline_bytes_max {
@@ -394,7 +394,7 @@ mod tests {
         let (mut parser, mut buf, mut requests) = (RequestParser::new(), Vec::new(), Vec::new());
         for piece in wire.chunks(chunk) {
             buf.extend_from_slice(piece);
-            while let Parsed::Complete { consumed } = parser.advance(&buf, &ParseLimits::default())? {
+            while let ParseStatus::Complete { consumed } = parser.advance(&buf, &ParseLimits::default())? {
                 requests.push(parser.args(&buf).map(<[u8]>::to_vec).collect());
                 buf.drain(..consumed);
             }
@@ -417,7 +417,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_survive_the_wire_however_they_are_cut(
+        fn requests_round_trip_however_the_bytes_are_split(
             requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..6), 0..6),
             chunk in 1usize..50,
         ) {
@@ -428,7 +428,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_taken_apart_at_once_is_what_the_parser_finds(
+        fn the_fast_path_agrees_with_the_parser(
             requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..1_100), 0..4), 1..3),
             cut in 0usize..60,
             args_max in 0usize..5,
@@ -439,11 +439,11 @@ mod tests {
             let wire = &wire[..wire.len().saturating_sub(cut)];
             let (mut parser, mut ranges) = (RequestParser::new(), vec![1..2, 7..9]);
             if let Some(consumed) = short_request(wire, &limits, &mut ranges) {
-                prop_assert_eq!(parser.advance(wire, &limits), Ok(Parsed::Complete { consumed }));
+                prop_assert_eq!(parser.advance(wire, &limits), Ok(ParseStatus::Complete { consumed }));
                 prop_assert_eq!(&ranges[2..], parser.ranges(wire).1);
             } else {
                 let is_short = requests[0].iter().all(|arg| arg.len() < 1_000);
-                let is_whole = matches!(parser.advance(wire, &limits), Ok(Parsed::Complete { .. }));
+                let is_whole = matches!(parser.advance(wire, &limits), Ok(ParseStatus::Complete { .. }));
                 prop_assert!(!(is_short && is_whole), "{}", wire.escape_ascii());
             }
             prop_assert_eq!(&ranges[..2], &[1..2, 7..9]);
@@ -469,16 +469,19 @@ mod tests {
         const ARGS: usize = 1_100_000;
         let wire = [format!("*{ARGS}\r\n").into_bytes(), b"$1\r\nx\r\n".repeat(ARGS)].concat();
         let mut parser = RequestParser::new();
-        assert_eq!(parser.advance(&wire, &ParseLimits::default()), Ok(Parsed::Complete { consumed: wire.len() }));
+        assert_eq!(parser.advance(&wire, &ParseLimits::default()), Ok(ParseStatus::Complete { consumed: wire.len() }));
         assert_eq!(parser.args(&wire).len(), ARGS);
         assert_eq!(parser.held_bytes(), ARGS * size_of::<Range<usize>>());
         let mut claiming = RequestParser::new();
-        assert_eq!(claiming.advance(b"*2147483647\r\n$1\r\nx\r\n", &ParseLimits::default()), Ok(Parsed::Incomplete));
+        assert_eq!(
+            claiming.advance(b"*2147483647\r\n$1\r\nx\r\n", &ParseLimits::default()),
+            Ok(ParseStatus::Incomplete)
+        );
         assert!(claiming.held_bytes() < 4 << 10, "what is claimed takes nothing");
     }
 
     #[test]
-    fn each_breach_has_its_own_error() {
+    fn each_violation_has_its_own_error() {
         let cases: [(&[u8], &str); 9] = [
             (b"*1\r\n$2\r\nabcd\r\n", "Protocol error: invalid CRLF in request"),
             (b"host:cache\r\n", "Protocol error: this port speaks the Redis protocol, not HTTP"),

@@ -15,10 +15,10 @@ pub fn text_of(bytes: &[u8]) -> String {
         for letter in chunk.valid().chars() {
             match byte_of(letter) {
                 None => text.push(letter),
-                Some(_) => keep(letter.encode_utf8(&mut [0; 4]).as_bytes(), &mut text),
+                Some(_) => push_escaped(letter.encode_utf8(&mut [0; 4]).as_bytes(), &mut text),
             }
         }
-        keep(chunk.invalid(), &mut text);
+        push_escaped(chunk.invalid(), &mut text);
     }
     text
 }
@@ -43,7 +43,7 @@ pub(super) fn push_line(text: &str, out: &mut Vec<u8>) {
     }
 }
 
-fn keep(bytes: &[u8], text: &mut String) {
+fn push_escaped(bytes: &[u8], text: &mut String) {
     text.extend(bytes.iter().filter_map(|byte| char::from_u32(STAND_IN + u32::from(*byte))));
 }
 
@@ -58,7 +58,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_a_client_sent_comes_back_byte_by_byte(bytes in prop::collection::vec(1u8.., 0..20)) {
+        fn client_bytes_round_trip(bytes in prop::collection::vec(1u8.., 0..20)) {
             let mut line = Vec::new();
             push_line(&text_of(&bytes), &mut line);
             let on_one_line: Vec<u8> = bytes.iter().map(|b| if b"\r\n".contains(b) { b' ' } else { *b }).collect();

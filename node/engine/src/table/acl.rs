@@ -85,17 +85,17 @@ pub struct KeyUse {
     pub writes: bool,
 }
 
-const LOOKS: KeyUse = KeyUse { reads: false, writes: false };
+const METADATA: KeyUse = KeyUse { reads: false, writes: false };
 const READS: KeyUse = KeyUse { reads: true, writes: false };
 const WRITES: KeyUse = KeyUse { reads: false, writes: true };
-const BOTH: KeyUse = KeyUse { reads: true, writes: true };
+const READS_WRITES: KeyUse = KeyUse { reads: true, writes: true };
 
 /// How a command accesses its first key (a destination counts as first) and its other keys. Lists only the commands
 /// that differ from the default, in which READONLY commands read and WRITE commands write.
 const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
     (
-        LOOKS,
-        LOOKS,
+        METADATA,
+        METADATA,
         &[
             "exists",
             "hexists",
@@ -116,8 +116,8 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
     ),
     (READS, READS, &["pfcount", "xreadgroup"]),
     (
-        BOTH,
-        BOTH,
+        READS_WRITES,
+        READS_WRITES,
         &[
             "blmpop",
             "blpop",
@@ -156,8 +156,8 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
             "zpopmin",
         ],
     ),
-    (BOTH, WRITES, &["blmove", "brpoplpush", "lmove", "rename", "renamenx", "rpoplpush", "smove"]),
-    (BOTH, READS, &["pfmerge"]),
+    (READS_WRITES, WRITES, &["blmove", "brpoplpush", "lmove", "rename", "renamenx", "rpoplpush", "smove"]),
+    (READS_WRITES, READS, &["pfmerge"]),
     (READS, WRITES, &["copy", "georadius", "georadiusbymember", "sort"]),
     (
         WRITES,
@@ -194,7 +194,7 @@ impl CommandSpec {
         let flags = self.flags;
         let is_container = flags.has(Flags::CONTAINER);
         let runs_scripts = flags.has(Flags::SCRIPT);
-        let is_about_connection = CONNECTION.contains(&self.name);
+        let is_connection = CONNECTION.contains(&self.name);
         let sorts = SORTING.contains(&self.name);
         let by_flag = [
             (!is_container && flags.has(Flags::WRITE), "write"),
@@ -205,12 +205,12 @@ impl CommandSpec {
             (!is_container && (flags.has(Flags::ADMIN) || flags.has(Flags::DANGEROUS)), "dangerous"),
             (!is_container && flags.has(Flags::KEYSPACE), "keyspace"),
             (flags.has(Flags::BLOCKING), "blocking"),
-            (is_about_connection, "connection"),
+            (is_connection, "connection"),
             (sorts, "list"),
             (sorts, "set"),
             (sorts, "sortedset"),
         ];
-        let group = if is_container || is_about_connection || sorts { None } else { self.group.acl_category() };
+        let group = if is_container || is_connection || sorts { None } else { self.group.acl_category() };
         group.into_iter().chain(by_flag.into_iter().filter(|(holds, _)| *holds).map(|(_, name)| name))
     }
 
@@ -262,10 +262,12 @@ impl CommandSpec {
         match self.name {
             "set" => {
                 let gets = args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get"));
-                return if gets { (BOTH, BOTH) } else { (WRITES, WRITES) };
+                return if gets { (READS_WRITES, READS_WRITES) } else { (WRITES, WRITES) };
             }
-            "delex" if args.len() > 2 => return (BOTH, BOTH),
-            "bitfield" => return if only_gets(args) { (READS, READS) } else { (BOTH, BOTH) },
+            "delex" if args.len() > 2 => return (READS_WRITES, READS_WRITES),
+            "bitfield" => {
+                return if is_read_only_bitfield(args) { (READS, READS) } else { (READS_WRITES, READS_WRITES) };
+            }
             _ => {}
         }
         let listed = KEY_USES.iter().find(|(_, _, names)| names.contains(&self.name));
@@ -293,7 +295,7 @@ impl CommandSpec {
 
     /// Whether the command accesses a database's contents, rather than the connection or the process.
     #[must_use]
-    pub fn is_about_data(&self) -> bool {
+    pub fn accesses_data(&self) -> bool {
         let has_keys = self.keys != Keys::None && self.group != Group::PubSub;
         has_keys || [Flags::READONLY, Flags::WRITE, Flags::KEYSPACE].into_iter().any(|flag| self.flags.has(flag))
     }
@@ -305,12 +307,12 @@ const VALKEY: &str = include_str!("valkey_categories.txt");
 /// Whether Valkey has a command, or a subcommand written as `function|load`, even if Ringmaster does not. `name` must
 /// be in lower case.
 #[must_use]
-pub fn is_command_of_valkey(name: &str) -> bool {
+pub fn is_valkey_command(name: &str) -> bool {
     VALKEY.lines().any(|line| line.split_once(' ').is_some_and(|(known, _)| known == name))
 }
 
 /// Whether BITFIELD changes nothing.
-fn only_gets(args: &[&[u8]]) -> bool {
+fn is_read_only_bitfield(args: &[&[u8]]) -> bool {
     let mut rest = args.get(2..).unwrap_or_default();
     loop {
         rest = match rest {
@@ -351,7 +353,7 @@ mod tests {
     use crate::table::lookup;
 
     #[test]
-    fn commands_are_in_the_categories_that_valkey_has_them_in() {
+    fn acl_categories_match_valkey() {
         let mut seen = 0;
         for line in VALKEY.lines() {
             let (name, expected) = line.split_once(' ').unwrap();
@@ -382,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_its_use() {
+    fn each_key_is_read_or_written_as_expected() {
         let uses = |words: &str| {
             let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
             let uses = lookup(args[0]).unwrap().key_uses(&args);
@@ -417,7 +419,7 @@ mod tests {
     /// read permission here, as in later versions of Valkey.
     #[test]
     fn keys_are_used_as_in_valkey() {
-        let (mut seen, mut others_than_valkey) = (0, Vec::new());
+        let (mut seen, mut mismatches) = (0, Vec::new());
         for line in include_str!("valkey_key_uses.txt").lines() {
             let (name, expected) = line.split_once(' ').unwrap();
             let Some(spec) = lookup(name.as_bytes()) else { continue };
@@ -431,11 +433,11 @@ mod tests {
                 .take(expected.split(' ').count())
                 .collect();
             if uses.join(" ") != expected {
-                others_than_valkey.push(format!("{name} {} for {expected}", uses.join(" ")));
+                mismatches.push(format!("{name} {} for {expected}", uses.join(" ")));
             }
             seen += 1;
         }
-        assert_eq!(others_than_valkey, [""; 0]);
+        assert_eq!(mismatches, [""; 0]);
         assert!(seen > 100, "{seen} commands");
     }
 }

@@ -38,12 +38,12 @@ pub fn write_command_info(names: &[&[u8]], reply: &mut ReplyBuf) {
 
 /// `COMMAND DOCS name…`: unknown names are left out; all commands if no name is given.
 pub fn write_command_docs(names: &[&[u8]], reply: &mut ReplyBuf) {
-    let asked: Vec<Details> = match names {
+    let requested: Vec<Details> = match names {
         [] => commands().map(Details::of).collect(),
         _ => names.iter().filter_map(|name| Details::find(name)).collect(),
     };
-    reply.map(asked.len());
-    for Details { name, spec, .. } in asked {
+    reply.map(requested.len());
+    for Details { name, spec, .. } in requested {
         reply.bulk(name.as_bytes());
         let fields = [
             ("summary", spec.summary),
@@ -171,15 +171,15 @@ fn write_details(Details { name, spec, categories }: &Details, reply: &mut Reply
         Arity::AtLeast(count) => -i64::try_from(count).unwrap_or(i64::MAX),
     };
     reply.integer(arity);
-    let movable = matches!(spec.keys, Keys::Counted { .. } | Keys::Streams { .. } | Keys::Stored { .. });
+    let movable = matches!(spec.keys, Keys::Counted { .. } | Keys::Streams { .. } | Keys::WithStore { .. });
     let flags: Vec<&str> = spec.flags.names().chain(movable.then_some("movablekeys")).collect();
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.simple(flag));
     let (first, last, step) = match spec.keys {
-        Keys::None | Keys::Counted { also: 0, .. } | Keys::Streams { .. } => (0, 0, 0),
+        Keys::None | Keys::Counted { extra_key: 0, .. } | Keys::Streams { .. } => (0, 0, 0),
         Keys::Subcommand => (2, 2, 1),
-        Keys::Counted { also, .. } => (also, 1, 1),
-        Keys::Stored { .. } => (1, 1, 1),
+        Keys::Counted { extra_key, .. } => (extra_key, 1, 1),
+        Keys::WithStore { .. } => (1, 1, 1),
         Keys::Range { first, last, step } => (first, last, step),
     };
     reply.count(first);
@@ -238,7 +238,7 @@ fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {
             // A limit of 2 means that the keys are the first half of the remaining arguments.
             range(-1, 1, 2, reply);
         }
-        Keys::Stored { from } => {
+        Keys::WithStore { from } => {
             reply.array(2);
             begin(1, reply);
             range(0, 1, 0, reply);
@@ -246,10 +246,10 @@ fn write_key_specifications(spec: &CommandSpec, reply: &mut ReplyBuf) {
             search("keyword", &[("keyword", Parameter::Word(b"STORE")), ("startfrom", from)], reply);
             range(0, 1, 0, reply);
         }
-        Keys::Counted { count_at, also, step } => {
-            reply.array(if also > 0 { 2 } else { 1 });
-            if also > 0 {
-                begin(also, reply);
+        Keys::Counted { count_at, extra_key, step } => {
+            reply.array(if extra_key > 0 { 2 } else { 1 });
+            if extra_key > 0 {
+                begin(extra_key, reply);
                 range(0, 1, 0, reply);
             }
             begin(count_at, reply);

@@ -36,7 +36,7 @@ pub enum Merge {
     Same,
     Sum,
     /// The minimum of the numbers, or the element-wise minimum of arrays.
-    Least,
+    Min,
     /// The arrays or texts are concatenated.
     Concat,
     /// One element for each key, in the order of the request.
@@ -65,15 +65,15 @@ impl CommandSpec {
             (Handler::Data(_), Keys::Range { first: 1, last: 1, .. }) => Some(Routing::Key),
             _ if self.flags.has(Flags::CONTAINER) => {
                 let subcommand = args.get(1).map(|name| name.to_ascii_lowercase()).unwrap_or_default();
-                of_subcommand(self.name, std::str::from_utf8(&subcommand).ok()?, args.len())
+                subcommand_rule(self.name, std::str::from_utf8(&subcommand).ok()?, args.len())
             }
-            (_, keys) => of_command(self.name).or((keys != Keys::None).then_some(Routing::Key)),
+            (_, keys) => command_rule(self.name).or((keys != Keys::None).then_some(Routing::Key)),
         }
     }
 }
 
 /// The rules for commands without keys, and for commands whose keys alone do not determine the routing.
-fn of_command(name: &str) -> Option<Routing> {
+fn command_rule(name: &str) -> Option<Routing> {
     use Routing::{AllShards, AnyShard, Connection, Cursor, History, Keys, OnlyShard, Refused};
     Some(match name {
         "mget" => Keys(Merge::ByKey),
@@ -84,7 +84,7 @@ fn of_command(name: &str) -> Option<Routing> {
         "keys" => AllShards(Merge::Concat),
         "randomkey" => AllShards(Merge::Random),
         "bgsave" | "flushall" | "flushdb" => AllShards(Merge::Same),
-        "lastsave" => AllShards(Merge::Least),
+        "lastsave" => AllShards(Merge::Min),
         "info" => AllShards(Merge::Info),
         // Some clients write only to a server whose role is master.
         "lolwut" | "role" => AnyShard,
@@ -103,7 +103,7 @@ fn of_command(name: &str) -> Option<Routing> {
     })
 }
 
-fn of_subcommand(name: &str, subcommand: &str, arg_count: usize) -> Option<Routing> {
+fn subcommand_rule(name: &str, subcommand: &str, arg_count: usize) -> Option<Routing> {
     use Routing::{AllMembers, AllShards, AnyShard, Connection, Key, OnlyShard, Refused};
     Some(match (name, subcommand) {
         ("object" | "xgroup" | "xinfo", _) | ("memory", "usage" | "help") => Key,
@@ -128,7 +128,7 @@ fn of_subcommand(name: &str, subcommand: &str, arg_count: usize) -> Option<Routi
         ("function", "delete" | "flush" | "load" | "restore") | ("script", "flush" | "load") => AllShards(Merge::Same),
         ("function", "dump" | "list") => AnyShard,
         ("function" | "script", "kill") | ("script", "show") => AllShards(Merge::AnySuccess),
-        ("script", "exists") => AllShards(Merge::Least),
+        ("script", "exists") => AllShards(Merge::Min),
         ("latency" | "memory", "doctor") | ("memory", "malloc-stats") => AllShards(Merge::Concat),
         ("latency", "graph" | "histogram" | "history" | "latest") | ("function" | "memory", "stats") => OnlyShard,
         _ => return None,

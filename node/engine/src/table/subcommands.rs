@@ -217,12 +217,12 @@ impl SubcommandError {
     #[must_use]
     pub fn arguments(args: &[&[u8]]) -> Self {
         let [container, given] = [0, 1].map(|at| args.get(at).copied().unwrap_or_default());
-        Self::Arguments { given: shown(given), container: text_of(container).to_ascii_uppercase() }
+        Self::Arguments { given: truncated_name(given), container: text_of(container).to_ascii_uppercase() }
     }
 }
 
 /// Truncates a subcommand's name for use in an error message.
-fn shown(given: &[u8]) -> String {
+fn truncated_name(given: &[u8]) -> String {
     text_of(given.get(..128).unwrap_or(given))
 }
 
@@ -234,7 +234,7 @@ impl CommandSpec {
     /// Returns the error to reply with if the subcommand is unknown or its arity is wrong.
     pub fn check_subcommand(&self, args: &[&[u8]]) -> Result<(), SubcommandError> {
         match args.get(1) {
-            Some(given) if self.flags.has(Flags::CONTAINER) => self.check_given(given, args.len()),
+            Some(given) if self.flags.has(Flags::CONTAINER) => self.check_subcommand_args(given, args.len()),
             // COMMAND is also valid without a subcommand.
             _ => Ok(()),
         }
@@ -246,11 +246,14 @@ impl CommandSpec {
     }
 
     #[cold]
-    fn check_given(&self, given: &[u8], args: usize) -> Result<(), SubcommandError> {
+    fn check_subcommand_args(&self, given: &[u8], args: usize) -> Result<(), SubcommandError> {
         let listed = CONTAINERS.iter().find(|(container, _)| *container == self.name);
         let subcommands = listed.map_or(&[][..], |(_, subcommands)| subcommands);
         match subcommands.iter().find(|(name, _)| given.eq_ignore_ascii_case(name.as_bytes())) {
-            None => Err(SubcommandError::Unknown { given: shown(given), container: self.name.to_ascii_uppercase() }),
+            None => Err(SubcommandError::Unknown {
+                given: truncated_name(given),
+                container: self.name.to_ascii_uppercase(),
+            }),
             Some((_, arity)) if arity.accepts(args) => Ok(()),
             Some((subcommand, _)) => Err(SubcommandError::Arity { container: self.name, subcommand }),
         }

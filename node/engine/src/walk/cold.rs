@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringmaster_ring::Database;
 
-use super::{WalkError, Walked};
-use crate::engine::{Engine, Fetches, Unreadable};
+use super::{ChunkInfo, ScanError};
+use crate::engine::{Engine, Fetches, UnreadableValue};
 use crate::keyspace::{Entry, Extension, Kind, Locator, Marks, Tag, UsageHint, describe_cold};
 use crate::record::{Change, Effect, RecordWriter};
 use crate::time::UnixMs;
@@ -36,20 +36,20 @@ impl ColdEntry {
 
 /// A chunk that is complete except for the values that are being read from the disk tier.
 #[derive(Debug)]
-pub struct BegunChunk {
-    walked: Walked,
+pub struct PendingChunk {
+    info: ChunkInfo,
     writer: RecordWriter,
     cold: Vec<ColdEntry>,
     fetches: Fetches,
 }
 
-impl BegunChunk {
-    pub(super) fn new(engine: &Engine, walked: Walked, writer: RecordWriter, mut cold: Vec<ColdEntry>) -> Self {
+impl PendingChunk {
+    pub(super) fn new(engine: &Engine, info: ChunkInfo, writer: RecordWriter, mut cold: Vec<ColdEntry>) -> Self {
         // Values that moved to disk together are adjacent there, and can be fetched in one read.
         cold.sort_unstable_by_key(|entry| entry.locator.id());
         let fetches = Fetches::default();
-        cold.iter().for_each(|entry| engine.fetch_for_walk(&entry.locator, &fetches));
-        Self { walked, writer, cold, fetches }
+        cold.iter().for_each(|entry| engine.fetch_for_scan(&entry.locator, &fetches));
+        Self { info, writer, cold, fetches }
     }
 
     /// Ready once [`finish`](Self::finish) would not wait.
@@ -58,15 +58,15 @@ impl BegunChunk {
     }
 
     /// Appends the chunk to `out`. On an error nothing is written.
-    pub fn finish(self, out: &mut Vec<u8>) -> Result<Walked, WalkError> {
-        let (walked, chunk) = self.into_bytes()?;
+    pub fn finish(self, out: &mut Vec<u8>) -> Result<ChunkInfo, ScanError> {
+        let (info, chunk) = self.into_bytes()?;
         out.extend_from_slice(&chunk);
-        Ok(walked)
+        Ok(info)
     }
 
     /// Like [`finish`](Self::finish), without a copy.
-    pub fn into_bytes(self) -> Result<(Walked, Bytes), WalkError> {
-        let Self { walked, mut writer, cold, fetches } = self;
+    pub fn into_bytes(self) -> Result<(ChunkInfo, Bytes), ScanError> {
+        let Self { info, mut writer, cold, fetches } = self;
         fetches.wait(Duration::MAX);
         for ColdEntry { db, key, kind, expires_at, marks, tags, locator, hint } in &cold {
             let mut push = |change: Change<'_>| writer.push(&Effect::Keyed { db: *db, key, change });
@@ -74,11 +74,11 @@ impl BegunChunk {
                 push(Change::Del);
             }
             let (payload, extension) = (fetches.payload(locator)?, Extension { marks: *marks, tags });
-            describe_cold((*kind, &payload), *expires_at, extension, push).ok_or(Unreadable)?;
+            describe_cold((*kind, &payload), *expires_at, extension, push).ok_or(UnreadableValue)?;
             if let Some(hint) = *hint {
                 writer.push(&Effect::Usage { db: *db, key, hint });
             }
         }
-        Ok((walked, writer.into_content()))
+        Ok((info, writer.into_content()))
     }
 }

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use ringmaster_ring::{Position, Seq, SlotRange};
 
-use super::{BegunChunk, Cursor, WalkError, Walked};
+use super::{ChunkInfo, Cursor, PendingChunk, ScanError};
 use crate::engine::Engine;
 use crate::log::Batch;
 
@@ -19,9 +19,9 @@ pub struct Scan {
     position: Position,
     records_bytes_max: usize,
     /// The next chunk, while the disk tier reads its values.
-    reading: Option<BegunChunk>,
+    reading: Option<PendingChunk>,
     /// The next chunk, while the records before it are returned.
-    waiting: Option<(Walked, Bytes)>,
+    waiting: Option<(ChunkInfo, Bytes)>,
 }
 
 /// The data that a scan covers.
@@ -32,7 +32,7 @@ pub enum ScanScope {
     /// All data of any copy. At a replica, a step waits for the batch that is being applied.
     Snapshot,
     /// These slots of a primary. The receiver already has the first `slots_done` of them.
-    Slots { slots: SlotRange, whole: u16 },
+    Slots { slots: SlotRange, slots_done: u16 },
 }
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Scan {
     pub fn new(scope: ScanScope, position: Position, records_bytes_max: usize) -> Self {
         let cursor = match scope {
             ScanScope::FullSync | ScanScope::Snapshot => Cursor::start(),
-            ScanScope::Slots { slots, whole } => Cursor::behind(whole, &slots),
+            ScanScope::Slots { slots, slots_done } => Cursor::after_slots(slots_done, &slots),
         };
         Self { scope, cursor, position, records_bytes_max, reading: None, waiting: None }
     }
@@ -80,7 +80,7 @@ impl Scan {
     }
 
     /// Takes the next step, with chunks of about `bytes_max` bytes. It blocks while the disk tier reads.
-    pub fn step(&mut self, engine: &Engine, bytes_max: usize) -> Result<ScanStep, WalkError> {
+    pub fn step(&mut self, engine: &Engine, bytes_max: usize) -> Result<ScanStep, ScanError> {
         self.begin_chunk(engine, bytes_max)?;
         self.advance(engine)
     }
@@ -91,7 +91,7 @@ impl Scan {
         engine: &Engine,
         bytes_max: usize,
         cx: &Context<'_>,
-    ) -> Poll<Result<ScanStep, WalkError>> {
+    ) -> Poll<Result<ScanStep, ScanError>> {
         self.begin_chunk(engine, bytes_max)?;
         if let Some(chunk) = &self.reading {
             ready!(chunk.poll(cx));
@@ -101,37 +101,37 @@ impl Scan {
 
     /// The next records up to `through`, filtered to the changes behind the cursor. Call it only [between
     /// chunks](Self::is_between_chunks) or after the last chunk: a chunk in progress would miss these changes.
-    pub fn records(&mut self, engine: &Engine, through: Seq) -> Result<Option<Batch>, WalkError> {
+    pub fn records(&mut self, engine: &Engine, through: Seq) -> Result<Option<Batch>, ScanError> {
         debug_assert!(self.reading.is_none() && self.waiting.is_none());
         let Some(batch) = engine.log().read_through(self.position.seq, through, self.records_bytes_max)? else {
             return Ok(None);
         };
         self.position = batch.end();
-        Ok(Some(engine.filter_some(self.slots().as_ref(), &batch, &mut self.cursor)?))
+        Ok(Some(engine.filter_batch(self.slots().as_ref(), &batch, &mut self.cursor)?))
     }
 
-    fn begin_chunk(&mut self, engine: &Engine, bytes_max: usize) -> Result<(), WalkError> {
+    fn begin_chunk(&mut self, engine: &Engine, bytes_max: usize) -> Result<(), ScanError> {
         if self.is_between_chunks() {
             let read = || engine.begin_chunk(self.slots().as_ref(), &self.cursor, self.position.seq, bytes_max);
             let begun = if self.scope == ScanScope::Snapshot { engine.between_batches(read) } else { read() };
             self.reading = match begun {
-                Err(WalkError::Busy) => None,
+                Err(ScanError::Busy) => None,
                 begun => Some(begun?),
             };
         }
         Ok(())
     }
 
-    fn advance(&mut self, engine: &Engine) -> Result<ScanStep, WalkError> {
-        let read = self.reading.take().map(BegunChunk::into_bytes).transpose()?;
-        let Some((walked, chunk)) = read.or_else(|| self.waiting.take()) else {
+    fn advance(&mut self, engine: &Engine) -> Result<ScanStep, ScanError> {
+        let read = self.reading.take().map(PendingChunk::into_bytes).transpose()?;
+        let Some((info, chunk)) = read.or_else(|| self.waiting.take()) else {
             return Ok(if self.cursor.is_end() { ScanStep::Done } else { ScanStep::Busy });
         };
-        if let Some(batch) = self.records(engine, walked.at.seq)? {
-            self.waiting = Some((walked, chunk));
+        if let Some(batch) = self.records(engine, info.at.seq)? {
+            self.waiting = Some((info, chunk));
             return Ok(ScanStep::Records(batch));
         }
-        self.cursor = walked.next;
+        self.cursor = info.next;
         Ok(ScanStep::Chunk(chunk))
     }
 

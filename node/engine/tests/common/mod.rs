@@ -6,8 +6,8 @@ pub mod tier;
 pub mod writes;
 
 use ringmaster_engine::{
-    Access, Ctx, Cursor, Engine, EngineConfig, Executed, Parsed, Protocol, ReplyBuf, RequestParser, UnixMs, lookup,
-    tag_of,
+    Access, Ctx, Cursor, Engine, EngineConfig, ExecOutcome, ParseStatus, Protocol, ReplyBuf, RequestParser, UnixMs,
+    lookup, tag_of,
 };
 use ringmaster_ring::{Database, FeatureLevel, Slot, SlotRange};
 
@@ -33,17 +33,17 @@ pub fn words(line: &str) -> Vec<Vec<u8>> {
     let wire = format!("{line}\r\n").into_bytes();
     let mut parser = RequestParser::new();
     let parsed = parser.advance(&wire, &Default::default()).unwrap();
-    assert!(matches!(parsed, Parsed::Complete { .. }));
+    assert!(matches!(parsed, ParseStatus::Complete { .. }));
     parser.args(&wire).map(<[u8]>::to_vec).collect()
 }
 
-pub fn execute(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Protocol) -> (Executed, String) {
+pub fn execute(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Protocol) -> (ExecOutcome, String) {
     let (executed, reply) = execute_raw(engine, args, now, protocol);
     (executed, show(&reply))
 }
 
 /// Like `execute`, but returns the raw bytes of the reply.
-pub fn execute_raw(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Protocol) -> (Executed, Vec<u8>) {
+pub fn execute_raw(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Protocol) -> (ExecOutcome, Vec<u8>) {
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap_or_else(|| panic!("no command {}", args[0].escape_ascii()));
     let mut reply = ReplyBuf::new(protocol);
@@ -87,7 +87,7 @@ pub const ALL_SLOTS: [SlotRange; 1] = [SlotRange { first: Slot::FIRST, last: Slo
 /// Returns whether the flush was permitted.
 pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> bool {
     let ctx = Ctx { now: NOW, db: Database::from_byte(db), touches: false, permit: &always, fetches: None };
-    engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != Executed::NotPermitted
+    engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != ExecOutcome::NotPermitted
 }
 
 /// Frees all entries whose tags were flushed.
@@ -97,17 +97,17 @@ pub fn sweep_tags(engine: &Engine) {
 }
 
 /// Performs a full sync in small chunks, without concurrent writes.
-pub fn walk_into(primary: &Engine, copy: &Engine) {
+pub fn full_sync_into(primary: &Engine, copy: &Engine) {
     let (mut cursor, end) = (Cursor::start(), primary.log().end());
     while !cursor.is_end() {
         let mut chunk = Vec::new();
-        cursor = primary.walk(&cursor, end.seq, 100, &mut chunk).unwrap().next;
-        copy.apply_walk(&chunk).unwrap();
+        cursor = primary.scan_chunk(&cursor, end.seq, 100, &mut chunk).unwrap().next;
+        copy.apply_chunk(&chunk).unwrap();
     }
-    copy.finish_walk(end);
+    copy.finish_scan(end);
 }
 
-pub fn run3(engine: &Engine, line: &str) -> String {
+pub fn run_resp3(engine: &Engine, line: &str) -> String {
     execute(engine, &words(line), NOW, Protocol::Resp3).1
 }
 
@@ -123,7 +123,7 @@ fn show_one(bytes: &mut &[u8]) -> String {
     let (line, rest) = bytes.split_at(end);
     *bytes = &rest[2..];
     let text = String::from_utf8_lossy(&line[1..]).into_owned();
-    let many = |count: usize, bytes: &mut &[u8]| (0..count).map(|_| show_one(bytes)).collect::<Vec<_>>();
+    let show_items = |count: usize, bytes: &mut &[u8]| (0..count).map(|_| show_one(bytes)).collect::<Vec<_>>();
     match line[0] {
         b'+' => text,
         b'-' => format!("(error) {text}"),
@@ -138,10 +138,10 @@ fn show_one(bytes: &mut &[u8]) -> String {
             *bytes = &rest[2..];
             format!("\"{}\"", bulk.escape_ascii())
         }
-        b'*' => format!("[{}]", many(text.parse().unwrap(), bytes).join(" ")),
-        b'~' => format!("<{}>", many(text.parse().unwrap(), bytes).join(" ")),
+        b'*' => format!("[{}]", show_items(text.parse().unwrap(), bytes).join(" ")),
+        b'~' => format!("<{}>", show_items(text.parse().unwrap(), bytes).join(" ")),
         b'%' => {
-            let pairs = many(text.parse::<usize>().unwrap() * 2, bytes);
+            let pairs = show_items(text.parse::<usize>().unwrap() * 2, bytes);
             format!("{{{}}}", pairs.chunks(2).map(|p| format!("{}: {}", p[0], p[1])).collect::<Vec<_>>().join(", "))
         }
         other => panic!("reply of kind {}", char::from(other)),

@@ -20,12 +20,12 @@ pub struct Disk(Arc<Mutex<Option<Vec<Fetch>>>>);
 impl ColdStore for Disk {
     fn fetch(&self, fetch: Fetch) {
         match &mut *self.0.lock().unwrap() {
-            Some(held) => held.push(fetch),
+            Some(pending) => pending.push(fetch),
             None => read(fetch),
         }
     }
 
-    fn hurry(&self) {}
+    fn request_offload(&self) {}
 }
 
 impl Disk {
@@ -36,21 +36,21 @@ impl Disk {
     }
 
     /// Queues all further reads instead of completing them.
-    pub fn hold(&self) {
+    pub fn pause(&self) {
         self.0.lock().unwrap().get_or_insert_default();
     }
 
     /// Completes the queued reads, and returns their number.
-    pub fn answer(&self) -> usize {
-        self.take().into_iter().map(read).count()
+    pub fn complete_reads(&self) -> usize {
+        self.take_reads().into_iter().map(read).count()
     }
 
     /// Fails the queued reads, and returns their number.
-    pub fn fail(&self) -> usize {
-        self.take().len()
+    pub fn fail_reads(&self) -> usize {
+        self.take_reads().len()
     }
 
-    fn take(&self) -> Vec<Fetch> {
+    fn take_reads(&self) -> Vec<Fetch> {
         self.0.lock().unwrap().as_mut().map(std::mem::take).unwrap_or_default()
     }
 }
@@ -61,19 +61,19 @@ fn read(fetch: Fetch) {
 }
 
 /// Moves every eligible value to the disk tier, attaching a tier first if the engine has none.
-pub fn cool_all(engine: &Engine) -> Arc<Segment> {
+pub fn make_all_cold(engine: &Engine) -> Arc<Segment> {
     Disk::attach(engine, u64::MAX);
-    cool(engine, usize::MAX, || {})
+    make_cold(engine, usize::MAX, || {})
 }
 
 /// Runs one round that moves about `bytes` bytes to a new segment. `meanwhile` runs while they are being written.
-pub fn cool(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc<Segment> {
+pub fn make_cold(engine: &Engine, bytes: usize, meanwhile: impl FnOnce()) -> Arc<Segment> {
     let segment = Segment::new(SERIALS.fetch_add(1, Ordering::Relaxed));
-    let choice = engine.choose_leaving(bytes, NOW, || {});
+    let choice = engine.choose_outgoing(bytes, NOW, || {});
     meanwhile();
     for (offset, value) in (0..).zip(&choice.values) {
         VALUES.lock().unwrap().insert((segment.serial(), offset), value.payload.clone().into());
-        engine.cool(value, Locator { segment: Arc::clone(&segment), offset, len: value.payload.len() as u32 });
+        engine.make_cold(value, Locator { segment: Arc::clone(&segment), offset, len: value.payload.len() as u32 });
     }
     engine.end_round(choice.is_short);
     segment

@@ -14,9 +14,9 @@ fn element() -> impl Strategy<Value = String> {
 /// Commands that write any type over any other. Some add many elements at once, so that collections outgrow their
 /// packed encoding.
 pub fn command() -> impl Strategy<Value = String> {
-    let many = |name: &'static str, scored: bool, valued: bool| {
+    let many = |name: &'static str, has_scores: bool, has_values: bool| {
         (key(), 100u16..400).prop_map(move |(key, count)| {
-            let elements = (0..count).map(|n| match (scored, valued) {
+            let elements = (0..count).map(|n| match (has_scores, has_values) {
                 (true, _) => format!("{} element-{n}", n % 7),
                 (_, true) => format!("element-{n} v{n}"),
                 _ => format!("element-{n}"),

@@ -18,24 +18,28 @@ const VALKEY_9: &[u8] = include_bytes!("../../../../fuzz/seeds/rdb_files/valkey-
 const IMPORTING: &[u8] = include_bytes!("../../../../fuzz/seeds/rdb_files/valkey-9.1-importing.rdb");
 const FILES: &[&[u8]] = &[REDIS_6, REDIS_8, VALKEY_9, IMPORTING];
 
-type Sent = Vec<(ShardId, Bytes)>;
+type ShardPieces = Vec<(ShardId, Bytes)>;
 
 fn one_shard() -> Pieces {
     Pieces::new([(ShardId(0), &ALL_SLOTS[..])])
 }
 
-fn read_some(mut input: impl BufRead, mut pieces: Pieces, wants: impl Fn(&[u8]) -> bool) -> Result<Sent, BadRdb> {
+fn read_filtered(
+    mut input: impl BufRead,
+    mut pieces: Pieces,
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> Result<ShardPieces, BadRdb> {
     let (mut reader, mut sent) = (RdbReader::new(&mut input)?, Vec::new());
     while let Some(key) = reader.next_key()? {
-        if wants(key.name) {
+        if is_wanted(key.name) {
             reader.read_value(&mut pieces, &mut |shard, piece| sent.push((shard, piece)))?;
         }
     }
     Ok([sent, pieces.take_all()].concat())
 }
 
-fn read(input: impl BufRead) -> Result<Sent, BadRdb> {
-    read_some(input, one_shard(), |key| !key.starts_with(b"foreign:"))
+fn read(input: impl BufRead) -> Result<ShardPieces, BadRdb> {
+    read_filtered(input, one_shard(), |key| !key.starts_with(b"foreign:"))
 }
 
 fn load(pieces: &[(ShardId, Bytes)]) -> Engine {
@@ -72,7 +76,7 @@ fn every_server_gives_the_same_values() {
 }
 
 #[test]
-fn a_file_is_read_in_any_portions_and_to_its_end_exactly() {
+fn a_file_is_read_exactly_to_its_end_with_any_buffer_size() {
     for (file, capacity) in FILES.iter().flat_map(|file| [1, 7, 4_096].map(|capacity| (*file, capacity))) {
         let stream = [file, b"commands"].concat();
         let mut input = BufReader::with_capacity(capacity, &stream[..]);
@@ -91,7 +95,7 @@ fn metadata_is_known_before_the_first_key() {
 }
 
 #[test]
-fn every_cut_and_every_changed_byte_is_noticed() {
+fn every_truncation_and_every_changed_byte_is_detected() {
     for at in 0..REDIS_8.len() {
         assert!(matches!(read(&REDIS_8[..at]), Err(BadRdb::Cut(bytes)) if bytes == at as u64), "cut at {at}");
         let mut changed = REDIS_8.to_vec();
@@ -102,10 +106,10 @@ fn every_cut_and_every_changed_byte_is_noticed() {
 
 #[test]
 fn a_refusal_names_its_cause() {
-    let refusal = |file: &[u8], wanted: &str| {
-        read_some(file, one_shard(), |key| key.ends_with(wanted.as_bytes())).unwrap_err().to_string()
+    let refusal = |file: &[u8], key_suffix: &str| {
+        read_filtered(file, one_shard(), |key| key.ends_with(key_suffix.as_bytes())).unwrap_err().to_string()
     };
-    for (said, cause) in [
+    for (message, cause) in [
         (refusal(b"REDIS0015", ""), "RDB version 15 is newer"),
         (refusal(b"VALKEY081", ""), "RDB version 81 is newer"),
         (refusal(b"<html>\n<head>", ""), r#"it begins with "<html>\n<h""#),
@@ -116,12 +120,12 @@ fn a_refusal_names_its_cause() {
         (refusal(&without_checksum(b"\x14\x01k\x01x"), ""), r#"invalid value of the key "k""#),
         (refusal(&without_checksum(b"\0\x01k\x80\xff\0\0\0"), ""), "above 512 MiB"),
     ] {
-        assert!(said.contains(cause), "{said}");
+        assert!(message.contains(cause), "{message}");
     }
 }
 
 #[test]
-fn data_of_modules_beside_keys_and_empty_collections_are_skipped() {
+fn auxiliary_module_data_and_empty_collections_are_skipped() {
     let (module_aux, empty_set) = (b"\xf7\x01\x02\x02\x03abcd\x04abcdefgh\0", b"\xfd\0\0\0\x70\x02\x01e\0");
     let file = without_checksum(&[&module_aux[..], empty_set, b"\xf3\x01meta\x05\x01x\0", b"\0\x01k\x01v"].concat());
     let loaded = load(&read(&file[..]).unwrap());
@@ -140,7 +144,7 @@ fn a_large_collection_spans_pieces_of_its_own_shard() {
     let elements = [&b"\x43\xe8"[..], &[b'x'; 1_000]].concat().repeat(3_000);
     let file = b"REDIS0004\x01\x01a\x4b\xb8".chain(&elements[..]).chain(&b"\xff"[..]);
     let thirds = SlotRange::split(3);
-    let sent = read_some(file, Pieces::new((0..).map(ShardId).zip(thirds.chunks(1))), |_| true).unwrap();
+    let sent = read_filtered(file, Pieces::new((0..).map(ShardId).zip(thirds.chunks(1))), |_| true).unwrap();
     assert!(sent.iter().all(|(shard, piece)| *shard == ShardId(2) && piece.len() < 1_100_000));
     assert_eq!(run(&load(&sent), "LLEN a"), "3000");
 }

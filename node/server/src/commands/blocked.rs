@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use ringmaster_engine::{Attempt, CommandSpec, Executed, ReplyBuf, Served, SlotState, Waiter};
+use ringmaster_engine::{BlockingOutcome, CommandSpec, ExecOutcome, ReplyBuf, SlotState, Waiter, WaiterReply};
 use ringmaster_replica::{Access, Admission, Mono, Ticket};
 use ringmaster_ring::Slot;
 
@@ -44,7 +44,7 @@ pub(crate) struct Blocked {
 #[derive(Debug)]
 pub(crate) enum Standing {
     Waits,
-    Served(Served),
+    Served(WaiterReply),
     /// The timeout expired, or CLIENT UNBLOCK … TIMEOUT was called. The request gets its non-blocking reply.
     TimeOver,
     /// CLIENT UNBLOCK … ERROR.
@@ -83,9 +83,9 @@ pub(crate) fn execute(
                 .clone()
         });
         match attempt {
-            Attempt::Done(Executed::Replied { after, wrote }) => Gated::Replied { after, wrote },
-            Attempt::Done(Executed::NotPermitted) => Gated::NotPermitted,
-            Attempt::Waiting { timeout: given } => {
+            BlockingOutcome::Done(ExecOutcome::Replied { after, wrote }) => Gated::Replied { after, wrote },
+            BlockingOutcome::Done(ExecOutcome::NotPermitted) => Gated::NotPermitted,
+            BlockingOutcome::Waiting { timeout: given } => {
                 timeout = given;
                 Gated::Waiting
             }
@@ -130,7 +130,7 @@ impl Blocked {
             None => return Standing::Waits,
         };
         // Data may have arrived just before the waiter is withdrawn.
-        match self.shared.engine.withdraw(&self.waiter) {
+        match self.shared.engine.cancel_wait(&self.waiter) {
             Some(served) => Standing::Served(served),
             None => standing,
         }
@@ -165,6 +165,6 @@ impl Drop for Blocked {
     fn drop(&mut self) {
         self.client.block.end();
         // Any result can be discarded: the connection has either taken it already or closed.
-        drop(self.shared.engine.withdraw(&self.waiter));
+        drop(self.shared.engine.cancel_wait(&self.waiter));
     }
 }

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringmaster_engine::{
-    CommandSpec, Ctx, Executed, Flags, Group, Handler, Keys, Located, ReplyBuf, SessionCommand, SlotState, UnixMs,
-    lookup,
+    CommandSpec, Ctx, ExecOutcome, Flags, Group, Handler, KeyLocation, Keys, ReplyBuf, SessionCommand, SlotState,
+    UnixMs, lookup,
 };
 use ringmaster_replica::{Access, Admission, Mono, TicketKind};
 use ringmaster_ring::{Seq, Slot};
@@ -77,7 +77,7 @@ impl Moment {
 pub(crate) fn request(
     thread: &Thread,
     session: &mut Session,
-    (args, located): (&[&[u8]], Option<Located>),
+    (args, located): (&[&[u8]], Option<KeyLocation>),
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
@@ -322,7 +322,7 @@ pub(crate) fn data(
     thread: &Thread,
     session: &mut Session,
     spec: &'static CommandSpec,
-    (args, located): (&[&[u8]], Option<Located>),
+    (args, located): (&[&[u8]], Option<KeyLocation>),
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
@@ -403,11 +403,11 @@ pub(crate) enum Gated {
     Waiting,
 }
 
-impl From<Executed> for Gated {
-    fn from(executed: Executed) -> Self {
+impl From<ExecOutcome> for Gated {
+    fn from(executed: ExecOutcome) -> Self {
         match executed {
-            Executed::Replied { after, wrote } => Self::Replied { after, wrote },
-            Executed::NotPermitted => Self::NotPermitted,
+            ExecOutcome::Replied { after, wrote } => Self::Replied { after, wrote },
+            ExecOutcome::NotPermitted => Self::NotPermitted,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Protocol, Queued, ReplyBuf, SessionCommand};
+use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Protocol, ReplyBuf, SessionCommand, TxnCommand};
 use ringmaster_ring::{Acks, Feature, Holder, Slot};
 use ringmaster_runtime::feed::Barrier;
 
@@ -92,7 +92,7 @@ pub(crate) fn proxy(
         args,
     );
     let is_admin = matches!(route, Route::AllMembers(_));
-    let transport = transport(thread, session, route, Queued { spec, args }, topology.as_deref());
+    let transport = transport(thread, session, route, TxnCommand { spec, args }, topology.as_deref());
     if matches!(transport, Transport::Local) {
         let must_wait = session.shares.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
         return must_wait.then_some(RequestOutcome::Parked);
@@ -205,7 +205,7 @@ fn transport(
     thread: &Thread,
     session: &Session,
     route: Route,
-    request @ Queued { spec, args }: Queued<'_>,
+    request @ TxnCommand { spec, args }: TxnCommand<'_>,
     topology: Option<&Topology>,
 ) -> Transport {
     let ring = topology.map(|topology| &topology.ring);
@@ -248,7 +248,7 @@ fn is_alike_in_all_shards(section: &[u8]) -> bool {
 fn by_history(
     thread: &Thread,
     session: &Session,
-    Queued { spec, args }: Queued<'_>,
+    TxnCommand { spec, args }: TxnCommand<'_>,
     topology: Option<&Topology>,
 ) -> Transport {
     let db = session.db;
@@ -279,7 +279,7 @@ fn by_history(
 }
 
 /// Whether a request can safely be executed twice.
-pub(super) fn is_repeatable(request @ Queued { spec, .. }: Queued<'_>) -> bool {
+pub(super) fn is_repeatable(request @ TxnCommand { spec, .. }: TxnCommand<'_>) -> bool {
     let may_change = || [Flags::WRITE, Flags::SCRIPT, Flags::PUBSUB].into_iter().any(|flag| spec.flags.has(flag));
     spec.flags.has(Flags::READONLY) || !(may_change() || spec.name == "function" && request.changes_scripts())
 }

@@ -29,7 +29,7 @@ fn is_free(session: &Session, spec: &CommandSpec) -> bool {
         Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => session.at_proxy_port,
         Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => session.at_proxy_port,
         Handler::Session(command) => spec.flags.has(Flags::NO_AUTH) || command == SessionCommand::Client,
-        Handler::Data(_) => session.at_proxy_port && spec.is_about_data(),
+        Handler::Data(_) => session.at_proxy_port && spec.accesses_data(),
     }
 }
 

@@ -18,7 +18,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 pub(crate) use reply::{Refusal, Values};
-use ringmaster_engine::{Flags, Located, Protocol, ReplyBuf, lookup};
+use ringmaster_engine::{Flags, KeyLocation, Protocol, ReplyBuf, lookup};
 use ringmaster_replica::{Answer, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
@@ -71,7 +71,7 @@ enum Executor {
 }
 
 /// A request's arguments, and the location of its key if that was already looked up.
-type Request<'a> = (&'a [&'a [u8]], Option<Located>);
+type Request<'a> = (&'a [&'a [u8]], Option<KeyLocation>);
 
 /// The client's connection must be closed.
 #[derive(Clone, Copy, Debug)]
@@ -187,7 +187,7 @@ impl Adapter {
     }
 
     /// Like [`Self::add`], for a request whose first argument is `key`.
-    pub(crate) fn add_for_key(&mut self, key: Located, args: &[&[u8]]) -> usize {
+    pub(crate) fn add_for_key(&mut self, key: KeyLocation, args: &[&[u8]]) -> usize {
         self.add_request(Executor::Key(key.slot()), (args, Some(key)))
     }
 

@@ -176,7 +176,7 @@ impl Connection {
                     self.take_packet((start, packet), is_authenticated, ahead)
                 }
                 Arrival::Malformed(header) => Some(AfterBatch::Refuse(binary::malformed(&header))),
-                Arrival::Endless => Some(AfterBatch::Refuse(b"CLIENT_ERROR line too long\r\n".to_vec())),
+                Arrival::LineTooLong => Some(AfterBatch::Refuse(b"CLIENT_ERROR line too long\r\n".to_vec())),
                 Arrival::Request { text, line, data, len } => {
                     self.at += len;
                     match is_authenticated {
@@ -310,7 +310,7 @@ impl Connection {
             return Ok(());
         }
         match self.adapter.ask(&[b"AUTH", user, password]).await? {
-            Ok(_) => dialect.write(b"STORED", Status::Success.saying(b"Authenticated"), &mut self.output),
+            Ok(_) => dialect.write(b"STORED", Status::Success.with_value(b"Authenticated"), &mut self.output),
             Err(refusal) => dialect.refuse(refusal, &mut self.output),
         }
         Ok(())

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use ringmaster_engine::{ParseLimits, Parsed, Protocol, ReplyBuf, RequestParser};
+use ringmaster_engine::{ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser};
 use session::SentinelSession;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -49,8 +49,8 @@ async fn answer_all(mut session: SentinelSession<'_>, mut socket: Socket) -> io:
         };
         while !session.has_ended {
             match parser.advance(&input, &LIMITS) {
-                Ok(Parsed::Incomplete) => break,
-                Ok(Parsed::Complete { consumed }) => {
+                Ok(ParseStatus::Incomplete) => break,
+                Ok(ParseStatus::Complete { consumed }) => {
                     session.execute(&parser.args(&input).collect::<Vec<_>>(), &mut reply);
                     input.drain(..consumed);
                 }

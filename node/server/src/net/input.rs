@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use ringmaster_engine::{Located, ParseLimits, Parsed, ProtocolError, RequestParser, short_request};
+use ringmaster_engine::{KeyLocation, ParseLimits, ParseStatus, ProtocolError, RequestParser, short_request};
 
 use super::buffer_pool::{self, LONG_BYTES};
 
@@ -68,7 +68,7 @@ struct Ahead {
     /// many arguments. Such a request is always the last one in `ahead`.
     args: Option<usize>,
     /// The location in the keyspace of the first argument after the command name, usually the key, if it was looked up.
-    located: Option<Located>,
+    located: Option<KeyLocation>,
 }
 
 impl Input {
@@ -117,21 +117,21 @@ impl Input {
         while self.ahead.len() < count_max {
             let rest = self.buf.get(self.at.saturating_add(self.ahead_bytes)..).unwrap_or_default();
             let known = self.ranges.len();
-            if !self.parser.is_amid()
+            if !self.parser.is_mid_request()
                 && let Some(len) = short_request(rest, limits, &mut self.ranges)
             {
                 self.note_ahead(len, Some(self.ranges.len().saturating_sub(known)));
                 continue;
             }
             match self.parser.advance(rest, limits) {
-                Ok(Parsed::Incomplete) => break,
-                Ok(Parsed::Complete { consumed })
+                Ok(ParseStatus::Incomplete) => break,
+                Ok(ParseStatus::Complete { consumed })
                     if self.parser.is_inline() || self.parser.ranges(rest).1.len() > ARGS_COPIED_MAX =>
                 {
                     self.note_ahead(consumed, None);
                     break;
                 }
-                Ok(Parsed::Complete { consumed }) => {
+                Ok(ParseStatus::Complete { consumed }) => {
                     let (_, ranges) = self.parser.ranges(rest);
                     self.ranges.extend_from_slice(ranges);
                     self.note_ahead(consumed, Some(ranges.len()));
@@ -151,7 +151,7 @@ impl Input {
     }
 
     /// Calls `locate` for each parsed request's first argument after the command name, which is usually the key.
-    pub(crate) fn locate_ahead(&mut self, locate: impl Fn(&[u8]) -> Located) {
+    pub(crate) fn locate_ahead(&mut self, locate: impl Fn(&[u8]) -> KeyLocation) {
         let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
         for request in &mut self.ahead {
             let Some((own, behind)) = ranges.split_at_checked(request.args.unwrap_or(0)) else { return };
@@ -162,13 +162,13 @@ impl Input {
     }
 
     /// The key locations that [`locate_ahead`](Self::locate_ahead) found.
-    pub(crate) fn located_ahead(&self) -> impl Iterator<Item = Located> {
+    pub(crate) fn located_ahead(&self) -> impl Iterator<Item = KeyLocation> {
         self.ahead.iter().filter_map(|request| request.located)
     }
 
     /// For each parsed request with arguments after its key: the key's location, and the first and last of those
     /// arguments.
-    pub(crate) fn elements_ahead(&self) -> impl Iterator<Item = (Located, [&[u8]; 2])> {
+    pub(crate) fn elements_ahead(&self) -> impl Iterator<Item = (KeyLocation, [&[u8]; 2])> {
         let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
         self.ahead.iter().filter_map(move |request| {
             let ((own, behind), bytes) = (ranges.split_at_checked(request.args?)?, self.buf.get(start..)?);
@@ -178,7 +178,7 @@ impl Input {
     }
 
     /// The location of the current request's key, if it was looked up.
-    pub(crate) fn located(&self) -> Option<Located> {
+    pub(crate) fn located(&self) -> Option<KeyLocation> {
         self.ahead.front()?.located
     }
 
@@ -223,7 +223,7 @@ impl Input {
         }
         let Counted { end, number, parser } = &mut self.counted;
         while let Some(rest) = usize::try_from(end.saturating_sub(self.base)).ok().and_then(|at| self.buf.get(at..))
-            && let Ok(Parsed::Complete { consumed }) = parser.advance(rest, limits)
+            && let Ok(ParseStatus::Complete { consumed }) = parser.advance(rest, limits)
         {
             (*end, *number) = (end.saturating_add(consumed as u64), number.saturating_add(1));
         }

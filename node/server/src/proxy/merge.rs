@@ -55,13 +55,13 @@ impl Join {
             }
             (_, Some(error)) => error.to_vec(),
             (Self::Plain(Merge::Sum), _) => format!(":{}\r\n", all().map(number).sum::<i64>()).into_bytes(),
-            (Self::Plain(Merge::Least), _) if are_arrays => {
+            (Self::Plain(Merge::Min), _) if are_arrays => {
                 let least = |a, b| std::cmp::min_by_key(a, b, |reply: &&[u8]| number(reply));
                 let columns =
                     all().map(elements).reduce(|a, b| a.into_iter().zip(b).map(|(a, b)| least(a, b)).collect());
                 array(&columns.unwrap_or_default())
             }
-            (Self::Plain(Merge::Least), _) => all().min_by_key(|reply| number(reply)).unwrap_or(first).to_vec(),
+            (Self::Plain(Merge::Min), _) => all().min_by_key(|reply| number(reply)).unwrap_or(first).to_vec(),
             (Self::Plain(Merge::Concat), _) if are_arrays => array(&all().flat_map(elements).collect::<Vec<_>>()),
             (Self::Plain(Merge::Concat), _) => text_like(first, &all().map(text).collect::<Vec<_>>().concat()),
             (Self::Plain(Merge::Info), _) => {
@@ -153,8 +153,8 @@ mod tests {
             (ByKey(vec![vec![2, 0], vec![1]]), &["*2 $1 c $-1 ", "*1 $3 b  "], "*3 $-1 $3 b  $1 c "),
             (Plain(Merge::Concat), &["*1 $1 a ", "*0 ", "*1 $1 b "], "*2 $1 a $1 b "),
             (Plain(Merge::Concat), &["=5 txt:a ", "=4 txt: ", "=5 txt:b "], "=6 txt:ab "),
-            (Plain(Merge::Least), &["*2 :1 :1 ", "*2 :1 :0 "], "*2 :1 :0 "),
-            (Plain(Merge::Least), &[":10 ", ":9 "], ":9 "),
+            (Plain(Merge::Min), &["*2 :1 :1 ", "*2 :1 :0 "], "*2 :1 :0 "),
+            (Plain(Merge::Min), &[":10 ", ":9 "], ":9 "),
             (Plain(Merge::Random), &["$-1 ", "$1 a "], "$1 a "),
             (Plain(Merge::Random), &["$-1 ", "$-1 "], "$-1 "),
             (Join::ONE, &["+OK ", "-OOM ", "+OK "], "-OOM "),

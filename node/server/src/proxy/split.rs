@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmaster_engine::{Keys, Merge, Queued, Routing};
+use ringmaster_engine::{Keys, Merge, Routing, TxnCommand};
 use ringmaster_ring::Slot;
 
 use super::exchange::{Part, Target};
@@ -12,14 +12,14 @@ use super::merge::Join;
 type Pieces<'a> = Vec<(Slot, Vec<&'a [u8]>)>;
 
 /// Splits a request into one part per slot.
-pub(crate) fn request(request: Queued<'_>, is_read: bool) -> (Vec<Part>, Join) {
+pub(crate) fn request(request: TxnCommand<'_>, is_read: bool) -> (Vec<Part>, Join) {
     let (pieces, join) = by_slot(request);
     (pieces.iter().map(|(slot, args)| Part::new(Target::Slot(*slot), args, is_read)).collect(), join)
 }
 
 /// Splits a transaction into one transaction per slot. The commands on one key therefore keep their order, and are
 /// executed together or not at all.
-pub(crate) fn transaction(commands: &[Queued<'_>]) -> (Vec<Part>, Join) {
+pub(crate) fn transaction(commands: &[TxnCommand<'_>]) -> (Vec<Part>, Join) {
     let (mut parts, mut part_of_slot, mut joins) = (Vec::new(), BTreeMap::new(), Vec::new());
     for command in commands {
         let ((pieces, join), mut answers) = (by_slot(*command), Vec::new());
@@ -38,7 +38,7 @@ pub(crate) fn transaction(commands: &[Queued<'_>]) -> (Vec<Part>, Join) {
     (parts, Join::Transaction(joins))
 }
 
-fn by_slot(Queued { spec, args }: Queued<'_>) -> (Pieces<'_>, Join) {
+fn by_slot(TxnCommand { spec, args }: TxnCommand<'_>) -> (Pieces<'_>, Join) {
     let (Some(Routing::Keys(merge)), Keys::Range { step, .. }, [name, keys @ ..]) =
         (spec.routing(args), spec.keys, args)
     else {

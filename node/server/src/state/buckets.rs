@@ -89,7 +89,7 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_l
             ttl_default_ms,
             ttl_max_ms,
             placement: bucket.placement,
-            is_elsewhere: !bucket.database().slot().is_none_or(is_here),
+            is_on_other_shard: !bucket.database().slot().is_none_or(is_here),
             rejects_when_full: bucket.rejects_when_full,
         };
         (bucket.db, limits)

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{Cause, Changed, What};
+use ringmaster_engine::{Cause, KeyChange, KeyEvent};
 use ringmaster_ring::{BUCKET_DATABASES, Database, Feature};
 use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
@@ -20,14 +20,14 @@ impl Shared {
         let _in_turn = self.observing.lock();
         let is_tracked = self.tracking.clients() > 0 || self.pubsub.followers.want_any(Topic::Invalidations);
         self.tracking.is_active.store(is_tracked, Ordering::SeqCst);
-        self.engine.observe(is_tracked || self.notifications.are_on());
+        self.engine.set_observing(is_tracked || self.notifications.are_on());
         self.pubsub.mirror.update(|| Update::Tracking);
     }
 
     /// Called while the key's lane is held.
-    pub(super) fn note_change(&self, changed: &Changed<'_>) {
+    pub(super) fn note_change(&self, changed: &KeyChange<'_>) {
         let namespace = changed.db.bucket();
-        if self.tracking.is_active() && !matches!(changed.what, What::New | What::Miss) {
+        if self.tracking.is_active() && !matches!(changed.event, KeyEvent::New | KeyEvent::Miss) {
             self.invalidate_everywhere(namespace, changed);
             if changed.db == Database::ALL {
                 BUCKET_DATABASES.for_each(|bucket| self.invalidate_everywhere(Some(bucket), changed));
@@ -58,7 +58,7 @@ impl Shared {
         self.pubsub.followers.send(None, Topic::Notifications, event);
     }
 
-    fn invalidate_everywhere(&self, namespace: Namespace, changed: &Changed<'_>) {
+    fn invalidate_everywhere(&self, namespace: Namespace, changed: &KeyChange<'_>) {
         let writer = match changed.cause {
             // A blocked command runs within the request that wakes it, but belongs to another client.
             Cause::Command(

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use ringmaster_engine::{Cause, Changed, What};
+use ringmaster_engine::{Cause, KeyChange, KeyEvent};
 use ringmaster_runtime::feed::Namespace;
 
 pub(crate) const SETTING: &str = "notify-keyspace-events";
@@ -77,7 +77,7 @@ impl Notifications {
     }
 
     /// Calls `publish` with the channel and payload of each notification of a change.
-    pub(crate) fn tell(&self, changed: &Changed<'_>, publish: impl Fn(&[u8], &[u8])) {
+    pub(crate) fn tell(&self, changed: &KeyChange<'_>, publish: impl Fn(&[u8], &[u8])) {
         let (classes, db) = (self.classes(changed.db.bucket()), changed.db.number());
         let Some(key) = changed.key.filter(|_| classes.has_channel()) else { return };
         for (_, event) in events(changed).into_iter().filter(|(class, _)| classes.has(*class)) {
@@ -96,9 +96,9 @@ fn bit(letter: u8) -> u32 {
 }
 
 /// The event names for a change, each with its class.
-fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
+fn events(changed: &KeyChange<'_>) -> Vec<(u8, &'static str)> {
     let command = match changed.cause {
-        Cause::Expired if matches!(changed.what, What::Remove { .. }) => "hexpired",
+        Cause::Expired if matches!(changed.event, KeyEvent::Remove { .. }) => "hexpired",
         Cause::Expired => return vec![(b'x', "expired")],
         Cause::Evicted => return vec![(b'e', "evicted")],
         Cause::Primary => return Vec::new(),
@@ -123,8 +123,8 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
         _ if command.starts_with('x') => b't',
         _ => b'$',
     };
-    let mut events = match changed.what {
-        What::Put { expires } => {
+    let mut events = match changed.event {
+        KeyEvent::Put { expires } => {
             let name = match command {
                 "incr" | "decr" | "incrby" | "decrby" | "mc.incr" => "incrby",
                 "incrbyfloat" | "append" | "setrange" | "setbit" | "pfadd" => command,
@@ -141,33 +141,33 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
             }
             return events;
         }
-        What::Splice if command == "mc.set" => vec![(b'$', "append")],
-        What::Splice => vec![(b'$', command)],
-        What::Del if matches!(command, "rename" | "renamenx") => return vec![(b'g', "rename_from")],
-        What::Del if command == "move" => return vec![(b'g', "move_from")],
+        KeyEvent::Splice if command == "mc.set" => vec![(b'$', "append")],
+        KeyEvent::Splice => vec![(b'$', command)],
+        KeyEvent::Del if matches!(command, "rename" | "renamenx") => return vec![(b'g', "rename_from")],
+        KeyEvent::Del if command == "move" => return vec![(b'g', "move_from")],
         // These delete a key only by giving it an expiry in the past.
-        What::Del
+        KeyEvent::Del
             if matches!(command, "expire" | "expireat" | "pexpire" | "pexpireat" | "getex" | "set" | "msetex") =>
         {
             return vec![(b'x', "expired")];
         }
-        What::New => return vec![(b'n', "new")],
-        What::Miss => return vec![(b'm', "keymiss")],
-        What::Del if command == "ltrim" => vec![(b'l', command)],
-        What::Expire | What::ExpireFields if command == "restore" => return Vec::new(),
-        What::Del if changed.is_gone => return vec![(b'g', "del")],
-        What::Del | What::Other => return Vec::new(),
-        What::Expire => vec![(b'g', "expire")],
-        What::Persist => vec![(b'g', "persist")],
-        What::ExpireFields => vec![(b'h', "hexpire")],
-        What::PersistFields => vec![(b'h', "hpersist")],
-        What::Replace => vec![(b'l', "lset")],
-        What::Trim => vec![(b't', "xtrim")],
+        KeyEvent::New => return vec![(b'n', "new")],
+        KeyEvent::Miss => return vec![(b'm', "keymiss")],
+        KeyEvent::Del if command == "ltrim" => vec![(b'l', command)],
+        KeyEvent::Expire | KeyEvent::ExpireFields if command == "restore" => return Vec::new(),
+        KeyEvent::Del if changed.is_deleted => return vec![(b'g', "del")],
+        KeyEvent::Del | KeyEvent::Other => return Vec::new(),
+        KeyEvent::Expire => vec![(b'g', "expire")],
+        KeyEvent::Persist => vec![(b'g', "persist")],
+        KeyEvent::ExpireFields => vec![(b'h', "hexpire")],
+        KeyEvent::PersistFields => vec![(b'h', "hpersist")],
+        KeyEvent::Replace => vec![(b'l', "lset")],
+        KeyEvent::Trim => vec![(b't', "xtrim")],
         // Every read changes a consumer group's position, which is not an event.
-        What::Arrange if command == "xsetid" || command.starts_with("xgroup-") => vec![(b't', command)],
-        What::Arrange => return Vec::new(),
-        What::Add { .. } if command == "restore" => vec![(b'g', "restore")],
-        What::Add { .. } => vec![(
+        KeyEvent::StreamMetadata if command == "xsetid" || command.starts_with("xgroup-") => vec![(b't', command)],
+        KeyEvent::StreamMetadata => return Vec::new(),
+        KeyEvent::Add { .. } if command == "restore" => vec![(b'g', "restore")],
+        KeyEvent::Add { .. } => vec![(
             class,
             match command {
                 "lpushx" => "lpush",
@@ -179,7 +179,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
                 command => command,
             },
         )],
-        What::Remove { .. } => vec![(
+        KeyEvent::Remove { .. } => vec![(
             class,
             match command {
                 "hgetdel" => "hdel",
@@ -188,7 +188,7 @@ fn events(changed: &Changed<'_>) -> Vec<(u8, &'static str)> {
             },
         )],
     };
-    if changed.is_gone {
+    if changed.is_deleted {
         events.push((b'g', "del"));
     }
     events

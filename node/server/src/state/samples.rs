@@ -91,7 +91,7 @@ impl ClientStats for Shared {
             ),
             ("expired_keys", "Keys taken out because they had expired", self.engine.expired_keys()),
             ("evicted_keys", "Keys taken out to make room", self.engine.evicted_keys()),
-            ("refill_tokens", "Refill tokens given to clients", self.engine.refill_counts().given),
+            ("refill_tokens", "Refill tokens given to clients", self.engine.refill_counts().issued),
             ("refills_refused", "Refills whose tokens were void", self.engine.refill_counts().refused),
             ("keyspace_hits", "Keys that were read and found", keyspace_hits),
             ("keyspace_misses", "Keys that were read and not found", keyspace_misses),

@@ -295,7 +295,7 @@ impl Runner {
             Some(kept) => {
                 let missed = kept.generation.replace(generation);
                 if missed != generation && bucket.is_none() {
-                    match self.shared.engine.scripts_gone_since(missed) {
+                    match self.shared.engine.scripts_removed_since(missed) {
                         Some(gone) => gone.iter().for_each(|id| kept.interpreter.forget(id)),
                         None => kept.interpreter.forget_compiled(),
                     }
@@ -422,7 +422,7 @@ impl<'a, 's> Watch<'a, 's> {
         if let Some(end) = self.ending(txn, now, elapsed) {
             return end;
         }
-        txn.rest();
+        txn.suspend();
         match self.slices.rest() {
             AfterRest::GoOn => Tick::GoOn,
             AfterRest::End => Tick::End(ROLE_LOST),
@@ -468,7 +468,8 @@ impl<'a, 's> Watch<'a, 's> {
         }
         if is_permitted(&self.shared.gate, self.access, now) {
             self.without_role = None;
-            let is_in_the_way = self.access == Access::ReplicaRead && elapsed > IN_THE_WAY_MAX && txn.is_in_the_way();
+            let is_in_the_way =
+                self.access == Access::ReplicaRead && elapsed > IN_THE_WAY_MAX && txn.has_lane_waiters();
             return is_in_the_way.then_some(Tick::End(IN_THE_WAY));
         }
         if self.may_be_abandoned && !self.wrote {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{Located, PREFETCH_MAX};
+use ringmaster_engine::{KeyLocation, PREFETCH_MAX};
 
 use super::Shared;
 use super::command_log::Stopwatch;
@@ -29,7 +29,7 @@ pub(crate) struct Thread {
     pub(crate) fibers: Fibers,
     pub(crate) stopwatch: Stopwatch,
     /// The keys of single requests that were parsed and are about to be executed.
-    pub(crate) noted_keys: RefCell<Vec<Located>>,
+    pub(crate) noted_keys: RefCell<Vec<KeyLocation>>,
 }
 
 impl Thread {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmaster_engine::{BadPiece, Cut, Engine};
+use ringmaster_engine::{BadPiece, Engine, PieceBuilder};
 use ringmaster_ring::{ClusterUuid, Database, FeatureLevel, Position, RingEpoch, Seq, ShardEpoch, ShardId, SlotRange};
 use ringmaster_store::{BackupIndex, BackupPart, BadIndex, ShardBackup, SnapshotPart, SnapshotReader};
 
@@ -68,10 +68,11 @@ fn an_index_describes_each_slot_once_and_names_nothing_outside_of_its_folder() {
 /// The restore piece for `slots`, cut from the golden snapshot of version 1.
 fn piece_of_golden(slots: SlotRange) -> bytes::Bytes {
     let golden = include_bytes!("../golden/version-1/snap-0000000002");
-    let (mut snapshot, mut cut) = (SnapshotReader::new(&golden[..]).unwrap(), Cut::new(vec![slots], BTreeMap::new()));
+    let (mut snapshot, mut cut) =
+        (SnapshotReader::new(&golden[..]).unwrap(), PieceBuilder::new(vec![slots], BTreeMap::new()));
     loop {
         match snapshot.next_part().unwrap() {
-            SnapshotPart::Walk(chunk) => cut.add_walk(&chunk).unwrap(),
+            SnapshotPart::Walk(chunk) => cut.add_chunk(&chunk).unwrap(),
             SnapshotPart::Records(batch) => cut.add_records(&batch).unwrap(),
             SnapshotPart::End(_) => return cut.take_piece(),
         }

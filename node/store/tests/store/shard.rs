@@ -45,8 +45,8 @@ pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
     for key in KEYS {
         run(engine, &format!("DEL {key}"));
     }
-    engine.finish_walk(Position::default());
-    drop(engine.take_dropped());
+    engine.finish_scan(Position::default());
+    drop(engine.take_garbage());
     assert!(found.load_snapshot(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert!(found.load_log(engine, |_| ControlFlow::Continue(()))?.is_continue());
     assert_eq!(engine.log().end(), found.position());

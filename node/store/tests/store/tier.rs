@@ -21,7 +21,7 @@ impl ColdStore for ReadsAtOnce {
         }
     }
 
-    fn hurry(&self) {}
+    fn request_offload(&self) {}
 }
 
 /// A disk on which one byte of the first segment may be unreadable.
@@ -84,7 +84,7 @@ impl Tiered {
             Box::new(ReadsAtOnce(reader.clone())),
         );
         // With no memory to spare, a value that is read stays cold.
-        engine.limit_memory(1);
+        engine.set_memory_limit(1);
         Self { disk: disk.clone(), worn, engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
     }
 
@@ -93,7 +93,7 @@ impl Tiered {
     }
 
     fn cool(&mut self) -> Result<usize, StoreError> {
-        self.segments.cool(&self.engine, &self.engine.choose_leaving(usize::MAX, UnixMs(WALL_MS), || {}).values)
+        self.segments.cool(&self.engine, &self.engine.choose_outgoing(usize::MAX, UnixMs(WALL_MS), || {}).values)
     }
 
     fn tidy(&mut self) -> Result<(), StoreError> {

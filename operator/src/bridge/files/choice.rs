@@ -3,7 +3,7 @@
 
 use std::io::Read;
 
-use ringmaster_engine::{BadRdb, ParseLimits, Parsed, RequestParser};
+use ringmaster_engine::{BadRdb, ParseLimits, ParseStatus, RequestParser};
 
 use super::format;
 use super::listing::{self, File, Listing};
@@ -139,7 +139,7 @@ fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
     let lines = manifest.strip_prefix("\u{feff}".as_bytes()).unwrap_or(manifest).split(|byte| *byte == b'\n');
     for line in lines.map(<[u8]>::trim_ascii).filter(|line| !line.is_empty() && !line.starts_with(b"#")) {
         let (mut parser, line) = (RequestParser::new(), [line, b"\n"].concat());
-        let Ok(Parsed::Complete { .. }) = parser.advance(&line, &ParseLimits::AUTHENTICATED) else { return None };
+        let Ok(ParseStatus::Complete { .. }) = parser.advance(&line, &ParseLimits::AUTHENTICATED) else { return None };
         let words: Vec<&[u8]> = parser.args(&line).collect();
         let value = |name: &[u8]| words.as_chunks().0.iter().find(|[key, _]| *key == name).map(|[_, value]| *value);
         let name = String::from_utf8(value(b"file")?.to_vec()).ok()?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BytesMut};
 use futures::future::join_all;
-use ringmaster_engine::{FollowSteps, ParseLimits, Parsed, RequestParser, SourcePosition, parse_int};
+use ringmaster_engine::{FollowSteps, ParseLimits, ParseStatus, RequestParser, SourcePosition, parse_int};
 use ringmaster_ring::Slot;
 
 use super::rewrite::{Action, Rules, destination};
@@ -96,7 +96,7 @@ impl Router {
         let Self { parser, buffer, has_more, stop_at, state } = self;
         (*has_more, state.stored_values) = (false, 0);
         while !*has_more
-            && let Parsed::Complete { consumed } =
+            && let ParseStatus::Complete { consumed } =
                 parser.advance(buffer, &ParseLimits::AUTHENTICATED).map_err(unreadable)?
         {
             state.offset += consumed as u64;

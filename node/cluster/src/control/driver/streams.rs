@@ -66,7 +66,7 @@ impl<E: Env> Driver<E> {
         if let Some((seq, for_disk)) = self.disk_link.pace(log, &writers, now, period) {
             (all, wait) = (all.min(seq), wait.max(for_disk));
         }
-        log.note_held(HeldThrough { in_sync, all });
+        log.set_held(HeldThrough { in_sync, all });
         if log.is_awaited() {
             (self.wake)();
         }
@@ -91,7 +91,7 @@ impl<E: Env> Driver<E> {
         });
         let is_read = !streams.is_empty() || self.moves.has_streams() || self.log_readers.load(Ordering::SeqCst) > 0;
         self.has_readers.store(!nobody_comes || is_read, Ordering::SeqCst);
-        self.engine.log().keep(!nobody_comes || is_read || self.has_disk);
+        self.engine.log().set_retaining(!nobody_comes || is_read || self.has_disk);
     }
 
     pub(crate) fn unregister_stream(&self, replica: Holder, stream: StreamId) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use ringmaster_engine::{Batch, Scan, ScanScope, ScanStep, ShardLog, SlotState, WalkError};
+use ringmaster_engine::{Batch, Scan, ScanError, ScanScope, ScanStep, ShardLog, SlotState};
 use ringmaster_replica::{Input, Mono, MoveStart, Output, StreamId};
 use ringmaster_ring::{Holder, Position, Rule, Seq, ShardEpoch, SlotRange, Version};
 use ringmaster_runtime::env::{Env, within};
@@ -58,7 +58,7 @@ enum Ended {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("the scan cannot continue: {0}")]
-    Walk(#[from] WalkError),
+    Walk(#[from] ScanError),
     #[error("the target was silent for too long")]
     Silent,
     #[error("the slots do not move there any more, or the role ended")]
@@ -87,7 +87,7 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
         to: BufWriter::with_capacity(64 << 10, writing),
         orders,
         slots,
-        scan: Scan::new(ScanScope::Slots { slots, whole: 0 }, log_end, RECORDS_BYTES_MAX),
+        scan: Scan::new(ScanScope::Slots { slots, slots_done: 0 }, log_end, RECORDS_BYTES_MAX),
         noted: log_end.seq,
         progress: &progress,
         sent: &sent,
@@ -258,7 +258,7 @@ impl<E: Env> Source<'_, E> {
             // The scan covers any writes made while the request was waiting.
             _ => (self.driver.engine().log().end(), 0),
         };
-        self.scan = Scan::new(ScanScope::Slots { slots: self.slots, whole }, position, RECORDS_BYTES_MAX);
+        self.scan = Scan::new(ScanScope::Slots { slots: self.slots, slots_done: whole }, position, RECORDS_BYTES_MAX);
         self.noted = self.scan.position().seq;
         self.sent.passed.store(self.scan.position().seq.0, Ordering::Release);
         let accepted = SourceFrame::Accepted { start, at: self.scan.position(), bytes_total: self.bytes_behind(whole) };
@@ -448,7 +448,7 @@ impl<E: Env> Source<'_, E> {
 
     /// The target's progress once it has written everything that was sent.
     fn taken(&self) -> Taken {
-        Taken { position: self.scan.position(), whole: self.scan.cursor().whole(&self.slots) }
+        Taken { position: self.scan.position(), whole: self.scan.cursor().slots_done(&self.slots) }
     }
 
     async fn flush(&mut self) -> Result<(), Ended> {

@@ -150,7 +150,7 @@ impl<E: Env> Session<E> {
         let (say, said) = mpsc::unbounded_channel();
         env.spawn(write_frames(env.clone(), writing, said));
         let has = self.apart(move |driver| driver.taken_in(id)).await?;
-        let taken = has.map(|import| Taken { position: import.position, whole: import.whole });
+        let taken = has.map(|import| Taken { position: import.position, whole: import.slots_done });
         let to = driver.shard().ok_or(Broken::Stopped)?;
         // Sending fails only if the connection broke, which the next read reports.
         let ask = TargetFrame::Ask { stream: id, from: driver.holder(), to, slots, begun, epoch, has: taken };

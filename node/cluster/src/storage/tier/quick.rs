@@ -51,8 +51,7 @@ impl QuickReads {
 
     /// Queues an asynchronous read if the value qualifies, and otherwise a blocking one.
     pub(super) fn ask(&self, fetch: Fetch) {
-        let suits =
-            fetch.is_for_parked && fetch.locator.len <= VALUE_BYTES_MAX && !self.is_refused.load(Ordering::Relaxed);
+        let suits = fetch.is_async && fetch.locator.len <= VALUE_BYTES_MAX && !self.is_refused.load(Ordering::Relaxed);
         let mut asked = self.asked.lock();
         if let Some(fetches) = asked.as_mut().filter(|fetches| suits && fetches.len() < ASKED_MAX) {
             fetches.push(fetch);

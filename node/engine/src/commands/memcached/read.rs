@@ -1,8 +1,8 @@
 //! The memcached read commands: `get` and its variants, `mg` and `me`.
 
-use super::{Item, code_of, expire, has_ended, push_number, push_ttl, seconds_until, tally};
+use super::{Item, count_stat, expire, is_expired, push_number, push_ttl, seconds_until, status_code};
 use crate::commands::CommandResult;
-use crate::engine::{Shown, Token, Txn};
+use crate::engine::{ItemKind, Token, Txn};
 use crate::keyspace::{Entry, Key, Marks};
 use crate::memcached::{Counter, Operation, instant_of};
 use crate::resp::{ReplyBuf, write_int};
@@ -13,7 +13,7 @@ const HOLD_MS: u64 = 30_000;
 
 /// A plain `get`, which changes nothing and returns no CAS value.
 pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) {
-    let shown = txn.entry(key).and_then(|entry| {
+    let returned = txn.entry(key).and_then(|entry| {
         let (mut flags, mut len) = ([0; 20], [0; 20]);
         let flags = write_int(entry.marks().flags.into(), &mut flags);
         entry.value().with_string(|value| {
@@ -21,8 +21,8 @@ pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) 
             reply.bulk_of([b"VALUE ", key.bytes, b" ", flags, b" ", len, b"\r\n", value]);
         })
     });
-    tally(txn, key, if shown.is_some() { Counter::GetHits } else { Counter::GetMisses });
-    if shown.is_none() {
+    count_stat(txn, key, if returned.is_some() { Counter::GetHits } else { Counter::GetMisses });
+    if returned.is_none() {
         reply.null();
     }
 }
@@ -37,7 +37,7 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
         (_, Some(_)) if operation.meta.is_none() => Counter::TouchMisses,
         _ => Counter::GetMisses,
     };
-    tally(txn, key, counter);
+    count_stat(txn, key, counter);
     let item = match found {
         Ok(Some(item)) => item,
         Ok(None) => {
@@ -51,13 +51,13 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
         }
     };
     // A client that sends the current CAS value already has the value, so omit it.
-    let is_known = operation.compare.is_some_and(|cas| item.has_cas(txn, key, cas));
-    let operation = if is_known { &operation.without(b'v') } else { operation };
+    let is_unchanged = operation.compare.is_some_and(|cas| item.has_cas(txn, key, cas));
+    let operation = if is_unchanged { &operation.without(b'v') } else { operation };
     let idle_s = if operation.has(b'l') { idle_s(txn, key) } else { 0 };
     let mut expires_at = operation.exptime.map_or(item.expires_at, |exptime| instant_of(exptime, now));
     // If the touch expires the item, the item is returned one last time and then deleted.
-    let is_last = has_ended(expires_at, now);
-    if operation.exptime.is_some() && !is_last {
+    let expires_now = is_expired(expires_at, now);
+    if operation.exptime.is_some() && !expires_now {
         expire(txn, key, item.expires_at, expires_at);
         // The bucket's limit may have shortened the expiry.
         expires_at = txn.peek(key).and_then(Entry::expires_at);
@@ -65,13 +65,13 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
     let (line, token) = if operation.meta.is_some() {
         let expiry_for = |letter| if operation.precedes_touch(letter) { item.expires_at } else { expires_at };
         let limit = operation.recache.and_then(|recache| instant_of(recache, now));
-        let ends_soon = limit.is_some_and(|limit| expiry_for(b'R').is_some_and(|at| at < limit));
+        let expires_soon = limit.is_some_and(|limit| expiry_for(b'R').is_some_and(|at| at < limit));
         let is_held = txn.is_refill_held(key);
         let held_until = UnixMs(now.0.saturating_add(HOLD_MS));
-        let is_due = (item.is_stale() || ends_soon) && !item.has_tags;
-        let token = if is_due { txn.give_token(key, held_until) } else { None };
-        let shown = Item { expires_at: expiry_for(b't'), ..item };
-        let mut line = describe(txn, key, operation, &shown, Some(idle_s));
+        let needs_refill = (item.is_stale() || expires_soon) && !item.has_tags;
+        let token = if needs_refill { txn.issue_token(key, held_until) } else { None };
+        let returned = Item { expires_at: expiry_for(b't'), ..item };
+        let mut line = meta_line(txn, key, operation, &returned, Some(idle_s));
         for (holds, flag) in [(is_held, b" Z"), (item.is_stale(), b" X"), (token.is_some(), b" W")] {
             if holds {
                 line.extend_from_slice(flag);
@@ -82,11 +82,12 @@ pub(super) fn get(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, r
         (value_line(txn, key, operation, &item), None)
     };
     let entry = if operation.has(b'u') { txn.peek(key) } else { txn.entry(key) };
-    let shown = entry.and_then(|entry| entry.value().with_string(|value| give(operation, &line, value, token, reply)));
-    if shown.is_none() {
+    let returned =
+        entry.and_then(|entry| entry.value().with_string(|value| reply_item(operation, &line, value, token, reply)));
+    if returned.is_none() {
         reply.null();
     }
-    if is_last {
+    if expires_now {
         txn.delete(key);
     }
     Ok(())
@@ -102,18 +103,18 @@ fn miss(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, reply: &mut
         return reply.null();
     };
     let held_until = instant_of(vivify, txn.now).unwrap_or(UnixMs(txn.now.0.saturating_add(HOLD_MS)));
-    let token = txn.give_token(key, held_until);
+    let token = txn.issue_token(key, held_until);
     if let Some(cas) = token.and(operation.new_cas) {
-        txn.choose_cas_of_tokens(key, cas);
+        txn.set_token_cas(key, cas);
     }
-    let marks = Marks { cas: txn.give_cas_of_tokens(key, Shown::EmptyItem), ..Marks::default() };
+    let marks = Marks { cas: txn.ensure_token_cas(key, ItemKind::EmptyItem), ..Marks::default() };
     let empty = Item { marks, expires_at: txn.refill_held_until(key), ..Item::default() };
-    let mut line = describe(txn, key, operation, &empty, None);
+    let mut line = meta_line(txn, key, operation, &empty, None);
     line.extend_from_slice(if token.is_some() { b" W" } else { b" Z" });
-    give(operation, &line, b"", token, reply);
+    reply_item(operation, &line, b"", token, reply);
 }
 
-fn give(operation: &Operation<'_>, line: &[u8], value: &[u8], token: Option<Token>, reply: &mut ReplyBuf) {
+fn reply_item(operation: &Operation<'_>, line: &[u8], value: &[u8], token: Option<Token>, reply: &mut ReplyBuf) {
     reply.array(3);
     reply.bulk(line);
     match operation.meta.is_none() || operation.has(b'v') {
@@ -140,8 +141,8 @@ fn value_line(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item:
 }
 
 /// The reply line of `mg`. `idle_s` is `None` for an item that is not stored.
-fn describe(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &Item, idle_s: Option<u64>) -> Vec<u8> {
-    operation.reply_line(&code_of(operation, item.len), |letter, line| match letter {
+fn meta_line(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &Item, idle_s: Option<u64>) -> Vec<u8> {
+    operation.reply_line(&status_code(operation, item.len), |letter, line| match letter {
         b'c' => push_number(line, b" c", item.cas(txn, key)),
         b'f' => push_number(line, b" f", item.marks.flags.into()),
         // Entries do not record whether they were read, so every stored item counts as read before.

@@ -4,9 +4,9 @@
 //! A command that misses its key voids the key's refill tokens, as `SET … XX` does, because the command would have
 //! changed the value that a refill is about to store. A CAS mismatch voids no tokens.
 
-use super::{Item, STALE, code_of, expire, has_ended, next_cas, push_number, push_ttl, tally};
+use super::{Item, STALE, count_stat, expire, is_expired, next_cas, push_number, push_ttl, status_code};
 use crate::commands::{CommandError, CommandResult};
-use crate::engine::{Shown, Token, Txn};
+use crate::engine::{ItemKind, Token, Txn};
 use crate::keyspace::{Key, Marks};
 use crate::memcached::{Counter, Operation, StoreMode, instant_of, number};
 use crate::record::Change;
@@ -17,13 +17,13 @@ const NOT_NUMERIC: CommandError = CommandError::Other("CLIENT_ERROR cannot incre
 
 /// The reason why a write changed nothing.
 #[derive(Clone, Copy, Debug)]
-enum Unchanged {
+enum WriteFailure {
     NotStored,
     Exists,
     NotFound,
 }
 
-impl Unchanged {
+impl WriteFailure {
     fn word(self, operation: &Operation<'_>) -> &'static [u8] {
         match (self, operation.meta.is_some()) {
             (Self::NotStored, false) => b"NOT_STORED",
@@ -63,7 +63,7 @@ pub(super) fn store(
         StoreMode::Append | StoreMode::Prepend => extend(txn, key, operation, old, (data, marks))?,
         _ => replace(txn, key, operation, old, (data, marks))?,
     };
-    tally_store(txn, key, operation, stored);
+    count_store_stats(txn, key, operation, stored);
     let (word, cas, len): (&[u8], _, _) = match stored {
         Ok(_) if operation.meta.is_none() => {
             reply.bulk(b"STORED");
@@ -73,8 +73,8 @@ pub(super) fn store(
             reply.null();
             return Ok(());
         }
-        Ok(len) => (b"HD", shown_cas(txn, key, operation, marks.cas), len),
-        Err(why) => (why.word(operation), 0, data.len()),
+        Ok(len) => (b"HD", reported_cas(txn, key, operation, marks.cas), len),
+        Err(failure) => (failure.word(operation), 0, data.len()),
     };
     reply.bulk(&operation.reply_line(word, |letter, line| match letter {
         b'c' => push_number(line, b" c", cas),
@@ -85,20 +85,20 @@ pub(super) fn store(
 }
 
 /// The length of the stored value, or the reason why nothing was stored.
-type Stored = Result<usize, Unchanged>;
+type StoreResult = Result<usize, WriteFailure>;
 
-fn tally_store(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, stored: Stored) {
-    tally(txn, key, Counter::Sets);
+fn count_store_stats(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, stored: StoreResult) {
+    count_stat(txn, key, Counter::Sets);
     if stored.is_ok() {
-        tally(txn, key, Counter::StoredItems);
+        count_stat(txn, key, Counter::StoredItems);
     }
     if operation.compare.is_some() && matches!(operation.mode, StoreMode::Set | StoreMode::Replace) {
         let counter = match stored {
             Ok(_) => Counter::CasHits,
-            Err(Unchanged::Exists) => Counter::CasMismatches,
-            Err(Unchanged::NotFound | Unchanged::NotStored) => Counter::CasMisses,
+            Err(WriteFailure::Exists) => Counter::CasMismatches,
+            Err(WriteFailure::NotFound | WriteFailure::NotStored) => Counter::CasMisses,
         };
-        tally(txn, key, counter);
+        count_stat(txn, key, counter);
     }
 }
 
@@ -109,28 +109,28 @@ fn replace(
     operation: &Operation<'_>,
     old: Option<Item>,
     (data, mut marks): (&[u8], Marks),
-) -> Result<Stored, CommandError> {
+) -> Result<StoreResult, CommandError> {
     let mut expires_at = operation.exptime.and_then(|exptime| instant_of(exptime, txn.now));
     match (operation.mode, operation.compare, old) {
         (StoreMode::Add, _, Some(_)) => {
             txn.entry(key);
-            return Ok(Err(Unchanged::NotStored));
+            return Ok(Err(WriteFailure::NotStored));
         }
         (StoreMode::Add, _, None) => {}
         // An absent key passes a CAS check only with the CAS value of the empty item that `mg` returned for `N`.
-        (_, Some(cas), None) if operation.meta.is_none() || txn.cas_of_tokens(key, Shown::EmptyItem) != Some(cas) => {
-            return Ok(Err(Unchanged::NotFound));
+        (_, Some(cas), None) if operation.meta.is_none() || txn.token_cas(key, ItemKind::EmptyItem) != Some(cas) => {
+            return Ok(Err(WriteFailure::NotFound));
         }
         (_, Some(cas), Some(old)) if !old.has_cas(txn, key, cas) => {
             if !operation.has(b'I') || cas >= old.marks.cas {
-                return Ok(Err(Unchanged::Exists));
+                return Ok(Err(WriteFailure::Exists));
             }
             // With the `I` flag, an outdated refill is stored but marked stale, until a newer one arrives.
             (marks.bits, expires_at) = (STALE, old.expires_at);
         }
         (StoreMode::Replace, None, None) => {
             txn.void_tokens(key);
-            return Ok(Err(Unchanged::NotStored));
+            return Ok(Err(WriteFailure::NotStored));
         }
         _ => {}
     }
@@ -145,17 +145,17 @@ fn extend(
     operation: &Operation<'_>,
     old: Option<Item>,
     (data, marks): (&[u8], Marks),
-) -> Result<Stored, CommandError> {
+) -> Result<StoreResult, CommandError> {
     let Some(old) = old else {
         let Some(vivify) = operation.vivify else {
             txn.void_tokens(key);
-            return Ok(Err(Unchanged::NotStored));
+            return Ok(Err(WriteFailure::NotStored));
         };
         put(txn, key, data, instant_of(vivify, txn.now), marks)?;
         return Ok(Ok(data.len()));
     };
-    if has_other_cas(txn, key, operation, &old) {
-        return Ok(Err(Unchanged::Exists));
+    if has_cas_mismatch(txn, key, operation, &old) {
+        return Ok(Err(WriteFailure::Exists));
     }
     let len = txn.check_length(old.len.checked_add(data.len()))?;
     txn.check_extensions()?;
@@ -170,7 +170,7 @@ fn extend(
     Ok(Ok(len))
 }
 
-pub(super) fn count(
+pub(super) fn incr_or_decr(
     txn: &mut Txn<'_>,
     key: &Key<'_>,
     operation: &Operation<'_>,
@@ -185,25 +185,27 @@ pub(super) fn count(
     };
     let before = match (old, operation.vivify) {
         (None, None) => {
-            tally(txn, key, misses);
+            count_stat(txn, key, misses);
             txn.void_tokens(key);
-            return Unchanged::NotFound.reply(operation, reply);
+            return WriteFailure::NotFound.reply(operation, reply);
         }
         (None, Some(vivify)) => {
             push_number(&mut digits, b"", operation.initial);
             // If both `N` and `T` give an expiry, the flag that comes last wins.
             let exptime = operation.exptime.filter(|_| operation.precedes_touch(b'N')).unwrap_or(vivify);
             put(txn, key, &digits, instant_of(exptime, now), Marks { cas, ..Marks::default() })?;
-            tally(txn, key, Counter::StoredItems);
+            count_stat(txn, key, Counter::StoredItems);
             instant_of(vivify, now)
         }
-        (Some(old), _) if has_other_cas(txn, key, operation, &old) => return Unchanged::Exists.reply(operation, reply),
+        (Some(old), _) if has_cas_mismatch(txn, key, operation, &old) => {
+            return WriteFailure::Exists.reply(operation, reply);
+        }
         (Some(old), _) => {
-            let present = txn.peek(key).and_then(|entry| entry.value().with_string(counter)).flatten();
-            let present = present.ok_or(NOT_NUMERIC)?;
+            let current = txn.peek(key).and_then(|entry| entry.value().with_string(parse_counter)).flatten();
+            let current = current.ok_or(NOT_NUMERIC)?;
             let next = match operation.mode {
-                StoreMode::Decrement => present.saturating_sub(operation.delta),
-                _ => present.wrapping_add(operation.delta),
+                StoreMode::Decrement => current.saturating_sub(operation.delta),
+                _ => current.wrapping_add(operation.delta),
             };
             push_number(&mut digits, b"", next);
             txn.check_extensions()?;
@@ -212,7 +214,7 @@ pub(super) fn count(
             if let Some(exptime) = operation.exptime {
                 expire(txn, key, old.expires_at, instant_of(exptime, now));
             }
-            tally(txn, key, hits);
+            count_stat(txn, key, hits);
             old.expires_at
         }
     };
@@ -226,10 +228,10 @@ pub(super) fn count(
         return Ok(());
     }
     let after = txn.peek(key).map_or(Some(now), |entry| entry.expires_at());
-    let shown = if operation.exptime.is_some() && operation.precedes_touch(b't') { before } else { after };
-    let line = operation.reply_line(&code_of(operation, digits.len()), |letter, line| match letter {
-        b'c' => push_number(line, b" c", shown_cas(txn, key, operation, cas)),
-        b't' => push_ttl(line, shown, now),
+    let reported_expiry = if operation.exptime.is_some() && operation.precedes_touch(b't') { before } else { after };
+    let line = operation.reply_line(&status_code(operation, digits.len()), |letter, line| match letter {
+        b'c' => push_number(line, b" c", reported_cas(txn, key, operation, cas)),
+        b't' => push_ttl(line, reported_expiry, now),
         _ => {}
     });
     if operation.has(b'v') {
@@ -245,7 +247,7 @@ pub(super) fn count(
 
 /// Parses the number at the start of a value. Spaces may surround it, because memcached pads numbers that have become
 /// shorter.
-fn counter(value: &[u8]) -> Option<u64> {
+fn parse_counter(value: &[u8]) -> Option<u64> {
     number(value.trim_ascii_start().split(u8::is_ascii_whitespace).next()?)
 }
 
@@ -256,15 +258,15 @@ pub(super) fn delete(
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let Some(old) = Item::find(txn, key)? else {
-        tally(txn, key, Counter::DeleteMisses);
+        count_stat(txn, key, Counter::DeleteMisses);
         // A client gives up its refill by deleting with the CAS value of the empty item that `N` returned.
-        if operation.compare.is_none_or(|cas| txn.cas_of_tokens(key, Shown::EmptyItem) == Some(cas)) {
+        if operation.compare.is_none_or(|cas| txn.token_cas(key, ItemKind::EmptyItem) == Some(cas)) {
             txn.void_tokens(key);
         }
-        return Unchanged::NotFound.reply(operation, reply);
+        return WriteFailure::NotFound.reply(operation, reply);
     };
     if operation.compare.is_some_and(|cas| !old.has_cas(txn, key, cas)) {
-        return Unchanged::Exists.reply(operation, reply);
+        return WriteFailure::Exists.reply(operation, reply);
     }
     let expires_at = operation.exptime.map_or(old.expires_at, |exptime| instant_of(exptime, txn.now));
     let (bits, cas) = (if operation.has(b'I') { STALE } else { 0 }, next_cas(txn, key, operation));
@@ -276,7 +278,7 @@ pub(super) fn delete(
     } else {
         txn.apply(key, &Change::Del);
     }
-    tally(txn, key, Counter::DeleteHits);
+    count_stat(txn, key, Counter::DeleteHits);
     match operation.meta {
         None => reply.bulk(b"DELETED"),
         Some(_) if operation.has(b'q') => reply.null(),
@@ -292,11 +294,11 @@ pub(super) fn touch(
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let Some(old) = Item::find(txn, key)? else {
-        tally(txn, key, Counter::TouchMisses);
+        count_stat(txn, key, Counter::TouchMisses);
         txn.void_tokens(key);
-        return Unchanged::NotFound.reply(operation, reply);
+        return WriteFailure::NotFound.reply(operation, reply);
     };
-    tally(txn, key, Counter::TouchHits);
+    count_stat(txn, key, Counter::TouchHits);
     txn.touch(key);
     expire(txn, key, old.expires_at, operation.exptime.and_then(|exptime| instant_of(exptime, txn.now)));
     reply.bulk(b"TOUCHED");
@@ -304,18 +306,18 @@ pub(super) fn touch(
 }
 
 /// The CAS value to report after a write. The write may have left no item, if its expiry was in the past.
-fn shown_cas(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, cas: u64) -> u64 {
+fn reported_cas(txn: &Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, cas: u64) -> u64 {
     if txn.peek(key).is_some() || operation.new_cas.is_some() { cas } else { txn.unused_cas() }
 }
 
 /// Whether the request's CAS value differs from the item's, for commands in which 0 means no comparison.
-fn has_other_cas(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &Item) -> bool {
+fn has_cas_mismatch(txn: &mut Txn<'_>, key: &Key<'_>, operation: &Operation<'_>, item: &Item) -> bool {
     operation.compare.is_some_and(|cas| cas != 0 && !item.has_cas(txn, key, cas))
 }
 
 /// Stores an item. If its expiry has already passed, deletes the key instead.
 fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs>, marks: Marks) -> CommandResult {
-    if has_ended(expires_at, txn.now) {
+    if is_expired(expires_at, txn.now) {
         txn.delete(key);
         return Ok(());
     }

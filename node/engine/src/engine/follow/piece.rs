@@ -94,14 +94,14 @@ impl<'a> FollowPiece<'a> {
 
     /// Whether the piece begins a full copy.
     #[must_use]
-    pub fn erases(&self) -> bool {
+    pub fn starts_full_copy(&self) -> bool {
         self.from.is_none()
     }
 
     /// Whether applying the piece may need memory.
     #[must_use]
     pub fn may_grow(&self) -> bool {
-        !self.erases() && !self.steps.is_empty()
+        !self.starts_full_copy() && !self.steps.is_empty()
     }
 
     fn take(rest: &mut &'a [u8]) -> Option<Self> {

@@ -36,14 +36,14 @@ pub(super) struct SampledKey {
 
 /// The parameters for replaying one lookup or write.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Setup {
+pub(super) struct ReplayParams {
     capacity_bytes: u64,
     key_bytes_max: u32,
     policy: Eviction,
     now: UnixMs,
 }
 
-impl Setup {
+impl ReplayParams {
     pub(super) fn new(present_bytes: f64, factor: f64, policy: Eviction, now: UnixMs) -> Self {
         // A miniature implements neither S3-FIFO's ghost queue nor its second chances. LRU responds to memory size much
         // as S3-FIFO does.
@@ -67,37 +67,37 @@ impl Miniature {
     }
 
     /// Returns whether the lookup hits here. `found` is the real result.
-    pub(super) fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, setup: Setup) -> bool {
-        let (Setup { policy, now, .. }, random) = (setup, self.hand >> u32::BITS);
-        if let Some(held) = self.live(key.hash, now) {
-            held.usage = held.usage.touched(policy.usage_kind(), now, || random ^ now.0);
-            held.awaits_refill = found.is_none();
+    pub(super) fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, params: ReplayParams) -> bool {
+        let (ReplayParams { policy, now, .. }, random) = (params, self.hand >> u32::BITS);
+        if let Some(sampled) = self.live(key.hash, now) {
+            sampled.usage = sampled.usage.touched(policy.usage_kind(), now, || random ^ now.0);
+            sampled.awaits_refill = found.is_none();
             return true;
         }
         // The application would now refill the key. If the real cache missed it too, that write follows anyway.
         if found.is_some() {
-            self.write(key, found, setup);
+            self.write(key, found, params);
         }
         false
     }
 
     /// `entry` is the key's state after the write.
-    pub(super) fn write(&mut self, key: &Key<'_>, entry: Option<&Entry>, setup: Setup) {
-        let (Key { db, hash, .. }, Setup { policy, now, .. }) = (*key, setup);
+    pub(super) fn write(&mut self, key: &Key<'_>, entry: Option<&Entry>, params: ReplayParams) {
+        let (Key { db, hash, .. }, ReplayParams { policy, now, .. }) = (*key, params);
         let Some(entry) = entry else { return self.remove(hash) };
-        let (kind, bytes, expires_at) = (policy.usage_kind(), setup.bytes_of(entry), entry.expires_at());
-        if let Some(held) = self.live(hash, now) {
-            if std::mem::take(&mut held.awaits_refill) {
+        let (kind, bytes, expires_at) = (policy.usage_kind(), params.bytes_of(entry), entry.expires_at());
+        if let Some(sampled) = self.live(hash, now) {
+            if std::mem::take(&mut sampled.awaits_refill) {
                 return;
             }
-            (held.usage, held.expires_at) = (held.usage.written(kind, now, || now.0), expires_at);
-            let before = std::mem::replace(&mut held.bytes, bytes);
+            (sampled.usage, sampled.expires_at) = (sampled.usage.written(kind, now, || now.0), expires_at);
+            let before = std::mem::replace(&mut sampled.bytes, bytes);
             self.bytes = self.bytes - u64::from(before) + u64::from(bytes);
-            self.make_room(setup);
+            self.make_room(params);
             return;
         }
         self.remove(hash);
-        if self.make_room(setup) {
+        if self.make_room(params) {
             let usage = Usage::first(kind, now);
             self.keys.insert(
                 NO_SEED,
@@ -108,8 +108,8 @@ impl Miniature {
         }
     }
 
-    pub(super) fn retain(&mut self, keeps: impl Fn(&SampledKey) -> bool) {
-        let dropped: Vec<u64> = self.keys.iter().filter(|key| !keeps(key)).map(|key| key.hash).collect();
+    pub(super) fn retain(&mut self, should_keep: impl Fn(&SampledKey) -> bool) {
+        let dropped: Vec<u64> = self.keys.iter().filter(|key| !should_keep(key)).map(|key| key.hash).collect();
         dropped.into_iter().for_each(|hash| self.remove(hash));
     }
 
@@ -122,12 +122,12 @@ impl Miniature {
     }
 
     /// Evicts keys until the data fits. Returns whether it does.
-    fn make_room(&mut self, Setup { capacity_bytes, policy, now, .. }: Setup) -> bool {
+    fn make_room(&mut self, ReplayParams { capacity_bytes, policy, now, .. }: ReplayParams) -> bool {
         while self.bytes > capacity_bytes {
             let (mut count, mut victim) = (KEYS_PER_VICTIM, None);
-            let is_covered = |key: &SampledKey| policy.takes_any_key() || key.expires_at.is_some();
+            let is_evictable = |key: &SampledKey| policy.is_all_keys() || key.expires_at.is_some();
             for from in [self.hand, 0] {
-                let next = self.keys.visit_from(from, &mut count, is_covered, |_, key| {
+                let next = self.keys.visit_from(from, &mut count, is_evictable, |_, key| {
                     let rank = policy.rank(key.usage, key.expires_at, now, || key.bytes as usize);
                     victim = victim.max(Some((rank, key.hash)));
                 });

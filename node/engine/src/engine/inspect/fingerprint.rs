@@ -77,13 +77,13 @@ impl Fingerprint {
             Change::ZSet { member, score } => add(sum, &[b"zset", member, &(score + 0.0).to_le_bytes()]),
             Change::SetAdd { member } => add(sum, &[b"set", member]),
             Change::ListInsert { index, value } => add(sum, &[b"list", &index.to_le_bytes(), value]),
-            Change::Stream(change) => self.add_of_stream(change),
+            Change::Stream(change) => self.add_stream_change(change),
             // The key's expiry is already stored, and no other kind of change describes a value.
             _ => {}
         }
     }
 
-    fn add_of_stream(&mut self, change: StreamChange<'_>) {
+    fn add_stream_change(&mut self, change: StreamChange<'_>) {
         let (sum, change) = match change {
             StreamChange::Consumer { .. } => return,
             StreamChange::Group { group, last_id, .. } => {
@@ -130,7 +130,7 @@ mod tests {
         counter.add(b"a").unwrap();
         let sparse = digest(&counter);
         counter.make_dense().unwrap();
-        counter.note_change();
+        counter.invalidate_estimate();
         assert_eq!(digest(&counter), sparse);
         counter.add(b"b").unwrap();
         assert_ne!(digest(&counter), sparse);

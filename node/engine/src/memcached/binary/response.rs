@@ -33,7 +33,7 @@ pub struct Response<'a> {
 
 impl Status {
     #[must_use]
-    pub fn saying(self, value: &[u8]) -> Response<'_> {
+    pub fn with_value(self, value: &[u8]) -> Response<'_> {
         Response { status: self, cas: 0, extras: b"", key: b"", value }
     }
 }
@@ -53,7 +53,7 @@ impl From<Status> for Response<'_> {
             Status::UnknownCommand => "Unknown command",
             Status::OutOfMemory => "Out of memory",
         };
-        status.saying(message.as_bytes())
+        status.with_value(message.as_bytes())
     }
 }
 
@@ -80,9 +80,9 @@ impl Header {
         let key = if self.returns_key() { key } else { b"" };
         match line {
             None if key.is_empty() => self.respond(Status::NotFound.into(), output),
-            None => self.respond(Response { key, ..Status::NotFound.saying(b"") }, output),
+            None => self.respond(Response { key, ..Status::NotFound.with_value(b"") }, output),
             Some(line) => self.translate(key, line, data.unwrap_or_default(), output).unwrap_or_else(|| {
-                self.respond(Status::InternalError.saying(b"the primary's reply is not understood"), output);
+                self.respond(Status::InternalError.with_value(b"the primary's reply is not understood"), output);
             }),
         }
     }

@@ -7,19 +7,19 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::summary::shown;
+use super::summary::quote_name;
 use super::{Export, ExportError, RdbVersion, STEP_BYTES, live_value};
 use crate::keyspace::{Key, Lane};
 use crate::rdb::write::Piece;
 use crate::record::{self, BadRecord, Change, Effect};
 use crate::time::UnixMs;
-use crate::walk::{Cursor, Scan, ScanStep, WalkError};
+use crate::walk::{Cursor, Scan, ScanError, ScanStep};
 
 impl Export<'_> {
     pub(super) fn write_large(&mut self, key: &Key<'_>, bytes: usize, version: RdbVersion) -> Result<(), ExportError> {
         let copy = if bytes <= self.host.copy_bytes_max() { self.copy(key)? } else { None };
         let (now, changed) = (self.host.now(), Arc::new(AtomicBool::new(false)));
-        let key_changed = || ExportError::KeyChanged { key: shown(key.bytes), bytes: bytes as u64 };
+        let key_changed = || ExportError::KeyChanged { key: quote_name(key.bytes), bytes: bytes as u64 };
         let mut next = Some(0);
         while let Some(from) = next {
             self.flush()?;
@@ -63,10 +63,10 @@ impl Export<'_> {
                     apply(&chunk, key, &mut copy)?;
                     self.flush()?;
                 }
-                Ok(ScanStep::Busy) | Err(WalkError::Busy) => self.host.wait()?,
+                Ok(ScanStep::Busy) | Err(ScanError::Busy) => self.host.wait()?,
                 Ok(ScanStep::Done) => break,
-                Err(WalkError::Trimmed(_)) => return Ok(None),
-                Err(WalkError::BadRecord(_) | WalkError::Unreadable(_)) => return Err(ExportError::Unreadable),
+                Err(ScanError::Trimmed(_)) => return Ok(None),
+                Err(ScanError::BadRecord(_) | ScanError::Unreadable(_)) => return Err(ExportError::Unreadable),
             }
         }
         // The slot may have migrated away before the copy began.

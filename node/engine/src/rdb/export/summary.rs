@@ -96,7 +96,7 @@ impl Summary {
             match self.libraries.iter().find(conflicts) {
                 None => self.libraries.push(new),
                 Some(old) if old.code == new.code => {}
-                Some(_) => self.note(Loss::ConflictingLibrary, new.name.as_bytes()),
+                Some(_) => self.record_loss(Loss::ConflictingLibrary, new.name.as_bytes()),
             }
         }
     }
@@ -105,7 +105,7 @@ impl Summary {
     pub fn drop_valkey_libraries(&mut self) {
         for library in std::mem::take(&mut self.libraries) {
             if String::from_utf8_lossy(&library.code).contains("server.register_function") {
-                self.note(Loss::ValkeyLibrary, library.name.as_bytes());
+                self.record_loss(Loss::ValkeyLibrary, library.name.as_bytes());
             } else {
                 self.libraries.push(library);
             }
@@ -145,8 +145,10 @@ impl Summary {
         self.keys += 1;
         self.count_extension(entry);
         match value {
-            ValueRef::String(bytes) if Filter::read(bytes).is_some() => self.note(Loss::BloomFilter, entry.key()),
-            ValueRef::Hash(hash) if hash.is_expiring() => self.note(Loss::FieldTtls, entry.key()),
+            ValueRef::String(bytes) if Filter::read(bytes).is_some() => {
+                self.record_loss(Loss::BloomFilter, entry.key())
+            }
+            ValueRef::Hash(hash) if hash.is_expiring() => self.record_loss(Loss::FieldTtls, entry.key()),
             _ => {}
         }
     }
@@ -154,18 +156,18 @@ impl Summary {
     pub(super) fn count_extension(&mut self, entry: &Entry) {
         let Extension { marks, tags } = entry.extension();
         if !tags.is_empty() {
-            self.note(Loss::Tags, entry.key());
+            self.record_loss(Loss::Tags, entry.key());
         }
         if marks.flags != 0 || marks.bits != 0 {
-            self.note(Loss::MemcachedFlags, entry.key());
+            self.record_loss(Loss::MemcachedFlags, entry.key());
         }
     }
 
-    fn note(&mut self, loss: Loss, name: &[u8]) {
-        self.affected.entry(loss).or_insert_with(|| Affected { count: 0, example: shown(name) }).count += 1;
+    fn record_loss(&mut self, loss: Loss, name: &[u8]) {
+        self.affected.entry(loss).or_insert_with(|| Affected { count: 0, example: quote_name(name) }).count += 1;
     }
 }
 
-pub(super) fn shown(name: &[u8]) -> String {
+pub(super) fn quote_name(name: &[u8]) -> String {
     format!("\"{}\"", name.get(..SHOWN_BYTES_MAX).unwrap_or(name).escape_ascii())
 }

@@ -23,7 +23,7 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         && std::env::var_os(TEST_HOOKS_VARIABLE).is_some_and(|value| value == "1")
         && !call.session.in_transaction
     {
-        match call.thread.shared.engine.alter_copy(call.session.db, key, call.wall) {
+        match call.thread.shared.engine.corrupt_for_test(call.session.db, key, call.wall) {
             true => reply.ok(),
             false => reply.error("ERR this member has no such key, or a script is using it"),
         }
@@ -48,7 +48,7 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     match (call.subcommand().as_str(), call.args_from(2)) {
         ("DIGEST", []) => return on_data(call, &[], reply, |ctx, reply| engine.debug_digest(ctx, reply).into()),
         ("DIGEST-VALUE", keys) => {
-            return on_data(call, keys, reply, |ctx, reply| engine.debug_digests_of(keys, ctx, reply).into());
+            return on_data(call, keys, reply, |ctx, reply| engine.debug_digest_values(keys, ctx, reply).into());
         }
         ("OBJECT", [key, fast @ ..]) if fast.len() <= 1 => {
             let fast = fast.first().is_some_and(|word| word.eq_ignore_ascii_case(b"fast"));

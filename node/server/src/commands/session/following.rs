@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 pub(crate) use blocking::{SourceWait, Then};
-use ringmaster_engine::{Flags, Handler, Protocol, Queued, ReplyBuf};
+use ringmaster_engine::{Flags, Handler, Protocol, ReplyBuf, TxnCommand};
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{FollowStage, Slot, SlotRange};
 use ringmaster_runtime::feed::Barrier;
@@ -58,7 +58,7 @@ pub(crate) fn request(mut call: Call<'_>, reply: &mut ReplyBuf) -> Option<Reques
     if matches!(spec.handler, Handler::Session(_)) && dispatch::belongs_to_primary(thread, call.session, spec, args) {
         return Some(dispatch::elsewhere(thread, call.session, None, Access::Write, reply));
     }
-    let sent = match classify(&call, Queued { spec, args }) {
+    let sent = match classify(&call, TxnCommand { spec, args }) {
         Class::Local => return None,
         Class::LocalInEngine => {
             call.session.ignores_restore = true;
@@ -85,7 +85,7 @@ fn single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, N
     let slot = slot_of(call.session.db, spec, args, thread.config.cluster_mode).map_err(|_| CROSS_SLOT)?;
     // A script without keys is redirected to the primary using any slot of this shard.
     let slot = slot.or_else(|| dispatch::slot_of_primary(thread, now).filter(|_| spec.flags.has(Flags::SCRIPT)));
-    let permit = match admit(call, slot, access_of(call, Queued { spec, args }), reply) {
+    let permit = match admit(call, slot, access_of(call, TxnCommand { spec, args }), reply) {
         // Keys have to be watched by the connection that executes the transaction.
         Err(NotSent::Diverted(RequestOutcome::Forward(Some(slot)))) if spec.name == "watch" => {
             return Ok(dispatch::redirect(thread, &call.session.client, slot, reply));
@@ -96,7 +96,7 @@ fn single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, N
         return blocking::slice(call, timeout, permit, reply.protocol());
     }
     let mut request = Request { is_script: spec.flags.has(Flags::SCRIPT), ..Request::default() };
-    request.edit = translate::append(call, Queued { spec, args }, reply.protocol(), &mut request)?;
+    request.edit = translate::append(call, TxnCommand { spec, args }, reply.protocol(), &mut request)?;
     if spec.name == "watch" {
         request.watch = call.session.watch_at_source(permit.epoch.unwrap_or_default());
     }
@@ -105,7 +105,7 @@ fn single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, N
 
 fn on_keyspace(call: &mut Call<'_>, action: Action, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
     let Call { spec, args, .. } = *call;
-    let permit = admit(call, None, access_of(call, Queued { spec, args }), reply)?;
+    let permit = admit(call, None, access_of(call, TxnCommand { spec, args }), reply)?;
     // The proxy port sends a SCAN to one shard, and the other commands to all.
     let slots =
         if action == Action::Scan && call.session.is_forwarded { vec![SlotRange::ALL] } else { own_slots(call) };
@@ -118,7 +118,7 @@ fn own_slots(call: &Call<'_>) -> Vec<SlotRange> {
 }
 
 /// The access that a command needs from the gate. `None` if any member may send it to the source.
-pub(super) fn access_of(call: &Call<'_>, command: Queued<'_>) -> Option<Access> {
+pub(super) fn access_of(call: &Call<'_>, command: TxnCommand<'_>) -> Option<Access> {
     match command.spec.name {
         "watch" => Some(Access::Read),
         _ if command.changes_scripts() => Some(Access::Write),

@@ -161,7 +161,7 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
     lines.add("paused_timeout_milliseconds", left_ms);
     // Counting these keys locks every lane, and a calling script holds some.
     if !call.session.holds_lanes {
-        lines.add("total_blocking_keys", shared.engine.waiting());
+        lines.add("total_blocking_keys", shared.engine.waiter_count());
     }
 }
 
@@ -182,7 +182,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (used, limit) = (engine.used_bytes(), engine.maxmemory_bytes());
     let peak = shared.note_used_bytes();
     let resident = resident_bytes().unwrap_or(used);
-    let (scripts, script_bytes) = engine.scripts_kept();
+    let (scripts, script_bytes) = engine.script_cache_size();
     lines.add_bytes("used_memory", used);
     lines.add_bytes("used_memory_rss", resident);
     lines.add_bytes("used_memory_peak", peak);
@@ -248,7 +248,7 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
     lines.add_all(0, "expired_time_cap_reached_count expire_cycle_cpu_milliseconds");
     let refills = engine.refill_counts();
     lines.add("refill_keys", refills.keys);
-    lines.add("refill_tokens", refills.given);
+    lines.add("refill_tokens", refills.issued);
     lines.add("refills_refused", refills.refused);
     lines.add("evicted_keys", engine.evicted_keys());
     lines.add("evicted_clients", shared.registry.evicted());
@@ -346,7 +346,7 @@ fn database(call: &Call<'_>, name: &str, (db, keys): (Database, u64), lines: &mu
     }
     let engine = &call.shared().engine;
     // Other clients may write between the two counts, so cap the second.
-    let expires = engine.volatile_in(db).min(keys);
+    let expires = engine.volatile_count_in(db).min(keys);
     let mean_ms = if expires > 0 { engine.mean_ttl_ms(db, call.wall) } else { 0 };
     lines.add(name, format_args!("keys={keys},expires={expires},avg_ttl={mean_ms}"));
 }

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ringmaster_engine::{
-    Access as DataAccess, BucketId, Called, CommandSpec, Flags, Handler, Queued, QueuedScript, ReplyBuf, ScriptCall,
-    ScriptTxn, SessionCommand, SubcommandError, lookup, parse_int, script_id,
+    Access as DataAccess, BucketId, CallOutcome, CommandSpec, Flags, Handler, QueuedScript, ReplyBuf, ScriptCall,
+    ScriptTxn, SessionCommand, SubcommandError, TxnCommand, lookup, parse_int, script_id,
 };
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::Slot;
@@ -104,7 +104,7 @@ impl<'a> Wanted<'a> {
                     // A compiled body may still be missing from the cache, if the earlier request was not permitted.
                     _ => (compile(script)?, engine.script(bucket, &id).is_none().then_some(*script)),
                 };
-                engine.note_script_use(bucket, &id);
+                engine.record_script_use(bucket, &id);
                 (interpreter, script, new_body)
             }
         };
@@ -131,7 +131,7 @@ impl<'a> Wanted<'a> {
             new_body: self.new_body,
             bucket: self.bucket,
             access: if self.read_only { DataAccess::Read } else { DataAccess::Write },
-            uses_declared_keys_alone: self.script.uses_declared_keys_alone(),
+            uses_only_declared_keys: self.script.uses_declared_keys_alone(),
             one_slot: self.script.declared().one_slot,
         }
     }
@@ -291,7 +291,7 @@ impl Commands<'_, '_, '_, '_> {
                 if spec.flags.has(Flags::WRITE) {
                     self.confinement.note_write(called, self.txn, self.published.bytes);
                 }
-                if called == Called::NeedsLanes {
+                if called == CallOutcome::NeedsLanes {
                     return HostReply::Abandon;
                 }
             }
@@ -371,7 +371,7 @@ impl Commands<'_, '_, '_, '_> {
     fn publish(&mut self, scope: Scope, channel: &[u8], payload: &[u8], reply: &mut ReplyBuf) {
         let bytes = self.published.bytes.saturating_add(channel.len()).saturating_add(payload.len());
         let bytes = bytes.saturating_add(size_of::<Message>());
-        self.confinement.note_write(Called::Replied, self.txn, bytes);
+        self.confinement.note_write(CallOutcome::Replied, self.txn, bytes);
         if bytes > self.thread.shared.scripts.memory_bytes_max() {
             return reply.error("ERR not enough memory for what the script publishes");
         }
@@ -531,7 +531,7 @@ fn refuse(
 /// Runs a transaction's command that calls or manages scripts. A script's messages are added to the transaction's.
 pub(super) fn run_queued(
     thread: &Thread,
-    queued: &Queued<'_>,
+    queued: &TxnCommand<'_>,
     script: QueuedScript<'_, '_>,
     (access, rights): (Access, Option<Rights>),
     slices: &mut Slices<'_>,
@@ -573,7 +573,7 @@ pub(in crate::commands) fn is_exempt_from_pause(
     match spec.handler {
         _ if !thread.shared.pause.allows_reads() => false,
         Handler::Session(SessionCommand::Script) => true,
-        Handler::Session(SessionCommand::Function) => !Queued { spec, args }.changes_scripts(),
+        Handler::Session(SessionCommand::Function) => !TxnCommand { spec, args }.changes_scripts(),
         _ if spec.flags.has(Flags::SCRIPT) => {
             let wanted = Wanted::find(thread, spec, args, (None, None), session, &mut Slices::new(&thread.shared));
             wanted.is_ok_and(|wanted| wanted.read_only)

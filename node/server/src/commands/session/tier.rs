@@ -22,7 +22,7 @@ impl Wake for Poke {
 impl Session {
     /// The collection of values that are read from disk for this client.
     pub(crate) fn fetches(&mut self) -> Fetches {
-        let waking = || Fetches::waking(Waker::from(Arc::new(Poke(Arc::clone(&self.client)))));
+        let waking = || Fetches::with_waker(Waker::from(Arc::new(Poke(Arc::clone(&self.client)))));
         self.fetches.get_or_insert_with(waking).clone()
     }
 

@@ -14,8 +14,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{
-    CommandSpec, Flags, Handler, LaneBusy, Parts, Queued, QueuedScript, ReplyBuf, RestFn, SessionCommand, Watch,
-    lookup, reserve_for,
+    CommandSpec, Flags, Handler, LaneBusy, QueuedScript, ReplyBuf, SessionCommand, SuspendFn, TransactionHooks,
+    TxnCommand, Watch, lookup, reserve_for,
 };
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Database, ShardEpoch, Slot};
@@ -184,12 +184,12 @@ impl Transaction {
     }
 
     /// Splits the result of [`args`](Self::args) into commands.
-    fn queued<'a>(&self, args: &'a [&'a [u8]]) -> Vec<Queued<'a>> {
+    fn queued<'a>(&self, args: &'a [&'a [u8]]) -> Vec<TxnCommand<'a>> {
         let mut rest = args;
         let queued = |kept: &Kept| {
             let (args, behind) = rest.split_at_checked(kept.args).unwrap_or_default();
             rest = behind;
-            Queued { spec: kept.spec, args }
+            TxnCommand { spec: kept.spec, args }
         };
         self.commands.iter().map(queued).collect()
     }
@@ -458,7 +458,7 @@ pub(crate) fn execute(
         return dispatch::send_to_primary(thread, session, slot, reply);
     }
     if session.is_tracked() {
-        for Queued { spec, args } in &queued {
+        for TxnCommand { spec, args } in &queued {
             session.note_reads(thread, (spec, args), reply.protocol(), false);
         }
     }
@@ -484,7 +484,7 @@ pub(crate) fn execute(
         |ctx, session, reply| {
             session.in_transaction = true;
             let session = RefCell::new(session);
-            let mut session_fn = |queued: &Queued<'_>, reply: &mut ReplyBuf| {
+            let mut session_fn = |queued: &TxnCommand<'_>, reply: &mut ReplyBuf| {
                 let session = &mut **session.borrow_mut();
                 match found.next()? {
                     Some(answer) => reply.raw(&answer),
@@ -492,7 +492,7 @@ pub(crate) fn execute(
                 }
                 Some(session.db)
             };
-            let mut script_fn = |script: QueuedScript<'_, '_>, queued: &Queued<'_>, reply: &mut ReplyBuf| {
+            let mut script_fn = |script: QueuedScript<'_, '_>, queued: &TxnCommand<'_>, reply: &mut ReplyBuf| {
                 let (session, slices) = (&mut **session.borrow_mut(), &mut *slices.borrow_mut());
                 super::script::run_queued(thread, queued, script, (access, rights.clone()), slices, session, reply);
             };
@@ -504,12 +504,12 @@ pub(crate) fn execute(
                     slices.rest();
                 }
             };
-            let rest: Option<RestFn<'_>> = if is_long { Some(&mut rest) } else { None };
+            let rest: Option<SuspendFn<'_>> = if is_long { Some(&mut rest) } else { None };
             let (logs, traffic) = (&thread.shared.command_logs, &thread.shared.traffic);
             let mut ended = |place: usize, replied: &[u8]| {
                 let is_timed = logs.times_all() || traffic.has_slot_stats();
                 let took = if is_timed { Some(thread.stopwatch.look(began)) } else { thread.stopwatch.lap(began) };
-                if let Some(&Queued { spec, args }) = queued.get(place).filter(|_| first_time) {
+                if let Some(&TxnCommand { spec, args }) = queued.get(place).filter(|_| first_time) {
                     count_queued(thread, args, replied);
                     if traffic.is_observed() {
                         let (db, reply_bytes) = (session.borrow().db, replied.len());
@@ -518,21 +518,25 @@ pub(crate) fn execute(
                 }
                 times.extend(took.filter(|took| logs.wants(*took)).map(|took| (place, took)));
             };
-            let mut parts =
-                Parts { session: &mut session_fn, script: Some(&mut script_fn), rest, ended: Some(&mut ended) };
+            let mut parts = TransactionHooks {
+                session: &mut session_fn,
+                script: Some(&mut script_fn),
+                suspend: rest,
+                on_reply: Some(&mut ended),
+            };
             let executed = engine.execute_transaction_with(&queued, &transaction.watches, ctx, &mut parts, reply);
             session.into_inner().in_transaction = false;
             executed.into()
         },
     );
     for (place, took) in times {
-        if let Some(Queued { spec, args }) = queued.get(place) {
+        if let Some(TxnCommand { spec, args }) = queued.get(place) {
             dispatch::note_time(thread, session, (spec, args), took, moment);
         }
     }
     let unpublished = std::mem::take(&mut session.unpublished);
     let mut flushed = session.flushed.take();
-    for Queued { spec, args } in &queued {
+    for TxnCommand { spec, args } in &queued {
         db = session.selected_by(thread, spec, args).unwrap_or(db);
         if is_flush(spec, args) {
             flushed = Some(Flush::of(spec, db).and(flushed));
@@ -546,7 +550,7 @@ pub(crate) fn execute(
         }
     }
     if session.is_tracked() && !matches!(outcome, RequestOutcome::Parked) {
-        for Queued { spec, args } in &queued {
+        for TxnCommand { spec, args } in &queued {
             session.note_reads(thread, (spec, args), reply.protocol(), true);
         }
     }
@@ -560,7 +564,7 @@ pub(crate) fn execute(
 
 /// Checks the queued commands of a restricted user again, because the users may have changed since they were queued.
 /// Replaces each denied command with PING, which touches no data. Returns the errors for those commands, by index.
-fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -> BTreeMap<usize, String> {
+fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [TxnCommand<'a>]) -> BTreeMap<usize, String> {
     let mut denials = BTreeMap::new();
     if session.is_unrestricted(&thread.shared.acl) {
         return denials;
@@ -568,7 +572,7 @@ fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [Queued<'a>]) -
     let Some(nothing) = lookup(b"ping") else { return denials };
     let mut db = session.db;
     for (at, queued) in queued.iter_mut().enumerate() {
-        let Queued { spec, args } = *queued;
+        let TxnCommand { spec, args } = *queued;
         if let Some(denial) = session.late_denial(&thread.shared, &Asked { spec, args, db }) {
             denials.insert(at, denial);
             queued.spec = nothing;
@@ -600,7 +604,7 @@ fn runs_at_its_turn(command: SessionCommand, args: &[&[u8]]) -> bool {
 fn find_beforehand(
     thread: &Thread,
     session: &mut Session,
-    queued: &[Queued<'_>],
+    queued: &[TxnCommand<'_>],
     mut denials: BTreeMap<usize, String>,
     moment: Moment,
     reply: &ReplyBuf,
@@ -636,7 +640,7 @@ fn find_beforehand(
 fn run(
     thread: &Thread,
     session: &mut Session,
-    &Queued { spec, args }: &Queued<'_>,
+    &TxnCommand { spec, args }: &TxnCommand<'_>,
     Moment { now, wall }: Moment,
     reply: &mut ReplyBuf,
 ) {

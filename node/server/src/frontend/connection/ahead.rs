@@ -24,7 +24,7 @@ impl Connection {
             && !self.replies.is_void()
             && self.input.must_look_ahead();
         let is_short = (1..LONG_BYTES).contains(&self.input.unparsed());
-        if !is_new || !is_short || !self.thread.shared.engine.is_far() || self.look_ahead() {
+        if !is_new || !is_short || !self.thread.shared.engine.should_prefetch() || self.look_ahead() {
             return false;
         }
         self.locate_ahead();

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use ringmaster_engine::{Flags, Handler, Parsed, ReplyBuf, RequestParser, lookup};
+use ringmaster_engine::{Flags, Handler, ParseStatus, ReplyBuf, RequestParser, lookup};
 
 use super::request::with_args;
 use super::{Connection, Front, limits};
@@ -114,7 +114,7 @@ fn request_again(
     reply: &mut ReplyBuf,
 ) -> Option<RequestOutcome> {
     let mut parser = RequestParser::new();
-    let Ok(Parsed::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
+    let Ok(ParseStatus::Complete { .. }) = parser.advance(bytes, &limits(thread, session)) else { return None };
     // Later requests have already been executed, so this one must not block, and replies with the current data.
     let may_wait = std::mem::replace(&mut session.may_wait, false);
     let outcome = with_args(parser.args(bytes), |args| {

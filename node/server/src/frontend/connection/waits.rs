@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_engine::Served;
+use ringmaster_engine::WaiterReply;
 use ringmaster_replica::{Access, Admission, Answer, Mono, TicketKind};
 use tokio::time::Sleep;
 
@@ -65,7 +65,7 @@ impl Connection {
                 RequestOutcome::Last => self.ending = true,
                 _ => {}
             },
-            Standing::Served(Served { reply, after, wrote }) => {
+            Standing::Served(WaiterReply { reply, after, wrote }) => {
                 count_end_of_wait(&self.thread, &self.session, &reply);
                 // `wrote` describes the whole execution that served this request. If this request is a read, the write
                 // was not its own.

@@ -1,7 +1,7 @@
 //! Locates and prefetches the keys of upcoming requests in a batch, so that their CPU cache misses overlap.
 
 use ringmaster_engine::memcached::LikelyKeys;
-use ringmaster_engine::{Engine, Located};
+use ringmaster_engine::{Engine, KeyLocation};
 use ringmaster_ring::Database;
 
 /// How many keys are located at a time.
@@ -12,7 +12,7 @@ pub(super) struct KeysAhead<'a> {
     db: Database,
     coming: LikelyKeys<'a>,
     /// The located keys, in input order. Those before `next` were used or skipped.
-    located: [Option<(&'a [u8], Located)>; AHEAD_MAX],
+    located: [Option<(&'a [u8], KeyLocation)>; AHEAD_MAX],
     next: usize,
 }
 
@@ -22,7 +22,7 @@ impl<'a> KeysAhead<'a> {
     }
 
     /// Returns the location of the current request's key, even if the key was not predicted.
-    pub(super) fn locate(&mut self, key: &[u8]) -> Located {
+    pub(super) fn locate(&mut self, key: &[u8]) -> KeyLocation {
         if self.next == AHEAD_MAX {
             self.look_ahead();
         }

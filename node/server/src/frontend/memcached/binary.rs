@@ -34,7 +34,7 @@ impl Connection {
             Request::FlushAll => return Some(AfterBatch::FlushAll(dialect)),
             Request::Stats => return Some(AfterBatch::Stats(dialect, key.to_vec())),
             Request::Answered(response) => response,
-            Request::Version => Status::Success.saying(VERSION.as_bytes()),
+            Request::Version => Status::Success.with_value(VERSION.as_bytes()),
             Request::TooLarge => {
                 if header.is_plain_set() {
                     remove(&mut self.adapter, key);
@@ -56,12 +56,12 @@ pub(super) fn write_refusal(header: &Header, refusal: Refusal<'_>, output: &mut 
     let text = refusal.text();
     let response = match refusal.code() {
         b"NOAUTH" | b"WRONGPASS" => Status::AuthFailure.into(),
-        b"NOPERM" => Status::AuthFailure.saying(text.as_bytes()),
+        b"NOPERM" => Status::AuthFailure.with_value(text.as_bytes()),
         b"OOM" => Status::OutOfMemory.into(),
         b"CLIENT_ERROR" => Status::NotNumeric.into(),
-        b"WRONGTYPE" => Status::InvalidArguments.saying(text.as_bytes()),
-        b"TRYAGAIN" => Status::TemporaryFailure.saying(text.as_bytes()),
-        _ => Status::InternalError.saying(text.as_bytes()),
+        b"WRONGTYPE" => Status::InvalidArguments.with_value(text.as_bytes()),
+        b"TRYAGAIN" => Status::TemporaryFailure.with_value(text.as_bytes()),
+        _ => Status::InternalError.with_value(text.as_bytes()),
     };
     header.respond(response, output);
 }

@@ -54,7 +54,7 @@ pub(super) async fn write(
     match figures {
         Ok(figures) => {
             for (name, value) in figures {
-                let response = Response { key: name.as_bytes(), ..Status::Success.saying(value.as_bytes()) };
+                let response = Response { key: name.as_bytes(), ..Status::Success.with_value(value.as_bytes()) };
                 dialect.write(format!("STAT {name} {value}").as_bytes(), response, output);
             }
             dialect.write(b"END", Status::Success.into(), output);

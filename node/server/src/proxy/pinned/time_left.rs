@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use ringmaster_engine::{ParseLimits, Parsed, RequestParser, lookup};
+use ringmaster_engine::{ParseLimits, ParseStatus, RequestParser, lookup};
 use ringmaster_replica::Mono;
 
 use crate::net::requests::Requests;
@@ -37,7 +37,7 @@ pub(super) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
 /// Rewrites the encoded `request` so that it times out at `until`. Returns `None` if it does not block.
 pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLimits) -> Option<Requests> {
     let mut parser = RequestParser::new();
-    let Ok(Parsed::Complete { .. }) = parser.advance(request, limits) else { return None };
+    let Ok(ParseStatus::Complete { .. }) = parser.advance(request, limits) else { return None };
     let mut args: Vec<&[u8]> = parser.args(request).collect();
     let (place, unit) = timeout_of(&args)?;
     // 0 would mean for ever.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmaster_engine::{
-    ACL_CATEGORIES, CommandSpec, DATABASES, Flags, KeyUse, is_command_of_valkey, lookup, matches_glob,
+    ACL_CATEGORIES, CommandSpec, DATABASES, Flags, KeyUse, is_valkey_command, lookup, matches_glob,
 };
 use ringmaster_ring::Database;
 
@@ -214,7 +214,7 @@ impl Selector {
         } else if let Some(id) = CommandId::find(what) {
             self.commands.set_all_of(id, allows);
             self.first_args.remove(&id);
-        } else if !is_command_of_valkey(what) {
+        } else if !is_valkey_command(what) {
             self.allow_first_arg(allows, what)?;
         }
         // A Valkey command that does not exist here cannot be allowed or denied, but rules written for Valkey may name
@@ -272,7 +272,7 @@ impl Selector {
             }
         }
         // A key pattern, as in SORT BY, can expand to any key name.
-        if let Some(pattern) = spec.unnamed_keys(args)
+        if let Some(pattern) = spec.key_pattern(args)
             && !(self.all_keys || self.keys.iter().any(|known| known.reads && *known.pattern == *b"*"))
         {
             return Err(Denied::Key { at: args.len(), key: pattern.to_vec() });
@@ -317,7 +317,7 @@ impl Selector {
         if spec.name == "flushall" {
             return denied(spec.name.to_owned());
         }
-        if spec.is_about_data() && !databases.contains(&u32::from(db.number())) {
+        if spec.accesses_data() && !databases.contains(&u32::from(db.number())) {
             return denied(spec.name.to_owned());
         }
         match databases_named(spec, args).find(|db| !databases.contains(db)) {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use ringmaster_engine::Located;
+use ringmaster_engine::KeyLocation;
 use ringmaster_ring::top::{Load, ReportedKey, TopReport};
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
@@ -22,7 +22,7 @@ pub(super) struct Tally {
     stripe: usize,
     slots: Vec<Load>,
     buckets: BTreeMap<u8, Load>,
-    keys: HashMap<Located, Candidate>,
+    keys: HashMap<KeyLocation, Candidate>,
 }
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Tally {
         Self { stripe, slots, buckets: BTreeMap::new(), keys: HashMap::new() }
     }
 
-    pub(super) fn add(&mut self, key: Located, name: &[u8], load: Load) {
+    pub(super) fn add(&mut self, key: KeyLocation, name: &[u8], load: Load) {
         if let Some(slot) = self.slots.get_mut(usize::from(key.slot().number()) / STRIPES) {
             *slot += load;
         }

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ringmaster_engine::{Flags, Protocol, Queued, parse_int};
+use ringmaster_engine::{Flags, Protocol, TxnCommand, parse_int};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Database, SlotRange};
 
@@ -86,7 +86,7 @@ pub(super) fn slice(
         let args: Vec<_> =
             args.iter().enumerate().map(|(at, arg)| if at == timeout.index { text.as_bytes() } else { arg }).collect();
         let mut request = Request { blocks_for: Some(span), ..Request::default() };
-        translate::append(call, Queued { spec, args: &args }, protocol, &mut request)?;
+        translate::append(call, TxnCommand { spec, args: &args }, protocol, &mut request)?;
         let then = Then::Repeat { deadline: timeout.span.map(|span| now.plus(span)), is_read: !request.writes };
         (Operation::Request(request), then)
     };

@@ -1,8 +1,8 @@
 //! Decides which commands the migration source executes, and rewrites them for it.
 
 use ringmaster_engine::{
-    Access, CacheChange, Ctx, Executed, Flags, Group, Handler, Protocol, Queued, SessionCommand, lookup, script_id,
-    sort_refusal_in_cluster,
+    Access, CacheChange, Ctx, ExecOutcome, Flags, Group, Handler, Protocol, SessionCommand, TxnCommand, lookup,
+    script_id, sort_refusal_in_cluster,
 };
 use ringmaster_ring::Slot;
 
@@ -35,7 +35,10 @@ pub(in crate::commands::session) enum Class {
     Wait,
 }
 
-pub(in crate::commands::session) fn classify(call: &Call<'_>, command @ Queued { spec, args }: Queued<'_>) -> Class {
+pub(in crate::commands::session) fn classify(
+    call: &Call<'_>,
+    command @ TxnCommand { spec, args }: TxnCommand<'_>,
+) -> Class {
     use SessionCommand::{Clusterscan, Exec, Flushtag, Function, Publish, Pubsub, Script, Spublish, Wait, Watch};
     let class = match spec.handler {
         Handler::Data(_) => classify_data(call, command),
@@ -60,7 +63,7 @@ pub(in crate::commands::session) fn classify(call: &Call<'_>, command @ Queued {
     if uses_bucket && call.session.db.bucket().is_some() { Class::Refused(NO_BUCKETS) } else { class }
 }
 
-fn classify_data(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Class {
+fn classify_data(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> Class {
     let has_option = |from: usize, name: &str| {
         let is = |at: usize, name: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
         (from..args.len()).any(|at| is(at, name) && (at == from || !is(at - 1, "ifeq") && !is(at - 1, "ifne")))
@@ -96,7 +99,7 @@ fn classify_data(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Class {
 /// unchanged.
 pub(in crate::commands::session) fn append(
     call: &mut Call<'_>,
-    command @ Queued { spec, args }: Queued<'_>,
+    command @ TxnCommand { spec, args }: TxnCommand<'_>,
     protocol: Protocol,
     request: &mut Request,
 ) -> Result<Edit, &'static str> {
@@ -121,7 +124,7 @@ pub(in crate::commands::session) fn append(
     Ok(edit_of(call, command))
 }
 
-fn edit_of(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Edit {
+fn edit_of(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> Edit {
     let add_uncounted = |kind, channel| Edit::Add(call.shared().pubsub.uncounted(kind, channel));
     match (spec.name, args) {
         ("scan" | "hscan" | "sscan" | "zscan", _) => Edit::MarkCursor,
@@ -138,7 +141,7 @@ fn edit_of(call: &Call<'_>, Queued { spec, args }: Queued<'_>) -> Edit {
 /// the script's body.
 fn append_script(
     call: &mut Call<'_>,
-    Queued { spec, args }: Queued<'_>,
+    TxnCommand { spec, args }: TxnCommand<'_>,
     request: &mut Request,
 ) -> Result<(), &'static str> {
     if !may_use_all_keys(call, spec.flags.has(Flags::READONLY)) {
@@ -155,9 +158,9 @@ fn append_script(
         ("eval" | "eval_ro", [_, body, ..]) if engine.script(None, &script_id(body)).is_none() => {
             let permit = |_| permits(&call.thread.shared.gate, Access::Write, call.now);
             let ctx = Ctx { now: call.wall, db: call.session.db, touches: true, permit: &permit, fetches: None };
-            let change = CacheChange::Insert { body, stays: false };
-            if matches!(engine.change_script_cache(None, change, &ctx), Executed::NotPermitted) {
-                engine.keep_script(None, body);
+            let change = CacheChange::Insert { body, is_pinned: false };
+            if matches!(engine.change_script_cache(None, change, &ctx), ExecOutcome::NotPermitted) {
+                engine.cache_script_locally(None, body);
             }
         }
         _ => {}

@@ -52,7 +52,7 @@ pub(in crate::commands::session) fn script(call: &mut Call<'_>, reply: &mut Repl
     if call.asks_copy() && detour_without_keys(thread, call.session).is_none() {
         // Clients send the command to every member in turn. Only the primary changes the shard's replicated cache.
         if let CacheChange::Insert { body, .. } = wanted {
-            engine.keep_script(bucket, body);
+            engine.cache_script_locally(bucket, body);
         }
         return RequestOutcome::Replied;
     }
@@ -92,7 +92,7 @@ pub(super) fn answer_or_change<'a>(
                 return None;
             }
             reply.bulk(hex(&id).as_bytes());
-            return Some((bucket, CacheChange::Insert { body, stays: true }));
+            return Some((bucket, CacheChange::Insert { body, is_pinned: true }));
         }
         (b"EXISTS", asked) => {
             reply.array(asked.len());

@@ -1,7 +1,7 @@
 //! Stops and rolls back a script that exceeds a limit of its bucket, or that was sent through the proxy port and would
 //! see only this shard's part of the data.
 
-use ringmaster_engine::{Called, CommandSpec, Keys, ScriptTxn};
+use ringmaster_engine::{CallOutcome, CommandSpec, Keys, ScriptTxn};
 use ringmaster_script::OUT_OF_MEMORY;
 
 use super::Wanted;
@@ -35,7 +35,7 @@ impl Confinement {
 
     /// Whether the script may call a data command. If not, it has to stop.
     pub(super) fn admits(&mut self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        if !self.is_partial || !spec.is_about_data() {
+        if !self.is_partial || !spec.accesses_data() {
             return true;
         }
         if spec.keys == Keys::None || spec.keys_of(args).is_ok_and(|mut keys| keys.next().is_none()) {
@@ -51,9 +51,9 @@ impl Confinement {
     }
 
     /// Checks the memory limits. Call after each write or published message.
-    pub(super) fn note_write(&mut self, called: Called, txn: &ScriptTxn<'_, '_>, published_bytes: usize) {
+    pub(super) fn note_write(&mut self, called: CallOutcome, txn: &ScriptTxn<'_, '_>, published_bytes: usize) {
         let Some(bytes_max) = self.write_bytes_max else { return };
-        if called == Called::OutOfMemory {
+        if called == CallOutcome::OutOfMemory {
             self.violation = Some(NO_ROOM.into());
         } else if txn.added_bytes().saturating_add(published_bytes) > bytes_max {
             self.violation = Some(TOO_LARGE.into());

@@ -3,7 +3,7 @@
 //!
 //! Queued commands about the connection or the member are executed here beforehand, and never reach the source.
 
-use ringmaster_engine::{Handler, Protocol, Queued, ReplyBuf};
+use ringmaster_engine::{Handler, Protocol, ReplyBuf, TxnCommand};
 use ringmaster_replica::Access;
 use ringmaster_ring::ShardEpoch;
 
@@ -88,7 +88,7 @@ fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf)
 /// Adds a queued command to the request, or answers it here.
 fn add(
     call: &mut Call<'_>,
-    command @ Queued { spec, args }: Queued<'_>,
+    command @ TxnCommand { spec, args }: TxnCommand<'_>,
     protocol: Protocol,
     request: &mut Request,
 ) -> Edit {

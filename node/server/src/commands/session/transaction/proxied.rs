@@ -1,6 +1,6 @@
 //! Transactions at the proxy port: the member queues them, and EXEC sends them to the primaries of their keys.
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, Queued, Routing};
+use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, Routing, TxnCommand};
 use ringmaster_ring::{Database, Slot};
 
 use super::{COMMANDS_IN_ONE_GO, Transaction};
@@ -51,7 +51,8 @@ impl Session {
             return Transport::Pooled(parts, join);
         }
         let slot = transaction.slot.or(watched).or(self.db.slot()).unwrap_or(Slot::FIRST);
-        let needs_own = |command: &Queued<'_>| command.spec.flags.has(Flags::SCRIPT) || command.spec.name == "select";
+        let needs_own =
+            |command: &TxnCommand<'_>| command.spec.flags.has(Flags::SCRIPT) || command.spec.name == "select";
         if watched.is_some() || commands.len() > COMMANDS_IN_ONE_GO || commands.iter().any(needs_own) {
             return Transport::Pinned(slot);
         }
@@ -93,7 +94,7 @@ impl Session {
     pub(crate) fn note_queued_reads(&mut self, thread: &Thread, protocol: Protocol) {
         let is_tracked = self.is_tracked();
         let Some(transaction) = self.transaction.take_if(|_| is_tracked) else { return };
-        for Queued { spec, args } in transaction.queued(&transaction.args()) {
+        for TxnCommand { spec, args } in transaction.queued(&transaction.args()) {
             self.note_reads(thread, (spec, args), protocol, false);
             // Any invalidation that this call causes is queued behind the reply.
             self.note_reads(thread, (spec, args), protocol, true);
