@@ -27,18 +27,18 @@ impl Failure {
 
     /// Converts to a Lua error as `luaL_error` and `luaL_argerror` do. If a script called the function, the message
     /// starts with the line of the call.
-    fn at_caller(self, lua: &Lua) -> Error {
+    fn into_lua_error(self, lua: &Lua) -> Error {
         let text = match self {
             Self::Lua(error) => return error,
             Self::Message(text) => text,
-            Self::Argument(number, why) => {
+            Self::Argument(number, reason) => {
                 let name = lua.inspect_stack(0, |frame| frame.names().name.map(|name| name.into_owned())).flatten();
-                format!("bad argument #{number} to '{}' ({why})", name.as_deref().unwrap_or("?"))
+                format!("bad argument #{number} to '{}' ({reason})", name.as_deref().unwrap_or("?"))
             }
         };
         let line = lua.inspect_stack(1, |frame| {
-            let of_script = frame.source().source.as_deref() == Some("@user_script");
-            of_script.then(|| frame.current_line()).flatten()
+            let is_script = frame.source().source.as_deref() == Some("@user_script");
+            is_script.then(|| frame.current_line()).flatten()
         });
         match line.flatten() {
             Some(line) => Error::runtime(format!("user_script:{line}: {text}")),
@@ -53,12 +53,12 @@ where
     F: Fn(&Lua, &Arguments<'_>) -> std::result::Result<MultiValue, Failure> + 'static,
 {
     lua.create_function(move |lua, values: MultiValue| {
-        run(lua, &Arguments { lua, values: &values }).map_err(|failure| failure.at_caller(lua))
+        run(lua, &Arguments { lua, values: &values }).map_err(|failure| failure.into_lua_error(lua))
     })
 }
 
 /// Wraps one value as a function's return values.
-pub(crate) fn one(value: Value) -> MultiValue {
+pub(crate) fn single(value: Value) -> MultiValue {
     MultiValue::from_vec(vec![value])
 }
 
@@ -86,9 +86,9 @@ impl Arguments<'_> {
         match self.value(number) {
             Some(Value::String(text)) => Ok(text.clone()),
             Some(other @ (Value::Number(_) | Value::Integer(_))) => {
-                self.lua.coerce_string(other.clone())?.ok_or_else(|| self.expected(number, "string"))
+                self.lua.coerce_string(other.clone())?.ok_or_else(|| self.type_error(number, "string"))
             }
-            _ => Err(self.expected(number, "string")),
+            _ => Err(self.type_error(number, "string")),
         }
     }
 
@@ -98,31 +98,31 @@ impl Arguments<'_> {
             Some(Value::Number(value)) => Ok(*value),
             Some(Value::Integer(value)) => Ok(*value as f64),
             Some(text @ Value::String(_)) => {
-                self.lua.coerce_number(text.clone())?.ok_or_else(|| self.expected(number, "number"))
+                self.lua.coerce_number(text.clone())?.ok_or_else(|| self.type_error(number, "number"))
             }
-            _ => Err(self.expected(number, "number")),
+            _ => Err(self.type_error(number, "number")),
         }
     }
 
     /// Returns a number argument, truncated to an integer.
     pub(crate) fn integer(&self, number: usize) -> std::result::Result<i64, Failure> {
-        const END: f64 = 9_223_372_036_854_775_808.0;
+        const TWO_POW_63: f64 = 9_223_372_036_854_775_808.0;
         let value = self.number(number)?;
         // Out-of-range values become `i64::MIN`, as on x86-64.
-        Ok(if (-END..END).contains(&value) { value as i64 } else { i64::MIN })
+        Ok(if (-TWO_POW_63..TWO_POW_63).contains(&value) { value as i64 } else { i64::MIN })
     }
 
     /// Like `integer`, but returns `default` if the argument is absent or nil.
-    pub(crate) fn integer_or(&self, number: usize, otherwise: i64) -> std::result::Result<i64, Failure> {
+    pub(crate) fn integer_or(&self, number: usize, default: i64) -> std::result::Result<i64, Failure> {
         match self.value(number) {
-            None | Some(Value::Nil) => Ok(otherwise),
+            None | Some(Value::Nil) => Ok(default),
             Some(_) => self.integer(number),
         }
     }
 
-    pub(crate) fn expected(&self, number: usize, what: &str) -> Failure {
+    pub(crate) fn type_error(&self, number: usize, expected: &str) -> Failure {
         let found = self.value(number).map_or("no value", type_name);
-        Failure::Argument(number, format!("{what} expected, got {found}"))
+        Failure::Argument(number, format!("{expected} expected, got {found}"))
     }
 }
 

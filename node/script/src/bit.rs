@@ -2,7 +2,7 @@
 
 use mlua::{Lua, Result, Table, Value};
 
-use crate::arguments::{Arguments, Failure, function, one};
+use crate::arguments::{Arguments, Failure, function, single};
 
 pub(crate) fn library(lua: &Lua) -> Result<Table> {
     let bit = lua.create_table()?;
@@ -36,14 +36,14 @@ pub(crate) fn library(lua: &Lua) -> Result<Table> {
         let digits = if args.len() < 2 { 8 } else { bits(args, 2)? as i32 };
         let text = if digits < 0 { format!("{value:08X}") } else { format!("{value:08x}") };
         let count = usize::try_from(digits.unsigned_abs()).unwrap_or(8).min(8);
-        Ok(one(Value::String(lua.create_string(text.get(8 - count..).unwrap_or_default())?)))
+        Ok(single(Value::String(lua.create_string(text.get(8 - count..).unwrap_or_default())?)))
     };
     bit.set("tohex", function(lua, tohex)?)?;
     Ok(bit)
 }
 
 fn signed(bits: u32) -> mlua::MultiValue {
-    one(Value::Number(f64::from(bits as i32)))
+    single(Value::Number(f64::from(bits as i32)))
 }
 
 /// Rounds a number argument and returns its lowest 32 bits. Beyond 2⁵¹, the result is whatever the addition below

@@ -5,12 +5,12 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, Result, Table, Value};
 
-use crate::arguments::{Arguments, Failure, function, one, type_name};
+use crate::arguments::{Arguments, Failure, function, single, type_name};
 use crate::interpreter::State;
 use crate::json_parser;
 use crate::work::Output;
 
-type Encoded<T> = std::result::Result<T, Failure>;
+type JsonResult<T> = std::result::Result<T, Failure>;
 
 /// The nesting limit, whatever a script configures. Each level uses space on the native stack and on Lua's stack.
 const DEPTH_MAX: usize = 1_000;
@@ -63,28 +63,33 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let (encoding, state) = (Rc::clone(&settings), Rc::clone(state));
     let encode = move |lua: &Lua, args: &Arguments<'_>| {
         let mut out = Output::new(lua, &state);
-        encode(only(args)?, &encoding.get(), 0, &mut out)?;
-        Ok(one(Value::String(lua.create_string(&*out)?)))
+        encode(sole_argument(args)?, &encoding.get(), 0, &mut out)?;
+        Ok(single(Value::String(lua.create_string(&*out)?)))
     };
     cjson.set("encode", function(lua, encode)?)?;
     let decoding = Rc::clone(&settings);
     let decode = move |lua: &Lua, args: &Arguments<'_>| {
-        only(args)?;
+        sole_argument(args)?;
         let text = args.string(1)?;
         let settings = decoding.get();
         let invalid_numbers = settings.decode_invalid_numbers == Switch::On;
-        Ok(one(json_parser::parse(lua, &text.as_bytes(), settings.decode_depth_max.min(DEPTH_MAX), invalid_numbers)?))
+        Ok(single(json_parser::parse(
+            lua,
+            &text.as_bytes(),
+            settings.decode_depth_max.min(DEPTH_MAX),
+            invalid_numbers,
+        )?))
     };
     cjson.set("decode", function(lua, decode)?)?;
     cjson.set("null", Value::NULL)?;
     cjson.set("_NAME", "cjson")?;
     cjson.set("_VERSION", "2.1.0")?;
-    setting(lua, &cjson, &settings, ("encode_max_depth", i32::MAX as usize), |s| &mut s.encode_depth_max)?;
-    setting(lua, &cjson, &settings, ("decode_max_depth", i32::MAX as usize), |s| &mut s.decode_depth_max)?;
-    setting(lua, &cjson, &settings, ("encode_number_precision", 16), |s| &mut s.number_precision)?;
-    cjson.set("encode_invalid_numbers", switch(lua, &settings, true, |s| &mut s.encode_invalid_numbers)?)?;
-    cjson.set("decode_invalid_numbers", switch(lua, &settings, false, |s| &mut s.decode_invalid_numbers)?)?;
-    cjson.set("encode_keep_buffer", switch(lua, &settings, false, |s| &mut s.encode_keep_buffer)?)?;
+    add_number_setting(lua, &cjson, &settings, ("encode_max_depth", i32::MAX as usize), |s| &mut s.encode_depth_max)?;
+    add_number_setting(lua, &cjson, &settings, ("decode_max_depth", i32::MAX as usize), |s| &mut s.decode_depth_max)?;
+    add_number_setting(lua, &cjson, &settings, ("encode_number_precision", 16), |s| &mut s.number_precision)?;
+    cjson.set("encode_invalid_numbers", switch_setting(lua, &settings, true, |s| &mut s.encode_invalid_numbers)?)?;
+    cjson.set("decode_invalid_numbers", switch_setting(lua, &settings, false, |s| &mut s.decode_invalid_numbers)?)?;
+    cjson.set("encode_keep_buffer", switch_setting(lua, &settings, false, |s| &mut s.encode_keep_buffer)?)?;
     let sparse = Rc::clone(&settings);
     let sparse = move |_: &Lua, (convert, ratio, safe): (Option<bool>, Option<usize>, Option<usize>)| {
         let mut changed = sparse.get();
@@ -98,38 +103,38 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     Ok(cjson)
 }
 
-fn only<'a>(args: &'a Arguments<'_>) -> Encoded<&'a Value> {
+fn sole_argument<'a>(args: &'a Arguments<'_>) -> JsonResult<&'a Value> {
     args.value(1).filter(|_| args.len() == 1).ok_or_else(|| Failure::Argument(1, "expected 1 argument".into()))
 }
 
 /// Registers the function `name`, which sets a numeric setting if it gets an argument, and returns the setting's value.
-fn setting(
+fn add_number_setting(
     lua: &Lua,
     cjson: &Table,
     settings: &Rc<Cell<Settings>>,
     (name, max): (&str, usize),
-    place: fn(&mut Settings) -> &mut usize,
+    field: fn(&mut Settings) -> &mut usize,
 ) -> Result<()> {
     let settings = Rc::clone(settings);
     let function = function(lua, move |_, args| {
         let mut changed = settings.get();
         if !matches!(args.value(1), None | Some(Value::Nil)) {
             let value = usize::try_from(args.integer(1)?).ok().filter(|value| (1..=max).contains(value));
-            let why = || Failure::Argument(1, format!("expected integer between 1 and {max}"));
-            *place(&mut changed) = value.ok_or_else(why)?;
+            let range_error = || Failure::Argument(1, format!("expected integer between 1 and {max}"));
+            *field(&mut changed) = value.ok_or_else(range_error)?;
         }
         settings.set(changed);
-        Ok(one(Value::Number(*place(&mut changed) as f64)))
+        Ok(single(Value::Number(*field(&mut changed) as f64)))
     })?;
     cjson.set(name, function)
 }
 
 /// Creates a function that sets a switch if it gets an argument, and returns the switch's value.
-fn switch(
+fn switch_setting(
     lua: &Lua,
     settings: &Rc<Cell<Settings>>,
     allows_null: bool,
-    place: fn(&mut Settings) -> &mut Switch,
+    field: fn(&mut Settings) -> &mut Switch,
 ) -> Result<Function> {
     let settings = Rc::clone(settings);
     function(lua, move |lua, args| {
@@ -137,8 +142,8 @@ fn switch(
             return Err(Failure::Argument(2, "found too many arguments".into()));
         }
         let mut changed = settings.get();
-        let position = match args.value(1) {
-            None | Some(Value::Nil) => *place(&mut changed),
+        let value = match args.value(1) {
+            None | Some(Value::Nil) => *field(&mut changed),
             Some(Value::Boolean(false)) => Switch::Off,
             Some(Value::Boolean(true)) => Switch::On,
             Some(_) => match args.string(1)?.to_string_lossy().as_str() {
@@ -148,21 +153,21 @@ fn switch(
                 other => return Err(Failure::Argument(1, format!("invalid option '{other}'"))),
             },
         };
-        *place(&mut changed) = position;
+        *field(&mut changed) = value;
         settings.set(changed);
-        Ok(one(match position {
+        Ok(single(match value {
             Switch::Null => Value::String(lua.create_string("null")?),
-            _ => Value::Boolean(position == Switch::On),
+            _ => Value::Boolean(value == Switch::On),
         }))
     })
 }
 
-fn encode(value: &Value, settings: &Settings, depth: usize, out: &mut Output<'_>) -> Encoded<()> {
+fn encode(value: &Value, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
     out.begin_value()?;
     match value {
         Value::Nil => out.extend_from_slice(b"null"),
         Value::LightUserData(data) if data.0.is_null() => out.extend_from_slice(b"null"),
-        Value::Boolean(truth) => out.extend_from_slice(if *truth { b"true" } else { b"false" }),
+        Value::Boolean(boolean) => out.extend_from_slice(if *boolean { b"true" } else { b"false" }),
         Value::Integer(number) => encode_number(*number as f64, settings, out)?,
         Value::Number(number) => encode_number(*number, settings, out)?,
         Value::String(text) => encode_text(&text.as_bytes(), out)?,
@@ -172,9 +177,9 @@ fn encode(value: &Value, settings: &Settings, depth: usize, out: &mut Output<'_>
     Ok(())
 }
 
-fn encode_number(number: f64, settings: &Settings, out: &mut Vec<u8>) -> Encoded<()> {
+fn encode_number(number: f64, settings: &Settings, out: &mut Vec<u8>) -> JsonResult<()> {
     let text = match settings.encode_invalid_numbers {
-        _ if number.is_finite() => general(number, settings.number_precision.clamp(1, 17)),
+        _ if number.is_finite() => format_general(number, settings.number_precision.clamp(1, 17)),
         Switch::Off => return Err(Failure::message("Cannot serialise number: must not be NaN or Inf")),
         Switch::On => number.to_string().to_ascii_lowercase(),
         Switch::Null => "null".into(),
@@ -183,7 +188,7 @@ fn encode_number(number: f64, settings: &Settings, out: &mut Vec<u8>) -> Encoded
     Ok(())
 }
 
-fn encode_table(table: &Table, settings: &Settings, depth: usize, out: &mut Output<'_>) -> Encoded<()> {
+fn encode_table(table: &Table, settings: &Settings, depth: usize, out: &mut Output<'_>) -> JsonResult<()> {
     if depth > settings.encode_depth_max.min(DEPTH_MAX) {
         return Err(Failure::message(format!("Cannot serialise, excessive nesting ({depth})")));
     }
@@ -225,7 +230,7 @@ fn encode_table(table: &Table, settings: &Settings, depth: usize, out: &mut Outp
 }
 
 /// Returns the length of a table that is encoded as an array, or `None` for an object. An empty table is an object.
-fn array_len(table: &Table, settings: &Settings) -> Encoded<Option<usize>> {
+fn array_len(table: &Table, settings: &Settings) -> JsonResult<Option<usize>> {
     // An index that does not fit in a C `int` makes the table an object.
     let (mut max, mut items) = (0i32, 0usize);
     for pair in table.pairs::<Value, Value>() {
@@ -251,7 +256,7 @@ fn array_len(table: &Table, settings: &Settings) -> Encoded<Option<usize>> {
     }
 }
 
-fn encode_text(text: &[u8], out: &mut Output<'_>) -> Encoded<()> {
+fn encode_text(text: &[u8], out: &mut Output<'_>) -> JsonResult<()> {
     out.push(b'"');
     for part in text.chunks(TEXT_PART_BYTES) {
         // Escaping can make a string six times as long, so check the output's length for each part.
@@ -276,7 +281,7 @@ fn encode_text(text: &[u8], out: &mut Output<'_>) -> Encoded<()> {
 }
 
 /// Formats a number like C's `%.{precision}g`.
-fn general(number: f64, precision: usize) -> String {
+fn format_general(number: f64, precision: usize) -> String {
     if number == 0.0 {
         return if number.is_sign_negative() { "-0".into() } else { "0".into() };
     }

@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
-use crate::arguments::{Arguments, Failure, function, one};
+use crate::arguments::{Arguments, Failure, function, single};
 use crate::interpreter::State;
 use crate::work::Output;
 
-type Unpacked<T> = std::result::Result<T, Failure>;
+type MsgpackResult<T> = std::result::Result<T, Failure>;
 
 /// Tables that are nested deeper are encoded as nil, so that encoding a cyclic table terminates.
 const DEPTH_MAX: usize = 16;
@@ -22,7 +22,7 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
         }
         let mut out = Output::new(lua, &state);
         args.values().try_for_each(|value| pack(value, 0, &mut out))?;
-        Ok(one(Value::String(lua.create_string(&*out)?)))
+        Ok(single(Value::String(lua.create_string(&*out)?)))
     };
     cmsgpack.set("pack", function(lua, pack)?)?;
     cmsgpack.set("unpack", function(lua, |lua, args| unpack_some(lua, args, 0, 0))?)?;
@@ -37,11 +37,11 @@ pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
 
 /// Returns all values if `limit` and `offset` are both 0. Otherwise returns the offset of the remaining input (-1 if
 /// there is none), followed by up to `limit` values.
-fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> Unpacked<MultiValue> {
+fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> MsgpackResult<MultiValue> {
     let text = args.string(1)?;
     let bytes = text.as_bytes();
     let len = bytes.len();
-    let (Ok(wanted), Ok(begin)) = (usize::try_from(limit), usize::try_from(offset)) else {
+    let (Ok(count_max), Ok(begin)) = (usize::try_from(limit), usize::try_from(offset)) else {
         let offset = offset as i32;
         return Err(Failure::message(format!("Invalid request to unpack with offset of {offset} and limit of {len}.")));
     };
@@ -49,9 +49,9 @@ fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> Unpa
         let offset = offset as i32;
         Failure::message(format!("Start offset {offset} greater than input length {len}."))
     })?;
-    let all = wanted == 0 && begin == 0;
+    let all = count_max == 0 && begin == 0;
     let mut values = MultiValue::new();
-    while !rest.is_empty() && (all || values.len() < wanted) {
+    while !rest.is_empty() && (all || values.len() < count_max) {
         values.push_back(unpack(lua, &mut rest, 0)?);
     }
     if !all {
@@ -60,10 +60,10 @@ fn unpack_some(lua: &Lua, args: &Arguments<'_>, limit: i64, offset: i64) -> Unpa
     Ok(values)
 }
 
-fn pack(value: &Value, depth: usize, out: &mut Output<'_>) -> Unpacked<()> {
+fn pack(value: &Value, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
     out.begin_value()?;
     match value {
-        Value::Boolean(truth) => out.push(if *truth { 0xc3 } else { 0xc2 }),
+        Value::Boolean(boolean) => out.push(if *boolean { 0xc3 } else { 0xc2 }),
         Value::Integer(number) => pack_integer(*number, out),
         Value::Number(number) if number.fract() == 0.0 && number.abs() < 9.2e18 => pack_integer(*number as i64, out),
         Value::Number(number) if f64::from(*number as f32) == *number => {
@@ -86,7 +86,7 @@ fn pack(value: &Value, depth: usize, out: &mut Output<'_>) -> Unpacked<()> {
     Ok(())
 }
 
-fn pack_table(table: &Table, depth: usize, out: &mut Output<'_>) -> Unpacked<()> {
+fn pack_table(table: &Table, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
     // Iterates repeatedly instead of collecting the pairs, because `mlua` can hold only a few thousand Lua values at
     // once.
     let pairs = || table.pairs::<Value, Value>();
@@ -113,19 +113,19 @@ fn pack_table(table: &Table, depth: usize, out: &mut Output<'_>) -> Unpacked<()>
 /// Encodes a length. A small one goes into the type byte. A larger one follows the type byte in `wide` for a length of
 /// 1, 2 or 4 bytes.
 fn pack_len(len: usize, (small, small_max): (u8, usize), wide: [Option<u8>; 3], out: &mut Vec<u8>) {
-    let [one, two, four] = wide;
-    match (u8::try_from(len), one) {
+    let [kind8, kind16, kind32] = wide;
+    match (u8::try_from(len), kind8) {
         (Ok(len), _) if usize::from(len) <= small_max => return out.push(small | len),
         (Ok(len), Some(kind)) => return out.extend_from_slice(&[kind, len]),
         _ => {}
     }
     match u16::try_from(len) {
         Ok(len) => {
-            out.push(two.unwrap_or_default());
+            out.push(kind16.unwrap_or_default());
             out.extend_from_slice(&len.to_be_bytes());
         }
         Err(_) => {
-            out.push(four.unwrap_or_default());
+            out.push(kind32.unwrap_or_default());
             out.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
         }
     }
@@ -164,7 +164,7 @@ fn pack_integer(number: i64, out: &mut Vec<u8>) {
     }
 }
 
-fn unpack(lua: &Lua, rest: &mut &[u8], depth: usize) -> Unpacked<Value> {
+fn unpack(lua: &Lua, rest: &mut &[u8], depth: usize) -> MsgpackResult<Value> {
     const NESTED_MAX: usize = 200;
     if depth > NESTED_MAX {
         return Err(Failure::message("Bad data format in input."));
@@ -222,13 +222,13 @@ fn unpack(lua: &Lua, rest: &mut &[u8], depth: usize) -> Unpacked<Value> {
     }
 }
 
-fn text(lua: &Lua, rest: &mut &[u8], len: usize) -> Unpacked<Value> {
-    let (text, behind) = rest.split_at_checked(len).ok_or_else(short)?;
-    *rest = behind;
+fn text(lua: &Lua, rest: &mut &[u8], len: usize) -> MsgpackResult<Value> {
+    let (text, tail) = rest.split_at_checked(len).ok_or_else(missing_bytes)?;
+    *rest = tail;
     Ok(Value::String(lua.create_string(text)?))
 }
 
-fn array(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> Unpacked<Value> {
+fn array(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> MsgpackResult<Value> {
     let table = lua.create_table()?;
     for at in 1..=len {
         table.raw_set(at, unpack(lua, rest, depth + 1)?)?;
@@ -236,7 +236,7 @@ fn array(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> Unpacked<Valu
     Ok(Value::Table(table))
 }
 
-fn map(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> Unpacked<Value> {
+fn map(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> MsgpackResult<Value> {
     let table = lua.create_table()?;
     for _ in 0..len {
         let key = unpack(lua, rest, depth + 1)?;
@@ -245,12 +245,12 @@ fn map(lua: &Lua, rest: &mut &[u8], len: usize, depth: usize) -> Unpacked<Value>
     Ok(Value::Table(table))
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> Unpacked<[u8; N]> {
-    let (bytes, behind) = rest.split_first_chunk::<N>().ok_or_else(short)?;
-    *rest = behind;
+fn take<const N: usize>(rest: &mut &[u8]) -> MsgpackResult<[u8; N]> {
+    let (bytes, tail) = rest.split_first_chunk::<N>().ok_or_else(missing_bytes)?;
+    *rest = tail;
     Ok(*bytes)
 }
 
-fn short() -> Failure {
+fn missing_bytes() -> Failure {
     Failure::message("Missing bytes in input.")
 }

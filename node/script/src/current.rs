@@ -18,14 +18,14 @@ use std::ptr::NonNull;
 use crate::interpreter::Host;
 
 #[derive(Default)]
-pub(crate) struct Current(Cell<Option<NonNull<dyn Host>>>);
+pub(crate) struct CurrentHost(Cell<Option<NonNull<dyn Host>>>);
 
-impl Current {
+impl CurrentHost {
     /// Makes `host` available to [`with_host`](Self::with_host) while `run` executes.
-    pub(crate) fn during<R>(&self, host: &mut dyn Host, run: impl FnOnce() -> R) -> R {
+    pub(crate) fn scope<R>(&self, host: &mut dyn Host, run: impl FnOnce() -> R) -> R {
         /// Restores the previous pointer, even if `run` panics.
-        struct Lent<'a>(&'a Current, Option<NonNull<dyn Host>>);
-        impl Drop for Lent<'_> {
+        struct ScopeGuard<'a>(&'a CurrentHost, Option<NonNull<dyn Host>>);
+        impl Drop for ScopeGuard<'_> {
             fn drop(&mut self) {
                 self.0.0.set(self.1);
             }
@@ -33,22 +33,22 @@ impl Current {
         let host = NonNull::from(host);
         // SAFETY: only the lifetime changes, and `ScopeGuard` removes the pointer before the borrow ends (1).
         let host = unsafe { std::mem::transmute::<NonNull<dyn Host + '_>, NonNull<dyn Host + 'static>>(host) };
-        let _lent = Lent(self, self.0.replace(Some(host)));
+        let _guard = ScopeGuard(self, self.0.replace(Some(host)));
         run()
     }
 
     /// Calls the closure with the host. Returns `None` if no script is running or the host is already borrowed.
-    pub(crate) fn ask<R>(&self, ask: impl FnOnce(&mut dyn Host) -> R) -> Option<R> {
+    pub(crate) fn with_host<R>(&self, with_host: impl FnOnce(&mut dyn Host) -> R) -> Option<R> {
         /// Puts the pointer back, even if the closure panics.
-        struct Asked<'a>(&'a Current, NonNull<dyn Host>);
-        impl Drop for Asked<'_> {
+        struct BorrowGuard<'a>(&'a CurrentHost, NonNull<dyn Host>);
+        impl Drop for BorrowGuard<'_> {
             fn drop(&mut self) {
                 self.0.0.set(Some(self.1));
             }
         }
-        let mut asked = Asked(self, self.0.take()?);
+        let mut guard = BorrowGuard(self, self.0.take()?);
         // SAFETY: `scope` borrows the host while the pointer is set (1), and no other reference exists meanwhile (2).
-        Some(ask(unsafe { asked.1.as_mut() }))
+        Some(with_host(unsafe { guard.1.as_mut() }))
     }
 }
 
@@ -60,9 +60,9 @@ mod tests {
     use crate::interpreter::{HostReply, Tick};
 
     #[derive(Default)]
-    struct Counting(usize);
+    struct CountingHost(usize);
 
-    impl Host for Counting {
+    impl Host for CountingHost {
         fn call(&mut self, args: &[&[u8]], _: &mut ReplyBuf) -> HostReply {
             self.0 += args.len();
             HostReply::Replied
@@ -75,21 +75,21 @@ mod tests {
         fn log(&mut self, _: u8, _: &str) {}
 
         fn tick(&mut self, _: usize) -> Tick {
-            Tick::GoOn
+            Tick::Continue
         }
     }
 
     #[test]
-    fn a_host_is_asked_during_its_run_and_by_one_at_a_time() {
-        let (current, mut host) = (Current::default(), Counting::default());
-        assert!(current.ask(|_| ()).is_none());
-        current.during(&mut host, || {
+    fn a_host_is_available_only_during_its_run_and_to_one_caller_at_a_time() {
+        let (current, mut host) = (CurrentHost::default(), CountingHost::default());
+        assert!(current.with_host(|_| ()).is_none());
+        current.scope(&mut host, || {
             let mut reply = ReplyBuf::default();
-            assert!(current.ask(|host| host.call(&[b"a", b"b"], &mut reply)).is_some());
-            assert!(current.ask(|_| current.ask(|_| ())).is_some_and(|inner| inner.is_none()));
-            assert!(current.ask(|host| host.call(&[b"c"], &mut reply)).is_some());
+            assert!(current.with_host(|host| host.call(&[b"a", b"b"], &mut reply)).is_some());
+            assert!(current.with_host(|_| current.with_host(|_| ())).is_some_and(|inner| inner.is_none()));
+            assert!(current.with_host(|host| host.call(&[b"c"], &mut reply)).is_some());
         });
-        assert!(current.ask(|_| ()).is_none());
+        assert!(current.with_host(|_| ()).is_none());
         assert_eq!(host.0, 3);
     }
 }

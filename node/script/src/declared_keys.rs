@@ -11,30 +11,30 @@ use ringmaster_engine::{CommandSpec, Flags, Handler, Keys, lookup};
 enum Token<'a> {
     Name(&'a [u8]),
     /// A literal. Holds the contents of a string without escapes, and `None` for a number or a string with escapes.
-    Value(Option<&'a [u8]>),
+    Literal(Option<&'a [u8]>),
     /// One character, or an operator of several: `==`, `..` and the like.
     Symbol(&'a [u8]),
 }
 
 /// Names through which a script could reach its globals and redefine `KEYS` or `redis`, or run code that is not
 /// analyzed here.
-const WAYS_AROUND: [&[u8]; 9] =
+const FORBIDDEN_NAMES: [&[u8]; 9] =
     [b"_G", b"getfenv", b"setfenv", b"load", b"loadstring", b"rawset", b"setmetatable", b"getmetatable", b"debug"];
 
 /// Returns whether the script uses only keys from its `KEYS` table.
 pub(crate) fn uses_declared_keys_alone(source: &[u8]) -> bool {
-    let Some(tokens) = tokens_of(source) else { return false };
-    let script = Script { aliases: aliases_of(&tokens), tokens: &tokens };
+    let Some(tokens) = tokenize(source) else { return false };
+    let script = Analyzer { aliases: aliases_of(&tokens), tokens: &tokens };
     (0..tokens.len()).all(|at| script.is_harmless(at))
 }
 
-struct Script<'a> {
+struct Analyzer<'a> {
     tokens: &'a [Token<'a>],
     /// Local variables that are aliases of declared keys.
     aliases: Vec<&'a [u8]>,
 }
 
-impl<'a> Script<'a> {
+impl<'a> Analyzer<'a> {
     fn is_symbol(&self, at: usize, symbol: &[u8]) -> bool {
         matches!(self.tokens.get(at), Some(Token::Symbol(found)) if *found == symbol)
     }
@@ -42,7 +42,7 @@ impl<'a> Script<'a> {
     /// Returns whether the token at `at` cannot help the script reach an undeclared key.
     fn is_harmless(&self, at: usize) -> bool {
         let Some(Token::Name(name)) = self.tokens.get(at) else { return true };
-        if WAYS_AROUND.contains(name) {
+        if FORBIDDEN_NAMES.contains(name) {
             return false;
         }
         // A field of a table may have any name.
@@ -67,8 +67,8 @@ impl<'a> Script<'a> {
     }
 
     fn parameters(&self, function: usize) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let behind = self.tokens.get(function..).unwrap_or_default();
-        behind.iter().take_while(|token| **token != Token::Symbol(b")")).filter_map(|token| match token {
+        let tail = self.tokens.get(function..).unwrap_or_default();
+        tail.iter().take_while(|token| **token != Token::Symbol(b")")).filter_map(|token| match token {
             Token::Name(name) => Some(*name),
             _ => None,
         })
@@ -83,17 +83,17 @@ impl<'a> Script<'a> {
 
     /// Returns whether the variable that ends before token `end` may be the target of an assignment: `a = …`, `a, b.c =
     /// …` or `for a, b in …`.
-    fn may_be_assigned(&self, behind: usize) -> bool {
-        let (mut depth, mut is_name_due) = (0_usize, false);
-        for token in self.tokens.get(behind..).unwrap_or_default() {
+    fn may_be_assigned(&self, end: usize) -> bool {
+        let (mut depth, mut expects_name) = (0_usize, false);
+        for token in self.tokens.get(end..).unwrap_or_default() {
             match token {
                 Token::Symbol(b"(" | b"[" | b"{") => depth = depth.saturating_add(1),
                 Token::Symbol(b")" | b"]" | b"}") if depth == 0 => return false,
                 Token::Symbol(b")" | b"]" | b"}") => depth = depth.saturating_sub(1),
                 _ if depth > 0 => {}
                 Token::Symbol(b"=") | Token::Name(b"in") => return true,
-                Token::Symbol(b"," | b"." | b":") => is_name_due = true,
-                Token::Name(_) if is_name_due => is_name_due = false,
+                Token::Symbol(b"," | b"." | b":") => expects_name = true,
+                Token::Name(_) if expects_name => expects_name = false,
                 // Another statement starts here, or the variable is part of an expression.
                 _ => return false,
             }
@@ -113,28 +113,28 @@ impl<'a> Script<'a> {
             return !self.is_symbol(open, b"=");
         }
         let Some(arguments) = self.arguments(open) else { return false };
-        let Some(Token::Value(Some(name))) = arguments.first().and_then(|range| match range {
+        let Some(Token::Literal(Some(name))) = arguments.first().and_then(|range| match range {
             (start, end) if end.saturating_sub(*start) == 1 => self.tokens.get(*start),
             _ => None,
         }) else {
             return false;
         };
-        lookup(name).is_some_and(|spec| self.names_declared_keys(spec, &arguments))
+        lookup(name).is_some_and(|spec| self.has_only_declared_keys(spec, &arguments))
     }
 
-    fn names_declared_keys(&self, spec: &CommandSpec, arguments: &[(usize, usize)]) -> bool {
+    fn has_only_declared_keys(&self, spec: &CommandSpec, arguments: &[(usize, usize)]) -> bool {
         let is_key = |(start, end): &(usize, usize)| match self.tokens.get(*start) {
             Some(Token::Name(name)) if self.aliases.contains(name) => end.saturating_sub(*start) == 1,
             _ => self.end_of_key(*start) == Some(*end),
         };
         match spec.keys {
             Keys::None => {
-                let is_about_data = [Flags::READONLY, Flags::WRITE].into_iter().any(|flag| spec.flags.has(flag));
-                matches!(spec.handler, Handler::Session(_)) || !is_about_data
+                let accesses_data = [Flags::READONLY, Flags::WRITE].into_iter().any(|flag| spec.flags.has(flag));
+                matches!(spec.handler, Handler::Session(_)) || !accesses_data
             }
             Keys::Range { first, last, step } if last >= 0 => {
                 let last = usize::try_from(last).unwrap_or(usize::MAX);
-                (first..=last).step_by(step).all(|place| arguments.get(place).is_some_and(is_key))
+                (first..=last).step_by(step).all(|index| arguments.get(index).is_some_and(is_key))
             }
             // All remaining arguments are keys, as in `DEL`.
             Keys::Range { first, last: -1, step: 1 } => arguments.iter().skip(first).all(is_key),
@@ -196,12 +196,12 @@ fn aliases_of<'a>(tokens: &[Token<'a>]) -> Vec<&'a [u8]> {
         let [Token::Name(b"local"), Token::Name(name), Token::Symbol(b"=")] = window else { continue };
         let Some(end) = end_of_key(tokens, at.saturating_add(3)) else { continue };
         // The next statement must start with a name. An opening parenthesis would continue this one as a call.
-        let ends = match tokens.get(end) {
+        let is_complete = match tokens.get(end) {
             None | Some(Token::Symbol(b";")) => true,
             Some(Token::Name(word)) => !matches!(*word, b"and" | b"or"),
             _ => false,
         };
-        if ends {
+        if is_complete {
             aliases.push(*name);
         }
     }
@@ -209,30 +209,30 @@ fn aliases_of<'a>(tokens: &[Token<'a>]) -> Vec<&'a [u8]> {
 }
 
 /// Splits a script into tokens. Returns `None` if it is malformed.
-fn tokens_of(source: &[u8]) -> Option<Vec<Token<'_>>> {
+fn tokenize(source: &[u8]) -> Option<Vec<Token<'_>>> {
     let (mut tokens, mut rest) = (Vec::new(), source);
-    while let Some((&first, behind)) = rest.split_first() {
-        let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    while let Some((&first, tail)) = rest.split_first() {
+        let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
         let len = match first {
             byte if byte.is_ascii_whitespace() => 1,
-            b'-' if behind.first() == Some(&b'-') => comment(rest)?,
+            b'-' if tail.first() == Some(&b'-') => comment_len(rest)?,
             b'[' if long_bracket(rest).is_some() => {
                 let (text, len) = long_bracket(rest)??;
-                tokens.push(Token::Value(Some(text)));
+                tokens.push(Token::Literal(Some(text)));
                 len
             }
             b'"' | b'\'' => {
-                let (text, len) = quoted(first, behind)?;
-                tokens.push(Token::Value(text));
+                let (text, len) = parse_quoted(first, tail)?;
+                tokens.push(Token::Literal(text));
                 len.saturating_add(1)
             }
             byte if byte.is_ascii_digit() => {
-                tokens.push(Token::Value(None));
+                tokens.push(Token::Literal(None));
                 // Dots belong to the number, as in Lua: `1..2` is malformed, so scripts write `1 ..2`.
-                rest.iter().take_while(|byte| is_part(byte) || **byte == b'.').count()
+                rest.iter().take_while(|byte| is_name_byte(byte) || **byte == b'.').count()
             }
-            byte if is_part(&byte) => {
-                let len = rest.iter().take_while(|byte| is_part(byte)).count();
+            byte if is_name_byte(&byte) => {
+                let len = rest.iter().take_while(|byte| is_name_byte(byte)).count();
                 tokens.push(Token::Name(rest.get(..len)?));
                 len
             }
@@ -251,9 +251,9 @@ fn tokens_of(source: &[u8]) -> Option<Vec<Token<'_>>> {
 }
 
 /// Returns the length of the comment at the start of `rest`.
-fn comment(rest: &[u8]) -> Option<usize> {
-    let behind = rest.get(2..)?;
-    match long_bracket(behind) {
+fn comment_len(rest: &[u8]) -> Option<usize> {
+    let body = rest.get(2..)?;
+    match long_bracket(body) {
         Some(long) => Some(long?.1.saturating_add(2)),
         None => Some(rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len())),
     }
@@ -276,16 +276,16 @@ fn long_bracket(rest: &[u8]) -> Option<Option<(&[u8], usize)>> {
 
 /// Parses a string after its opening quote. Returns its contents, if it has no escapes, and the number of bytes
 /// consumed.
-fn quoted(quote: u8, behind: &[u8]) -> Option<(Option<&[u8]>, usize)> {
+fn parse_quoted(quote: u8, body: &[u8]) -> Option<(Option<&[u8]>, usize)> {
     let (mut at, mut is_plain) = (0_usize, true);
     loop {
-        match *behind.get(at)? {
+        match *body.get(at)? {
             b'\\' => {
                 is_plain = false;
                 at = at.saturating_add(2);
             }
             byte if byte == quote => {
-                let text = behind.get(..at).filter(|_| is_plain);
+                let text = body.get(..at).filter(|_| is_plain);
                 return Some((text, at.saturating_add(1)));
             }
             _ => at = at.saturating_add(1),
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_that_may_use_other_keys_are_never_taken_for_such() {
+    fn scripts_that_may_use_other_keys_are_never_accepted() {
         for script in [
             "local keys = redis.call('KEYS', ARGV[1]) for _, key in ipairs(keys) do redis.call('DEL', key) end return #keys",
             "return redis.call('get', KEYS[1] .. ':x')",

@@ -36,7 +36,7 @@ const DEPTH_MAX: c_int = 8;
 const ARGS_INLINE: usize = 16;
 
 /// The outcome of running a script.
-pub(crate) enum Ran {
+pub(crate) enum RunOutcome {
     /// The reply was written.
     Replied,
     /// The script returned this value, which still has to be converted to a reply.
@@ -53,10 +53,10 @@ pub(crate) fn run(
     (keys, args): (&[&[u8]], &[&[u8]]),
     protocol: impl Fn() -> Protocol,
     reply: &mut ReplyBuf,
-) -> Result<Ran> {
+) -> Result<RunOutcome> {
     let mut status = ffi::LUA_OK;
     let mut replied = false;
-    let within = |lua: *mut ffi::lua_State| {
+    let protected = |lua: *mut ffi::lua_State| {
         // SAFETY: `exec_raw` protects this call, and no local here needs dropping (1). The script is the only value on
         // the stack.
         unsafe {
@@ -76,18 +76,18 @@ pub(crate) fn run(
     };
     // SAFETY: `exec_raw` requires this module's invariants: the closure does not panic (2), and has nothing to drop
     // (1).
-    let value: Value = unsafe { lua.exec_raw(script, within)? };
+    let value: Value = unsafe { lua.exec_raw(script, protected)? };
     Ok(match status {
-        _ if replied => Ran::Replied,
-        ffi::LUA_OK => Ran::Returned(value),
-        _ => Ran::Failed(value),
+        _ if replied => RunOutcome::Replied,
+        ffi::LUA_OK => RunOutcome::Returned(value),
+        _ => RunOutcome::Failed(value),
     })
 }
 
 /// Creates `redis.call` or `redis.pcall`. It calls `finish` for replies that the fast path does not convert.
-pub(crate) fn caller(lua: &Lua, state: &Rc<State>, finish: &Function) -> Result<Function> {
+pub(crate) fn create_call(lua: &Lua, state: &Rc<State>, finish: &Function) -> Result<Function> {
     let state = Rc::as_ptr(state).cast_mut().cast::<c_void>();
-    let within = |lua: *mut ffi::lua_State| {
+    let protected = |lua: *mut ffi::lua_State| {
         // SAFETY: as in `run`. `finish` is the only value on the stack, and becomes the second upvalue (3).
         unsafe {
             ffi::lua_pushlightuserdata(lua, state);
@@ -96,19 +96,19 @@ pub(crate) fn caller(lua: &Lua, state: &Rc<State>, finish: &Function) -> Result<
         }
     };
     // SAFETY: as in `run`.
-    unsafe { lua.exec_raw(finish, within) }
+    unsafe { lua.exec_raw(finish, protected) }
 }
 
 /// Creates a replacement for `unpack`. Lua 5.1's version counts the values in an `int` that can overflow, and then
 /// writes beyond its stack (CVE-2025-46817).
-pub(crate) fn unpacker(lua: &Lua) -> Result<Function> {
+pub(crate) fn create_unpack(lua: &Lua) -> Result<Function> {
     // SAFETY: as in `run`; nothing is on the stack.
     unsafe { lua.exec_raw((), |lua| ffi::lua_pushcclosure(lua, unpack, 0)) }
 }
 
 /// Replaces `pcall` and `xpcall`. The versions of Lua 5.1 and `mlua` push their status after the function returns, when
 /// its results may have used all the stack space that Lua guarantees. These versions push the status first.
-pub(crate) fn protect_stack(lua: &Lua) -> Result<()> {
+pub(crate) fn replace_pcall(lua: &Lua) -> Result<()> {
     // SAFETY: as in `run`; nothing is on the stack.
     unsafe {
         lua.exec_raw((), |lua| {
@@ -191,13 +191,13 @@ unsafe extern "C-unwind" fn call(lua: *mut ffi::lua_State) -> c_int {
     // Nothing here needs dropping (1).
     unsafe {
         let state = ffi::lua_touserdata(lua, ffi::lua_upvalueindex(1)).cast::<State>();
-        let given = ffi::lua_gettop(lua);
-        execute(lua, &*state, given);
+        let arg_count = ffi::lua_gettop(lua);
+        execute(lua, &*state, arg_count);
         ffi::lua_settop(lua, 0);
         // This points into a `RefCell` whose borrow has ended. No command is executed before this function returns (4).
         let reply = &*(&*state).last_reply();
         let mut rest = reply;
-        if (*state).is_abandoned() || !push(lua, &mut rest, 0) {
+        if (*state).is_abandoned() || !push_reply(lua, &mut rest, 0) {
             ffi::lua_settop(lua, 0);
             ffi::lua_pushvalue(lua, ffi::lua_upvalueindex(2));
             ffi::lua_call(lua, 0, 1);
@@ -207,30 +207,30 @@ unsafe extern "C-unwind" fn call(lua: *mut ffi::lua_State) -> c_int {
 }
 
 /// Executes the command on the stack, and leaves its reply or error in `state`. Calls no Lua function that can fail.
-extern "C" fn execute(lua: *mut ffi::lua_State, state: &State, given: c_int) {
-    let count = usize::try_from(given).unwrap_or(0);
+extern "C" fn execute(lua: *mut ffi::lua_State, state: &State, arg_count: c_int) {
+    let count = usize::try_from(arg_count).unwrap_or(0);
     // SAFETY: the stack holds `arg_count` values, and none is removed meanwhile (4).
     let argument = |index: c_int| unsafe { argument(lua, index) };
-    let mut few = [const { Argument::None }; ARGS_INLINE];
-    let many: Vec<Argument<'_>>;
-    let arguments = match few.get_mut(..count) {
-        Some(places) => {
-            places.iter_mut().zip(1..).for_each(|(place, index)| *place = argument(index));
-            &*places
+    let mut inline = [const { Argument::Invalid }; ARGS_INLINE];
+    let spilled: Vec<Argument<'_>>;
+    let arguments = match inline.get_mut(..count) {
+        Some(cells) => {
+            cells.iter_mut().zip(1..).for_each(|(cell, index)| *cell = argument(index));
+            &*cells
         }
         None => {
-            many = (1..=given).map(argument).collect();
-            &many
+            spilled = (1..=arg_count).map(argument).collect();
+            &spilled
         }
     };
-    if arguments.iter().any(|argument| matches!(argument, Argument::None)) {
+    if arguments.iter().any(|argument| matches!(argument, Argument::Invalid)) {
         return state.refuse("ERR Command arguments must be strings or integers");
     }
-    let mut few: [&[u8]; ARGS_INLINE] = [&[]; ARGS_INLINE];
-    match few.get_mut(..count) {
-        Some(places) => {
-            places.iter_mut().zip(arguments).for_each(|(place, argument)| *place = argument.bytes());
-            state.execute(places);
+    let mut inline: [&[u8]; ARGS_INLINE] = [&[]; ARGS_INLINE];
+    match inline.get_mut(..count) {
+        Some(cells) => {
+            cells.iter_mut().zip(arguments).for_each(|(cell, argument)| *cell = argument.bytes());
+            state.execute(cells);
         }
         None => state.execute(&arguments.iter().map(Argument::bytes).collect::<Vec<_>>()),
     }
@@ -243,7 +243,7 @@ unsafe fn argument<'a>(lua: *mut ffi::lua_State, index: c_int) -> Argument<'a> {
         match ffi::lua_type(lua, index) {
             ffi::LUA_TSTRING => Argument::Text(text(lua, index)),
             ffi::LUA_TNUMBER => Argument::number(ffi::lua_tonumber(lua, index)),
-            _ => Argument::None,
+            _ => Argument::Invalid,
         }
     }
 }
@@ -277,7 +277,7 @@ pub(crate) unsafe fn push_text(lua: *mut ffi::lua_State, text: &[u8]) {
 
 /// Takes one encoded reply from the front of `rest`, and pushes it as a Lua value. Returns false if it cannot convert
 /// the reply, and may then leave partial values on the stack.
-unsafe fn push(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool {
+unsafe fn push_reply(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool {
     let Some((kind, line)) = take_line(rest) else { return false };
     let len = || parse_int(line).and_then(|len| usize::try_from(len).ok());
     // SAFETY: as in `push_list`. The stack has room for any reply but an array, and the array case reserves more.
@@ -289,8 +289,8 @@ unsafe fn push(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool
             }
             b'$' | b'*' if line == b"-1" => ffi::lua_pushboolean(lua, 0),
             b'$' => {
-                let Some((bulk, behind)) = len().and_then(|len| rest.split_at_checked(len)) else { return false };
-                *rest = behind.get(2..).unwrap_or_default();
+                let Some((bulk, tail)) = len().and_then(|len| rest.split_at_checked(len)) else { return false };
+                *rest = tail.get(2..).unwrap_or_default();
                 push_text(lua, bulk);
             }
             b'+' => {
@@ -302,7 +302,7 @@ unsafe fn push(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool
                 let Some(len) = len().and_then(|len| c_int::try_from(len).ok()) else { return false };
                 ffi::lua_createtable(lua, len.min(1 << 16), 0);
                 for at in 1..=len {
-                    if !push(lua, rest, depth + 1) {
+                    if !push_reply(lua, rest, depth + 1) {
                         return false;
                     }
                     ffi::lua_rawseti(lua, -2, at.into());
@@ -318,8 +318,8 @@ unsafe fn push(lua: *mut ffi::lua_State, rest: &mut &[u8], depth: c_int) -> bool
 fn take_line<'a>(rest: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (&kind, body) = rest.split_first()?;
     let end = body.iter().position(|&byte| byte == b'\r')?;
-    let (line, behind) = body.split_at_checked(end)?;
-    *rest = behind.get(2..)?;
+    let (line, tail) = body.split_at_checked(end)?;
+    *rest = tail.get(2..)?;
     Some((kind, line))
 }
 

@@ -25,15 +25,15 @@ use corosensei::{Coroutine, CoroutineResult, Yielder};
 const STACK_BYTES: usize = 8 << 20;
 
 thread_local! {
-    static PLACE: Cell<Option<NonNull<Yielder<AfterRest, ()>>>> = const { Cell::new(None) };
+    static YIELDER: Cell<Option<NonNull<Yielder<ResumeAction, ()>>>> = const { Cell::new(None) };
 }
 
 /// What a fiber must do when it is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AfterRest {
-    GoOn,
+pub enum ResumeAction {
+    Continue,
     /// The result is no longer needed. The fiber must finish as soon as it can.
-    End,
+    Abort,
 }
 
 /// The stack that a fiber runs on. It can be reused.
@@ -56,40 +56,40 @@ impl std::fmt::Debug for Stack {
 /// Work that can be suspended and resumed.
 pub struct Fiber<T: 'static> {
     /// `None` once the work has finished.
-    work: Option<Coroutine<AfterRest, (), T>>,
+    work: Option<Coroutine<ResumeAction, (), T>>,
 }
 
 /// The state of a fiber when [`Fiber::resume`] returns.
 #[derive(Debug)]
 pub enum Progress<T> {
-    HalfWay,
+    Suspended,
     /// The work has finished. Its stack can be reused.
     Done(T, Stack),
 }
 
 impl<T: 'static> Fiber<T> {
     pub fn new(stack: Stack, work: impl FnOnce() -> T + 'static) -> Self {
-        let work = Coroutine::with_stack(stack.0, move |way_back: &Yielder<AfterRest, ()>, _| {
-            PLACE.set(Some(NonNull::from(way_back)));
+        let work = Coroutine::with_stack(stack.0, move |yielder: &Yielder<ResumeAction, ()>, _| {
+            YIELDER.set(Some(NonNull::from(yielder)));
             let result = work();
-            PLACE.set(None);
+            YIELDER.set(None);
             result
         });
         Self { work: Some(work) }
     }
 
     /// Runs the work until it suspends or finishes. Returns `None` if it had already finished.
-    pub fn go_on(&mut self) -> Option<Progress<T>> {
-        self.resume(AfterRest::GoOn)
+    pub fn resume(&mut self) -> Option<Progress<T>> {
+        self.resume_with(ResumeAction::Continue)
     }
 
-    fn resume(&mut self, next: AfterRest) -> Option<Progress<T>> {
+    fn resume_with(&mut self, action: ResumeAction) -> Option<Progress<T>> {
         // One fiber may run another, so save the outer fiber's yielder.
-        let outer = PLACE.take();
-        let progress = self.work.as_mut()?.resume(next);
-        PLACE.set(outer);
+        let outer = YIELDER.take();
+        let progress = self.work.as_mut()?.resume(action);
+        YIELDER.set(outer);
         Some(match progress {
-            CoroutineResult::Yield(()) => Progress::HalfWay,
+            CoroutineResult::Yield(()) => Progress::Suspended,
             CoroutineResult::Return(result) => Progress::Done(result, Stack(self.work.take()?.into_stack())),
         })
     }
@@ -99,7 +99,7 @@ impl<T: 'static> Drop for Fiber<T> {
     fn drop(&mut self) {
         // A fiber that has not started can simply be dropped.
         if self.work.as_ref().is_some_and(Coroutine::started) {
-            while let Some(Progress::HalfWay) = self.resume(AfterRest::End) {}
+            while let Some(Progress::Suspended) = self.resume_with(ResumeAction::Abort) {}
         }
     }
 }
@@ -113,17 +113,17 @@ impl<T: 'static> std::fmt::Debug for Fiber<T> {
 /// Returns whether the caller runs on a fiber, and can therefore be suspended.
 #[must_use]
 pub fn is_on_fiber() -> bool {
-    PLACE.get().is_some()
+    YIELDER.get().is_some()
 }
 
 /// Suspends the current fiber until it is resumed, and returns what it must do then. Returns immediately outside a
 /// fiber.
-pub fn rest() -> AfterRest {
-    let Some(way_back) = PLACE.take() else { return AfterRest::GoOn };
+pub fn suspend() -> ResumeAction {
+    let Some(yielder) = YIELDER.take() else { return ResumeAction::Continue };
     // SAFETY: the pointer was set, so this code runs on the yielder's own fiber, whose stack holds the yielder (1).
-    let next = unsafe { way_back.as_ref() }.suspend(());
-    PLACE.set(Some(way_back));
-    next
+    let action = unsafe { yielder.as_ref() }.suspend(());
+    YIELDER.set(Some(yielder));
+    action
 }
 
 #[cfg(test)]
@@ -133,61 +133,61 @@ mod tests {
     use super::*;
 
     /// Counts to `end`, and suspends after each number from a nested call.
-    fn count(seen: &Cell<u32>, end: u32) -> AfterRest {
-        let mut next = AfterRest::GoOn;
-        while seen.get() < end && next == AfterRest::GoOn {
-            seen.set(seen.get() + 1);
-            next = rest();
+    fn count(counter: &Cell<u32>, end: u32) -> ResumeAction {
+        let mut action = ResumeAction::Continue;
+        while counter.get() < end && action == ResumeAction::Continue {
+            counter.set(counter.get() + 1);
+            action = suspend();
         }
-        next
+        action
     }
 
     #[test]
     fn two_fibers_of_a_thread_take_turns() {
         let counters = [Rc::new(Cell::new(0)), Rc::new(Cell::new(0))];
-        let mut fibers = counters.clone().map(|seen| Fiber::new(Stack::new().unwrap(), move || count(&seen, 3)));
+        let mut fibers = counters.clone().map(|counter| Fiber::new(Stack::new().unwrap(), move || count(&counter, 3)));
         for turn in 1..=3 {
             for fiber in &mut fibers {
-                assert!(matches!(fiber.go_on(), Some(Progress::HalfWay)));
+                assert!(matches!(fiber.resume(), Some(Progress::Suspended)));
                 assert!(!is_on_fiber());
             }
-            assert_eq!(counters.clone().map(|seen| seen.get()), [turn; 2]);
+            assert_eq!(counters.clone().map(|counter| counter.get()), [turn; 2]);
         }
         for fiber in &mut fibers {
-            assert!(matches!(fiber.go_on(), Some(Progress::Done(AfterRest::GoOn, _))));
-            assert!(fiber.go_on().is_none());
+            assert!(matches!(fiber.resume(), Some(Progress::Done(ResumeAction::Continue, _))));
+            assert!(fiber.resume().is_none());
         }
     }
 
     #[test]
-    fn a_dropped_fiber_ends_by_itself_and_lets_go_of_what_it_held() {
-        let seen = Rc::new(Cell::new(0));
-        let held = Rc::clone(&seen);
-        let mut fiber = Fiber::new(Stack::new().unwrap(), move || count(&held, u32::MAX));
+    fn a_dropped_fiber_finishes_and_releases_its_captures() {
+        let counter = Rc::new(Cell::new(0));
+        let captured = Rc::clone(&counter);
+        let mut fiber = Fiber::new(Stack::new().unwrap(), move || count(&captured, u32::MAX));
         for _ in 0..2 {
-            fiber.go_on();
+            fiber.resume();
         }
         drop(fiber);
-        assert_eq!((seen.get(), Rc::strong_count(&seen)), (2, 1));
-        let held = Rc::clone(&seen);
-        drop(Fiber::new(Stack::new().unwrap(), move || drop(held)));
-        assert_eq!(Rc::strong_count(&seen), 1, "one that never began is dropped, too");
+        assert_eq!((counter.get(), Rc::strong_count(&counter)), (2, 1));
+        let captured = Rc::clone(&counter);
+        drop(Fiber::new(Stack::new().unwrap(), move || drop(captured)));
+        assert_eq!(Rc::strong_count(&counter), 1, "one that never began is dropped, too");
     }
 
     #[test]
-    fn a_fiber_may_run_another_and_a_stack_is_used_again() {
+    fn a_fiber_may_run_another_and_a_stack_can_be_reused() {
         let outer = || {
-            let mut inner = Fiber::new(Stack::new().unwrap(), || (rest(), is_on_fiber()));
-            assert!(matches!(inner.go_on(), Some(Progress::HalfWay)));
+            let mut inner = Fiber::new(Stack::new().unwrap(), || (suspend(), is_on_fiber()));
+            assert!(matches!(inner.resume(), Some(Progress::Suspended)));
             assert!(is_on_fiber());
-            rest();
-            matches!(inner.go_on(), Some(Progress::Done((AfterRest::GoOn, true), _)))
+            suspend();
+            matches!(inner.resume(), Some(Progress::Done((ResumeAction::Continue, true), _)))
         };
         let mut stack = Stack::new().unwrap();
         for _ in 0..3 {
             let mut fiber = Fiber::new(stack, outer);
-            assert!(matches!(fiber.go_on(), Some(Progress::HalfWay)));
-            let Some(Progress::Done(true, free)) = fiber.go_on() else { panic!("it has not ended as it should") };
+            assert!(matches!(fiber.resume(), Some(Progress::Suspended)));
+            let Some(Progress::Done(true, free)) = fiber.resume() else { panic!("it has not ended as it should") };
             stack = free;
         }
     }

@@ -43,7 +43,7 @@ pub(crate) fn install(lua: &Lua, is_timed: bool) -> Result<Table> {
     Ok(proxies)
 }
 
-unsafe fn original(lua: *mut ffi::lua_State) -> c_int {
+unsafe fn call_original(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: the caller is a guard. The original can run in the guard's frame as if that were its own.
     unsafe { ffi::lua_tocfunction(lua, ffi::lua_upvalueindex(1)).map_or(0, |function| function(lua)) }
 }
@@ -68,7 +68,7 @@ unsafe extern "C-unwind" fn read_through(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: `install` made this a guard.
     unsafe {
         resolve_proxy(lua);
-        original(lua)
+        call_original(lua)
     }
 }
 
@@ -103,7 +103,7 @@ unsafe fn shift(lua: *mut ffi::lua_State, has_position: bool) -> c_int {
         if has_position && ffi::lua_objlen(lua, 1) as i64 - position > SHIFTED_MAX {
             return ffi::luaL_argerror(lua, 2, c"position out of bounds".as_ptr());
         }
-        original(lua)
+        call_original(lua)
     }
 }
 
@@ -116,7 +116,7 @@ unsafe extern "C-unwind" fn rep(lua: *mut ffi::lua_State) -> c_int {
             ffi::lua_settop(lua, 1);
             return 1;
         }
-        original(lua)
+        call_original(lua)
     }
 }
 
@@ -128,7 +128,7 @@ unsafe extern "C-unwind" fn sort(lua: *mut ffi::lua_State) -> c_int {
             ffi::lua_settop(lua, 1);
             ffi::lua_pushcclosure(lua, less_than, 0);
         }
-        original(lua)
+        call_original(lua)
     }
 }
 

@@ -7,16 +7,16 @@ use std::rc::Rc;
 use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table, Value};
 use ringmaster_engine::{Protocol, ReplyBuf, ScriptId, text_of, write_double};
 
-use crate::current::Current;
-use crate::direct::{self, Ran};
+use crate::current::CurrentHost;
+use crate::direct::{self, RunOutcome};
 use crate::random::Random;
-use crate::work::Work;
+use crate::work::WorkMeter;
 use crate::{declared_keys, guards, interrupt, patterns, reply};
 use library::Library;
 pub use library::{Function as LibraryFunction, library_name};
 
 /// How much memory an interpreter may always retain between scripts.
-const KEPT_BYTES: usize = 2 << 20;
+const RETAINED_BYTES: usize = 2 << 20;
 /// How many compiled scripts are cached.
 const COMPILED_MAX: usize = 1_000;
 /// A strict interpreter assumes that a longer script uses undeclared keys. The analysis can take quadratic time.
@@ -45,9 +45,9 @@ pub struct Limits {
 
 /// The flags that a script declares in its `#!` line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Declared {
+pub struct ScriptFlags {
     /// The script has a `#!` line, so flags that it does not list are off.
-    pub flags: bool,
+    pub has_shebang: bool,
     pub no_writes: bool,
     /// The script may add data although memory is full.
     pub allows_oom: bool,
@@ -58,9 +58,9 @@ pub struct Declared {
 /// The host's decision on whether a script continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tick {
-    GoOn,
+    Continue,
     /// The script fails with this error, which it cannot catch.
-    End(&'static str),
+    Abort(&'static str),
     /// As [`HostReply::Abandon`].
     Abandon,
 }
@@ -93,7 +93,7 @@ pub trait Host {
 pub struct Script {
     name: ScriptName,
     function: Function,
-    declared: Declared,
+    declared: ScriptFlags,
     uses_declared_keys_alone: bool,
 }
 
@@ -119,7 +119,7 @@ impl std::fmt::Display for ScriptName {
 
 impl Script {
     #[must_use]
-    pub fn declared(&self) -> Declared {
+    pub fn declared(&self) -> ScriptFlags {
         self.declared
     }
 
@@ -144,7 +144,7 @@ pub struct Interpreter {
     libraries: RefCell<BTreeMap<ScriptId, Rc<Library>>>,
     state: Rc<State>,
     /// The memory use above which `shrink` collects garbage.
-    kept_bytes_max: Cell<usize>,
+    retained_bytes_max: Cell<usize>,
 }
 
 /// The state of the current run, shared with the native functions.
@@ -156,10 +156,10 @@ pub(crate) struct State {
     is_strict: bool,
     abandoned: Cell<bool>,
     /// Why the running script must abort. `None` while it may continue.
-    pub(crate) ended: Cell<Option<&'static str>>,
-    host: Current,
+    pub(crate) abort_reason: Cell<Option<&'static str>>,
+    host: CurrentHost,
     /// The reply to the most recent command.
-    replied: RefCell<ReplyBuf>,
+    reply_buf: RefCell<ReplyBuf>,
 }
 
 impl std::fmt::Debug for Interpreter {
@@ -180,22 +180,22 @@ impl Interpreter {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         lua.set_memory_limit(limits.memory_bytes_max)?;
         patterns::install(&lua)?;
-        let mut replied = ReplyBuf::default();
-        replied.limit(limits.memory_bytes_max);
+        let mut reply_buf = ReplyBuf::default();
+        reply_buf.limit(limits.memory_bytes_max);
         let state = Rc::new(State {
             protocol: Cell::new(Protocol::Resp2),
             random: Rc::default(),
             memory_bytes_max: limits.memory_bytes_max,
             is_strict: limits.is_strict,
             abandoned: Cell::new(false),
-            ended: Cell::new(None),
-            host: Current::default(),
-            replied: RefCell::new(replied),
+            abort_reason: Cell::new(None),
+            host: CurrentHost::default(),
+            reply_buf: RefCell::new(reply_buf),
         });
         let native = native::functions(&lua, &state, limits.redis_version)?;
         native.set("proxies", guards::install(&lua, limits.is_strict)?)?;
         interrupt::install(&lua, &state, limits.is_strict)?;
-        direct::protect_stack(&lua)?;
+        direct::replace_pcall(&lua)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (describe, globals, env, library_env, load_library): (Function, Table, Table, Table, Function) =
             prelude.call(native)?;
@@ -209,7 +209,7 @@ impl Interpreter {
             library_env,
             libraries: RefCell::default(),
             state,
-            kept_bytes_max: Cell::new(KEPT_BYTES),
+            retained_bytes_max: Cell::new(RETAINED_BYTES),
         })
     }
 
@@ -220,18 +220,18 @@ impl Interpreter {
 
     /// Returns why the last script was aborted. `None` if it returned, or failed by itself.
     #[must_use]
-    pub fn ended(&self) -> Option<&'static str> {
-        self.state.ended.get()
+    pub fn abort_reason(&self) -> Option<&'static str> {
+        self.state.abort_reason.get()
     }
 
     /// Call this after each script. Collects garbage if memory use has doubled since the last such collection and
     /// exceeds `RETAINED_BYTES`.
     pub fn shrink(&self) {
-        if self.lua.used_memory() > self.kept_bytes_max.get() {
+        if self.lua.used_memory() > self.retained_bytes_max.get() {
             // Collection fails only if a finaliser does, and scripts have none.
             drop(self.lua.gc_collect());
-            self.state.replied.borrow_mut().shrink();
-            self.kept_bytes_max.set(self.lua.used_memory().saturating_mul(2).max(KEPT_BYTES));
+            self.state.reply_buf.borrow_mut().shrink();
+            self.retained_bytes_max.set(self.lua.used_memory().saturating_mul(2).max(RETAINED_BYTES));
         }
     }
 
@@ -259,13 +259,13 @@ impl Interpreter {
         body: &[u8],
         must_stop: &dyn Fn() -> bool,
     ) -> std::result::Result<Rc<Script>, String> {
-        if let Some(known) = self.compiled(id) {
-            return Ok(known);
+        if let Some(cached) = self.compiled(id) {
+            return Ok(cached);
         }
-        self.make_room();
-        let (declared, source) = without_shebang(body)?;
+        self.reclaim_memory();
+        let (declared, source) = parse_shebang(body)?;
         let function = interrupt::compile(&self.lua, source, format!("@{USER_SCRIPT}").as_bytes(), must_stop)
-            .and_then(|compiled| compiled.map_err(|why| Error::runtime(why.to_string_lossy())))
+            .and_then(|compiled| compiled.map_err(|reason| Error::runtime(reason.to_string_lossy())))
             .and_then(|function| function.set_environment(self.env.clone()).map(|_| function))
             .map_err(|error| format!("ERR Error compiling script (new function): {}", describe(&error)))?;
         let is_analyzed = !self.state.is_strict || source.len() <= ANALYZED_BYTES_MAX;
@@ -282,7 +282,7 @@ impl Interpreter {
     /// Frees memory so that garbage from earlier scripts cannot make the next one fail. On its own, Lua's collector
     /// waits until memory use is twice the last live size, which may exceed the limit, and a failed allocation does not
     /// trigger it.
-    fn make_room(&self) {
+    fn reclaim_memory(&self) {
         if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
             // Collection fails only if a finaliser does, and scripts have none.
             drop(self.lua.gc_collect());
@@ -305,16 +305,16 @@ impl Interpreter {
 
     /// Runs a script that this interpreter has compiled. Writes one reply.
     pub fn run(&self, script: &Script, (keys, args): (&[&[u8]], &[&[u8]]), host: &mut dyn Host, reply: &mut ReplyBuf) {
-        self.make_room();
+        self.reclaim_memory();
         self.state.protocol.set(Protocol::Resp2);
         self.state.random.replace(Random::default());
         self.state.abandoned.set(false);
-        self.state.ended.set(None);
+        self.state.abort_reason.set(None);
         let start = reply.len();
         if let Err(error) = self.run_function(script, (keys, args), host, reply) {
             reply.truncate(start);
             let text = describe(&error);
-            self.state.note_error(text.as_bytes());
+            self.state.record_error(text.as_bytes());
             reply.error(&format!("ERR {text}"));
         }
     }
@@ -327,27 +327,28 @@ impl Interpreter {
         reply: &mut ReplyBuf,
     ) -> Result<()> {
         let (state, start) = (&self.state, reply.len());
-        let known = (&self.globals, &self.describe);
+        let registry_keys = (&self.globals, &self.describe);
         let protocol = || state.protocol.get();
         let result =
-            state.host.during(host, || match direct::run(&self.lua, function, known, lists, protocol, reply)? {
-                Ran::Returned(value) => {
-                    reply::write(&value, protocol(), Work::new(&self.lua, state), reply).map(|()| Ran::Replied)
+            state.host.scope(host, || match direct::run(&self.lua, function, registry_keys, lists, protocol, reply)? {
+                RunOutcome::Returned(value) => {
+                    reply::write(&value, protocol(), WorkMeter::new(&self.lua, state), reply)
+                        .map(|()| RunOutcome::Replied)
                 }
-                ran => Ok(ran),
+                outcome => Ok(outcome),
             });
         if state.abandoned.get() {
             reply.truncate(start);
             return Ok(());
         }
         let error = match result? {
-            Ran::Replied | Ran::Returned(_) => return Ok(()),
-            Ran::Failed(Value::Table(error)) => error,
+            RunOutcome::Replied | RunOutcome::Returned(_) => return Ok(()),
+            RunOutcome::Failed(Value::Table(error)) => error,
             // The error handler could not build its table, because memory ran out.
-            Ran::Failed(other) => return Err(Error::runtime(other.to_string()?)),
+            RunOutcome::Failed(other) => return Err(Error::runtime(other.to_string()?)),
         };
         let text: mlua::LuaString = error.raw_get("err")?;
-        state.note_error(&text.as_bytes());
+        state.record_error(&text.as_bytes());
         let line: Option<i64> = error.raw_get("line")?;
         let mut text = text_of(&text.as_bytes());
         if let Some(line) = line {
@@ -360,11 +361,11 @@ impl Interpreter {
 
 /// Parses the optional `#!lua` line and its flags, and returns the source after it. The newline is kept, so that errors
 /// have the right line numbers.
-fn without_shebang(body: &[u8]) -> std::result::Result<(Declared, &[u8]), String> {
+fn parse_shebang(body: &[u8]) -> std::result::Result<(ScriptFlags, &[u8]), String> {
     if !body.starts_with(b"#!") {
-        return Ok((Declared::default(), body));
+        return Ok((ScriptFlags::default(), body));
     }
-    let mut declared = Declared { flags: true, no_writes: false, allows_oom: false, one_slot: true };
+    let mut declared = ScriptFlags { has_shebang: true, no_writes: false, allows_oom: false, one_slot: true };
     let end = body.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid script shebang")?;
     let (line, rest) = body.split_at(end);
     let line = String::from_utf8_lossy(line);
@@ -392,31 +393,31 @@ fn without_shebang(body: &[u8]) -> std::result::Result<(Declared, &[u8]), String
 
 /// An error reply of a command, raised as a Lua error. It can quote client input, so it need not be UTF-8.
 #[derive(Debug)]
-struct CommandFailed(Vec<u8>);
+struct CommandError(Vec<u8>);
 
-impl std::fmt::Display for CommandFailed {
+impl std::fmt::Display for CommandError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.0.escape_ascii())
     }
 }
 
-impl std::error::Error for CommandFailed {}
+impl std::error::Error for CommandError {}
 
 /// Converts a reply to `redis.call` that the fast path does not handle. Raises an error reply as a Lua error.
 fn finish_call(lua: &Lua, state: &State) -> Result<Value> {
     if state.is_abandoned() {
         return Err(Error::runtime(ABANDONED));
     }
-    let replied = state.replied.borrow();
-    match replied.as_bytes() {
-        [b'-', text @ ..] => Err(Error::external(CommandFailed(error_text(text)))),
+    let reply_buf = state.reply_buf.borrow();
+    match reply_buf.as_bytes() {
+        [b'-', text @ ..] => Err(Error::external(CommandError(error_text(text)))),
         reply => reply::read(lua, reply),
     }
 }
 
 /// Like `finish_call`, but for `redis.pcall`, which returns an error reply as a table.
 fn finish_pcall(lua: &Lua, state: &State) -> Result<Value> {
-    let text = match state.replied.borrow().as_bytes() {
+    let text = match state.reply_buf.borrow().as_bytes() {
         [b'-', text @ ..] if !state.is_abandoned() => error_text(text),
         _ => return finish_call(lua, state),
     };
@@ -432,30 +433,33 @@ fn error_text(text: &[u8]) -> Vec<u8> {
 impl State {
     /// Polls the host, and fails if the running script must abort. `extra_bytes` is the memory that the script holds
     /// outside Lua.
-    pub(crate) fn look(&self, lua: &Lua, beside_bytes: usize) -> Result<()> {
-        self.poll(lua.used_memory().saturating_add(beside_bytes)).map_or(Ok(()), |why| Err(Error::runtime(why)))
+    pub(crate) fn check_abort(&self, lua: &Lua, extra_bytes: usize) -> Result<()> {
+        self.poll(lua.used_memory().saturating_add(extra_bytes)).map_or(Ok(()), |reason| Err(Error::runtime(reason)))
     }
 
     /// Polls the host, and returns why the running script must abort, if it must. That decision is final.
     pub(crate) fn poll(&self, memory_bytes: usize) -> Option<&'static str> {
-        match self.host.ask(|host| self.ended.get().map_or_else(|| host.tick(memory_bytes), Tick::End))? {
-            Tick::GoOn => {}
-            Tick::End(why) => self.ended.set(Some(why)),
+        match self
+            .host
+            .with_host(|host| self.abort_reason.get().map_or_else(|| host.tick(memory_bytes), Tick::Abort))?
+        {
+            Tick::Continue => {}
+            Tick::Abort(reason) => self.abort_reason.set(Some(reason)),
             Tick::Abandon => self.abandon(),
         }
-        self.ended.get()
+        self.abort_reason.get()
     }
 
     fn abandon(&self) {
         self.abandoned.set(true);
-        self.ended.set(Some(ABANDONED));
+        self.abort_reason.set(Some(ABANDONED));
     }
 
     /// Aborts a script of a strict interpreter after a memory error. Once such an error has left a coroutine, only its
     /// text identifies it.
-    fn note_error(&self, text: &[u8]) {
-        if self.is_strict && self.ended.get().is_none() && text.ends_with(OUT_OF_MEMORY.as_bytes()) {
-            self.ended.set(Some(OUT_OF_MEMORY));
+    fn record_error(&self, text: &[u8]) {
+        if self.is_strict && self.abort_reason.get().is_none() && text.ends_with(OUT_OF_MEMORY.as_bytes()) {
+            self.abort_reason.set(Some(OUT_OF_MEMORY));
         }
     }
 
@@ -464,37 +468,37 @@ impl State {
         if args.is_empty() {
             return self.refuse("ERR Please specify at least one argument for this call");
         }
-        if let Some(why) = self.ended.get() {
-            return self.refuse(&format!("ERR {why}"));
+        if let Some(reason) = self.abort_reason.get() {
+            return self.refuse(&format!("ERR {reason}"));
         }
         if args.len() > CALL_ARGS_MAX {
             return self.refuse("ERR Too many arguments for this call");
         }
-        let replied = &mut *self.replied.borrow_mut();
-        replied.clear();
-        replied.set_protocol(self.protocol.get());
-        match self.host.ask(|host| host.call(args, replied)) {
-            None => replied.error("ERR redis.call() can only be called inside a script invocation"),
+        let reply_buf = &mut *self.reply_buf.borrow_mut();
+        reply_buf.clear();
+        reply_buf.set_protocol(self.protocol.get());
+        match self.host.with_host(|host| host.call(args, reply_buf)) {
+            None => reply_buf.error("ERR redis.call() can only be called inside a script invocation"),
             Some(HostReply::Replied) => {}
             Some(HostReply::Abandon) => self.abandon(),
         }
-        if replied.is_too_long() {
-            self.note_error(OUT_OF_MEMORY.as_bytes());
-            replied.clear();
-            replied.error("ERR the reply is too long for a script");
+        if reply_buf.is_too_long() {
+            self.record_error(OUT_OF_MEMORY.as_bytes());
+            reply_buf.clear();
+            reply_buf.error("ERR the reply is too long for a script");
         }
     }
 
     /// Stores an error as the last reply.
     pub(crate) fn refuse(&self, error: &str) {
-        let replied = &mut *self.replied.borrow_mut();
-        replied.clear();
-        replied.error(error);
+        let reply_buf = &mut *self.reply_buf.borrow_mut();
+        reply_buf.clear();
+        reply_buf.error(error);
     }
 
     /// The bytes of the last reply. They are valid until the next command is executed.
     pub(crate) fn last_reply(&self) -> *const [u8] {
-        self.replied.borrow().as_bytes()
+        self.reply_buf.borrow().as_bytes()
     }
 
     pub(crate) fn is_abandoned(&self) -> bool {
@@ -505,7 +509,7 @@ impl State {
 /// An argument of a command.
 pub(crate) enum Argument<'a> {
     /// A value whose type is not allowed as an argument.
-    None,
+    Invalid,
     Text(&'a [u8]),
     Number(String),
 }
@@ -517,7 +521,7 @@ impl Argument<'_> {
 
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {
-            Self::None => &[],
+            Self::Invalid => &[],
             Self::Text(text) => text,
             Self::Number(text) => text.as_bytes(),
         }

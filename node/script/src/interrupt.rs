@@ -18,10 +18,10 @@ use crate::direct::push_text;
 use crate::interpreter::State;
 
 /// How many instructions run between two polls.
-const INSTRUCTIONS: c_int = 20_000;
+const POLL_INSTRUCTIONS: c_int = 20_000;
 /// The poll interval under a time limit, where every function call polls too. It is short because one instruction may
 /// copy megabytes.
-const TIMED_INSTRUCTIONS: c_int = 100;
+const TIMED_POLL_INSTRUCTIONS: c_int = 100;
 /// How much source text is compiled between two polls.
 const PIECE_BYTES: usize = 512;
 
@@ -32,7 +32,7 @@ fn registry_key() -> *const c_void {
 
 /// Sets the hook. Coroutines inherit it.
 pub(crate) fn install(lua: &Lua, state: &Rc<State>, is_timed: bool) -> Result<()> {
-    let (calls, count) = if is_timed { (ffi::LUA_MASKCALL, TIMED_INSTRUCTIONS) } else { (0, INSTRUCTIONS) };
+    let (calls, count) = if is_timed { (ffi::LUA_MASKCALL, TIMED_POLL_INSTRUCTIONS) } else { (0, POLL_INSTRUCTIONS) };
     // SAFETY: `exec_raw` protects the closure, which has nothing to drop.
     unsafe {
         lua.exec_raw((), |lua| {
@@ -56,15 +56,15 @@ pub(crate) unsafe fn poll(lua: *mut ffi::lua_State) {
         let state = ffi::lua_touserdata(lua, -1).cast::<State>();
         ffi::lua_pop(lua, 1);
         if let Some(state) = state.as_ref()
-            && must_end(state, ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0))
+            && must_abort(state, ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0))
         {
-            push_text(lua, state.ended.get().unwrap_or_default().as_bytes());
+            push_text(lua, state.abort_reason.get().unwrap_or_default().as_bytes());
             ffi::lua_error(lua);
         }
     }
 }
 
-extern "C" fn must_end(state: &State, memory_kib: c_int) -> bool {
+extern "C" fn must_abort(state: &State, memory_kib: c_int) -> bool {
     state.poll(usize::try_from(memory_kib).unwrap_or(0) << 10).is_some()
 }
 

@@ -4,10 +4,10 @@ use mlua::{Lua, Table, Value};
 
 use crate::arguments::Failure;
 
-type Parsed<T> = std::result::Result<T, Failure>;
+type ParseResult<T> = std::result::Result<T, Failure>;
 
 /// Parses JSON text into a Lua value.
-pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: bool) -> Parsed<Value> {
+pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: bool) -> ParseResult<Value> {
     if bytes.len() >= 2 && bytes.iter().take(2).any(|byte| *byte == 0) {
         return Err(Failure::message("JSON parser does not support UTF-16 or UTF-32"));
     }
@@ -16,7 +16,7 @@ pub(super) fn parse(lua: &Lua, bytes: &[u8], depth_max: usize, invalid_numbers: 
     let value = parser.value(token)?;
     match parser.token() {
         Token { kind: Kind::End, .. } => Ok(value),
-        token => Err(token.instead_of("the end")),
+        token => Err(token.unexpected("the end")),
     }
 }
 
@@ -38,11 +38,11 @@ enum Kind {
     Colon,
     Comma,
     End,
-    Wrong(&'static str),
+    Invalid(&'static str),
 }
 
 impl Token {
-    fn instead_of(&self, wanted: &str) -> Failure {
+    fn unexpected(&self, expected: &str) -> Failure {
         let found = match &self.kind {
             Kind::ObjectBegin => "T_OBJ_BEGIN",
             Kind::ObjectEnd => "T_OBJ_END",
@@ -55,9 +55,9 @@ impl Token {
             Kind::Colon => "T_COLON",
             Kind::Comma => "T_COMMA",
             Kind::End => "T_END",
-            Kind::Wrong(why) => why,
+            Kind::Invalid(reason) => reason,
         };
-        Failure::message(format!("Expected {wanted} but found {found} at character {}", self.at + 1))
+        Failure::message(format!("Expected {expected} but found {found} at character {}", self.at + 1))
     }
 }
 
@@ -72,37 +72,37 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn value(&mut self, token: Token) -> Parsed<Value> {
+    fn value(&mut self, token: Token) -> ParseResult<Value> {
         Ok(match token.kind {
             Kind::Text(text) => Value::String(self.lua.create_string(&text)?),
             Kind::Number(number) => Value::Number(number),
-            Kind::Boolean(truth) => Value::Boolean(truth),
+            Kind::Boolean(boolean) => Value::Boolean(boolean),
             Kind::Null => Value::NULL,
             Kind::ObjectBegin => Value::Table(self.object()?),
             Kind::ArrayBegin => Value::Table(self.array()?),
-            _ => return Err(token.instead_of("value")),
+            _ => return Err(token.unexpected("value")),
         })
     }
 
-    fn object(&mut self) -> Parsed<Table> {
+    fn object(&mut self) -> ParseResult<Table> {
         self.descend()?;
         let table = self.lua.create_table()?;
         let mut token = self.token();
         if !matches!(token.kind, Kind::ObjectEnd) {
             loop {
-                let Kind::Text(key) = token.kind else { return Err(token.instead_of("object key string")) };
+                let Kind::Text(key) = token.kind else { return Err(token.unexpected("object key string")) };
                 let key = self.lua.create_string(&key)?;
                 let colon = self.token();
                 if !matches!(colon.kind, Kind::Colon) {
-                    return Err(colon.instead_of("colon"));
+                    return Err(colon.unexpected("colon"));
                 }
                 let value = self.token();
                 table.raw_set(key, self.value(value)?)?;
-                let behind = self.token();
-                match behind.kind {
+                let separator = self.token();
+                match separator.kind {
                     Kind::ObjectEnd => break,
                     Kind::Comma => token = self.token(),
-                    _ => return Err(behind.instead_of("comma or object end")),
+                    _ => return Err(separator.unexpected("comma or object end")),
                 }
             }
         }
@@ -110,7 +110,7 @@ impl Parser<'_> {
         Ok(table)
     }
 
-    fn array(&mut self) -> Parsed<Table> {
+    fn array(&mut self) -> ParseResult<Table> {
         self.descend()?;
         let table = self.lua.create_table()?;
         let mut token = self.token();
@@ -119,11 +119,11 @@ impl Parser<'_> {
             loop {
                 count += 1;
                 table.raw_set(count, self.value(token)?)?;
-                let behind = self.token();
-                match behind.kind {
+                let separator = self.token();
+                match separator.kind {
                     Kind::ArrayEnd => break,
                     Kind::Comma => token = self.token(),
-                    _ => return Err(behind.instead_of("comma or array end")),
+                    _ => return Err(separator.unexpected("comma or array end")),
                 }
             }
         }
@@ -131,7 +131,7 @@ impl Parser<'_> {
         Ok(table)
     }
 
-    fn descend(&mut self) -> Parsed<()> {
+    fn descend(&mut self) -> ParseResult<()> {
         self.depth += 1;
         if self.depth > self.depth_max {
             return Err(Failure::message(format!("Found too many nested data structures ({})", self.depth)));
@@ -153,9 +153,9 @@ impl Parser<'_> {
             b':' => Kind::Colon,
             b',' => Kind::Comma,
             b'"' => {
-                let kind = self.text();
+                let kind = self.string();
                 // An invalid string is reported at the offset of the error.
-                let at = if matches!(kind, Kind::Wrong(_)) { self.at } else { at };
+                let at = if matches!(kind, Kind::Invalid(_)) { self.at } else { at };
                 return Token { kind, at };
             }
             _ => return Token { kind: self.number_or_word(), at },
@@ -171,7 +171,7 @@ impl Parser<'_> {
                 rest.strip_prefix(b"-").unwrap_or(rest),
                 [b'0', b'x' | b'X' | b'0'..=b'9', ..] | [b'i' | b'I' | b'n' | b'N', ..]
             );
-            return if is_invalid && !self.invalid_numbers { Kind::Wrong("invalid number") } else { self.number() };
+            return if is_invalid && !self.invalid_numbers { Kind::Invalid("invalid number") } else { self.number() };
         }
         for (word, kind) in [("true", Kind::Boolean(true)), ("false", Kind::Boolean(false)), ("null", Kind::Null)] {
             if rest.starts_with(word.as_bytes()) {
@@ -179,11 +179,11 @@ impl Parser<'_> {
                 return kind;
             }
         }
-        let begins = |word: &str| rest.get(..3).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()));
-        if self.invalid_numbers && (self.peek() == b'+' || begins("inf") || begins("nan")) {
+        let has_prefix = |word: &str| rest.get(..3).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()));
+        if self.invalid_numbers && (self.peek() == b'+' || has_prefix("inf") || has_prefix("nan")) {
             return self.number();
         }
-        Kind::Wrong("invalid token")
+        Kind::Invalid("invalid token")
     }
 
     fn number(&mut self) -> Kind {
@@ -192,26 +192,26 @@ impl Parser<'_> {
                 self.at += len;
                 Kind::Number(number)
             }
-            None => Kind::Wrong("invalid number"),
+            None => Kind::Invalid("invalid number"),
         }
     }
 
     /// Parses a string, including both quotes.
-    fn text(&mut self) -> Kind {
+    fn string(&mut self) -> Kind {
         let mut text = Vec::new();
         self.at += 1;
         loop {
             match self.peek() {
-                0 => return Kind::Wrong("unexpected end of string"),
+                0 => return Kind::Invalid("unexpected end of string"),
                 b'"' => break,
                 b'\\' => {
                     let byte = match self.peek_at(1) {
                         b'u' => match self.unicode_escape() {
-                            Some(letter) => {
-                                text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                            Some(character) => {
+                                text.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                                 continue;
                             }
-                            None => return Kind::Wrong("invalid unicode escape code"),
+                            None => return Kind::Invalid("invalid unicode escape code"),
                         },
                         byte @ (b'"' | b'\\' | b'/') => byte,
                         b'b' => 8,
@@ -219,7 +219,7 @@ impl Parser<'_> {
                         b'n' => b'\n',
                         b'r' => b'\r',
                         b't' => b'\t',
-                        _ => return Kind::Wrong("invalid escape code"),
+                        _ => return Kind::Invalid("invalid escape code"),
                     };
                     text.push(byte);
                     self.at += 2;
@@ -271,12 +271,13 @@ fn strtod(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let negative = text.first() == Some(&b'-');
     let rest = text.get(sign..).unwrap_or_default();
-    let begins = |word: &str| rest.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()));
-    let (magnitude, len) = if begins("infinity") {
+    let has_prefix =
+        |word: &str| rest.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()));
+    let (magnitude, len) = if has_prefix("infinity") {
         (f64::INFINITY, 8)
-    } else if begins("inf") {
+    } else if has_prefix("inf") {
         (f64::INFINITY, 3)
-    } else if begins("nan") {
+    } else if has_prefix("nan") {
         (f64::NAN, 3)
     } else if let Some(hex) = hexadecimal(rest) {
         hex
@@ -336,9 +337,9 @@ fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     }
     if matches!(rest.get(len), Some(b'p' | b'P')) {
         let sign = usize::from(matches!(rest.get(len + 1), Some(b'-' | b'+')));
-        let behind = rest.get(len + 1 + sign..).unwrap_or_default();
-        let count = behind.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let exponent = behind.get(..count).and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<i32>().ok());
+        let tail = rest.get(len + 1 + sign..).unwrap_or_default();
+        let count = tail.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let exponent = tail.get(..count).and_then(|digits| std::str::from_utf8(digits).ok()?.parse::<i32>().ok());
         if let Some(exponent) = exponent {
             power = power.saturating_add(if rest.get(len + 1) == Some(&b'-') { -exponent } else { exponent });
             len += 1 + sign + count;

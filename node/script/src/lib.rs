@@ -26,7 +26,7 @@ mod random;
 mod reply;
 mod work;
 
-pub use fiber::{AfterRest, Fiber, Progress, Stack, is_on_fiber, rest};
+pub use fiber::{Fiber, Progress, ResumeAction, Stack, is_on_fiber, suspend};
 pub use interpreter::{
-    Declared, Host, HostReply, Interpreter, LibraryFunction, Limits, OUT_OF_MEMORY, Script, Tick, library_name,
+    Host, HostReply, Interpreter, LibraryFunction, Limits, OUT_OF_MEMORY, Script, ScriptFlags, Tick, library_name,
 };

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
-use crate::arguments::{Arguments, Failure, function, one};
+use crate::arguments::{Arguments, Failure, function, single};
 use crate::interpreter::State;
 use crate::reply::truncated;
 use crate::work::Output;
@@ -18,7 +18,7 @@ const INTEGER_BYTES_MAX: usize = 32;
 /// The alignment for `!` without a number.
 const ALIGN_MAX: usize = 8;
 
-type Packed<T> = std::result::Result<T, Failure>;
+type StructResult<T> = std::result::Result<T, Failure>;
 
 pub(crate) fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let (library, state) = (lua.create_table()?, Rc::clone(state));
@@ -36,7 +36,7 @@ enum Item {
     },
     Float,
     Double,
-    Zeroed,
+    ZeroTerminated,
     /// A byte count of 0 means a variable length (`c0`).
     Bytes(usize),
     Pad,
@@ -50,7 +50,7 @@ impl Item {
             Self::Double => 8,
             Self::Pad => 1,
             Self::Bytes(count) => count,
-            Self::Zeroed => 0,
+            Self::ZeroTerminated => 0,
         }
     }
 }
@@ -69,7 +69,7 @@ impl<'a> Format<'a> {
         Self { rest: format.get(..end).unwrap_or_default(), big_endian: false, align: 1 }
     }
 
-    fn next(&mut self) -> Packed<Option<Item>> {
+    fn next(&mut self) -> StructResult<Option<Item>> {
         loop {
             let Some((&letter, rest)) = self.rest.split_first() else { return Ok(None) };
             self.rest = rest;
@@ -93,14 +93,14 @@ impl<'a> Format<'a> {
                 b'i' | b'I' => {
                     let size = self.number(4)?;
                     if size > INTEGER_BYTES_MAX {
-                        let why = format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}");
-                        return Err(Failure::message(why));
+                        let reason = format!("integral size {size} is larger than limit of {INTEGER_BYTES_MAX}");
+                        return Err(Failure::message(reason));
                     }
                     return integer(size, letter == b'i');
                 }
                 b'f' => return Ok(Some(Item::Float)),
                 b'd' => return Ok(Some(Item::Double)),
-                b's' => return Ok(Some(Item::Zeroed)),
+                b's' => return Ok(Some(Item::ZeroTerminated)),
                 b'x' => return Ok(Some(Item::Pad)),
                 b'c' => return Ok(Some(Item::Bytes(self.number(1)?))),
                 other => {
@@ -110,9 +110,9 @@ impl<'a> Format<'a> {
         }
     }
 
-    fn number(&mut self, otherwise: usize) -> Packed<usize> {
+    fn number(&mut self, default: usize) -> StructResult<usize> {
         let len = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let Some((digits, rest)) = self.rest.split_at_checked(len).filter(|_| len > 0) else { return Ok(otherwise) };
+        let Some((digits, rest)) = self.rest.split_at_checked(len).filter(|_| len > 0) else { return Ok(default) };
         self.rest = rest;
         let number = std::str::from_utf8(digits).ok().and_then(|text| text.parse::<i32>().ok());
         number.and_then(|number| usize::try_from(number).ok()).ok_or_else(|| Failure::message("integral size overflow"))
@@ -128,7 +128,7 @@ impl<'a> Format<'a> {
     }
 }
 
-fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> Packed<MultiValue> {
+fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> StructResult<MultiValue> {
     let format = args.string(1)?;
     let bytes = format.as_bytes();
     let (mut format, mut at, mut out) = (Format::new(&bytes), 1, Output::new(lua, state));
@@ -142,56 +142,56 @@ fn pack(lua: &Lua, state: &State, args: &Arguments<'_>) -> Packed<MultiValue> {
         }
         at += 1;
         // The C library marks the end of its arguments with nil, so a missing argument is reported as nil.
-        let missing = |what: &str| Failure::Argument(at, format!("{what} expected, got nil"));
-        let given = at <= args.len();
+        let missing = |expected: &str| Failure::Argument(at, format!("{expected} expected, got nil"));
+        let is_present = at <= args.len();
         match item {
             Item::Integer { size, .. } => {
-                let number = if given { args.number(at)? } else { return Err(missing("number")) };
-                let value = whole(number);
+                let number = if is_present { args.number(at)? } else { return Err(missing("number")) };
+                let value = integer_bits(number);
                 let little = value.to_le_bytes();
-                let bytes = (0..size).map(|place| little.get(place).copied().unwrap_or(0));
+                let bytes = (0..size).map(|index| little.get(index).copied().unwrap_or(0));
                 if format.big_endian { out.extend(bytes.rev()) } else { out.extend(bytes) }
             }
             Item::Float => {
-                let number = if given { args.number(at)? } else { return Err(missing("number")) };
+                let number = if is_present { args.number(at)? } else { return Err(missing("number")) };
                 let bits = (number as f32).to_bits();
                 out.extend(if format.big_endian { bits.to_be_bytes() } else { bits.to_le_bytes() });
             }
             Item::Double => {
-                let number = if given { args.number(at)? } else { return Err(missing("number")) };
+                let number = if is_present { args.number(at)? } else { return Err(missing("number")) };
                 let bits = number.to_bits();
                 out.extend(if format.big_endian { bits.to_be_bytes() } else { bits.to_le_bytes() });
             }
-            Item::Zeroed | Item::Bytes(_) => {
-                let text = if given { args.string(at)? } else { return Err(missing("string")) };
+            Item::ZeroTerminated | Item::Bytes(_) => {
+                let text = if is_present { args.string(at)? } else { return Err(missing("string")) };
                 let text = text.as_bytes();
                 let size = if item.size() == 0 { text.len() } else { item.size() };
-                let kept = text.get(..size).ok_or_else(|| Failure::Argument(at + 1, "string too short".into()))?;
-                out.extend_from_slice(kept);
-                if item == Item::Zeroed {
+                let prefix = text.get(..size).ok_or_else(|| Failure::Argument(at + 1, "string too short".into()))?;
+                out.extend_from_slice(prefix);
+                if item == Item::ZeroTerminated {
                     out.push(0);
                 }
             }
             Item::Pad => {}
         }
     }
-    Ok(one(Value::String(lua.create_string(&*out)?)))
+    Ok(single(Value::String(lua.create_string(&*out)?)))
 }
 
 /// Returns the unpacked values, followed by the position of the first unread byte.
-fn unpack(lua: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
+fn unpack(lua: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
     let (format, data) = (args.string(1)?, args.string(2)?);
     let (format, data) = (format.as_bytes(), data.as_bytes());
     let from = args.integer_or(3, 1)?;
     if from == 0 {
         return Err(Failure::Argument(3, "offset must be 1 or greater".into()));
     }
-    let short = || Failure::Argument(2, "data string too short".into());
-    let mut at = usize::try_from(from).map_err(|_| short())? - 1;
+    let too_short = || Failure::Argument(2, "data string too short".into());
+    let mut at = usize::try_from(from).map_err(|_| too_short())? - 1;
     let (mut format, mut values) = (Format::new(&format), Vec::new());
     while let Some(item) = format.next()? {
         at = at.saturating_add(format.padding(item, at));
-        let rest = data.get(at..).filter(|rest| rest.len() >= item.size()).ok_or_else(short)?;
+        let rest = data.get(at..).filter(|rest| rest.len() >= item.size()).ok_or_else(too_short)?;
         let size = match item {
             Item::Bytes(0) => {
                 let Some(size) = values.last().and_then(as_number) else {
@@ -200,17 +200,17 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
                 values.pop();
                 size as usize
             }
-            Item::Zeroed => {
+            Item::ZeroTerminated => {
                 let end = rest.iter().position(|byte| *byte == 0);
                 end.ok_or_else(|| Failure::message("unfinished string in data"))?
             }
             item => item.size(),
         };
-        let bytes = rest.get(..size).ok_or_else(short)?;
+        let bytes = rest.get(..size).ok_or_else(too_short)?;
         at += size;
         match item {
             Item::Pad => {}
-            Item::Zeroed => {
+            Item::ZeroTerminated => {
                 at += 1;
                 values.push(Value::String(lua.create_string(bytes)?));
             }
@@ -240,11 +240,11 @@ fn bits(bytes: &[u8], big_endian: bool) -> u64 {
 }
 
 /// Converts a number to the bits of an integer. Values of 2^64 or more become 0, as on x86-64.
-fn whole(number: f64) -> u64 {
-    const END: f64 = 18_446_744_073_709_551_616.0;
+fn integer_bits(number: f64) -> u64 {
+    const TWO_POW_64: f64 = 18_446_744_073_709_551_616.0;
     match number {
-        _ if number >= END => 0,
-        _ if number >= END / 2.0 => number as u64,
+        _ if number >= TWO_POW_64 => 0,
+        _ if number >= TWO_POW_64 / 2.0 => number as u64,
         _ => truncated(number).cast_unsigned(),
     }
 }
@@ -258,13 +258,13 @@ fn as_number(value: &Value) -> Option<f64> {
     }
 }
 
-fn size(_: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
+fn size(_: &Lua, args: &Arguments<'_>) -> StructResult<MultiValue> {
     let format = args.string(1)?;
     let bytes = format.as_bytes();
     let (mut format, mut at) = (Format::new(&bytes), 0);
     while let Some(item) = format.next()? {
         let option = match item {
-            Item::Zeroed => "s",
+            Item::ZeroTerminated => "s",
             Item::Bytes(0) => "c0",
             _ => {
                 at += format.padding(item, at) + item.size();
@@ -273,5 +273,5 @@ fn size(_: &Lua, args: &Arguments<'_>) -> Packed<MultiValue> {
         };
         return Err(Failure::Argument(1, format!("option '{option}' has no fixed size")));
     }
-    Ok(one(Value::Number(at as f64)))
+    Ok(single(Value::Number(at as f64)))
 }

@@ -16,7 +16,7 @@ use mlua::{Lua, Result, Table, ffi};
 
 use crate::direct::{push_text, text};
 use crate::interrupt;
-use matcher::{Capture, Checked, Matcher};
+use matcher::{Capture, MatchResult, Matcher};
 
 /// How many repetitions a pattern may have. Each uses a few hundred bytes of a stack of several megabytes.
 const REPETITIONS_MAX: usize = 1_000;
@@ -36,7 +36,7 @@ unsafe extern "C-unwind" fn find(lua: *mut ffi::lua_State) -> c_int {
         let from = start_argument(lua, matcher.subject);
         let has_special = || until_zero(pattern).iter().any(|byte| b"^$*+?.([%-".contains(byte));
         let found = if ffi::lua_toboolean(lua, 4) == 0 && has_special() {
-            let (pattern, is_anchored) = split_anchor(or_raise(lua, bounded(pattern)));
+            let (pattern, is_anchored) = split_anchor(or_raise(lua, check_complexity(pattern)));
             or_raise(lua, matcher.find(pattern, from, is_anchored))
         } else {
             matcher.find_plain(pattern, from)
@@ -55,7 +55,7 @@ unsafe extern "C-unwind" fn first_match(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: as in `find`.
     unsafe {
         let mut matcher = matcher_of(lua, 1);
-        let (pattern, is_anchored) = split_anchor(or_raise(lua, bounded(string_at(lua, 2))));
+        let (pattern, is_anchored) = split_anchor(or_raise(lua, check_complexity(string_at(lua, 2))));
         let from = start_argument(lua, matcher.subject);
         let Some((start, end)) = or_raise(lua, matcher.find(pattern, from, is_anchored)) else {
             ffi::lua_pushnil(lua);
@@ -69,7 +69,7 @@ unsafe extern "C-unwind" fn gmatch(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: as in `find`.
     unsafe {
         string_at(lua, 1);
-        or_raise(lua, bounded(string_at(lua, 2)));
+        or_raise(lua, check_complexity(string_at(lua, 2)));
         ffi::lua_settop(lua, 2);
         ffi::lua_pushnumber(lua, 0.0);
         ffi::lua_pushcclosure(lua, next_match, 3);
@@ -94,7 +94,7 @@ unsafe extern "C-unwind" fn gsub(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: as in `find`. The buffer does not move, and the stack is balanced between its operations.
     unsafe {
         let mut matcher = matcher_of(lua, 1);
-        let (pattern, is_anchored) = split_anchor(or_raise(lua, bounded(string_at(lua, 2))));
+        let (pattern, is_anchored) = split_anchor(or_raise(lua, check_complexity(string_at(lua, 2))));
         let count_max = ffi::luaL_optinteger(lua, 4, c_int::MAX.into()) as c_int;
         let count_max = if is_anchored { count_max.min(1) } else { count_max };
         let template = match ffi::lua_type(lua, 3) {
@@ -109,7 +109,7 @@ unsafe extern "C-unwind" fn gsub(lua: *mut ffi::lua_State) -> c_int {
         while count < count_max
             && let Some((start, end)) = or_raise(lua, matcher.find(pattern, from, is_anchored))
         {
-            matcher.spend(template.map_or(0, <[u8]>::len));
+            matcher.count_steps(template.map_or(0, <[u8]>::len));
             append(out, matcher.slice(copied, start));
             let whole = Capture::Text(matcher.slice(start, end));
             let captures = or_whole(matcher.captures(), &whole);
@@ -217,9 +217,9 @@ unsafe fn start_argument(lua: *mut ffi::lua_State, subject: &[u8]) -> usize {
     if position < 0 { subject.len().saturating_sub(distance) } else { distance.saturating_sub(1).min(subject.len()) }
 }
 
-unsafe fn or_raise<T: Copy>(lua: *mut ffi::lua_State, checked: Checked<T>) -> T {
+unsafe fn or_raise<T: Copy>(lua: *mut ffi::lua_State, result: MatchResult<T>) -> T {
     // SAFETY: as in `find`.
-    checked.unwrap_or_else(|message| unsafe {
+    result.unwrap_or_else(|message| unsafe {
         ffi::luaL_where(lua, 1);
         push_text(lua, message.to_bytes());
         ffi::lua_concat(lua, 2);
@@ -234,7 +234,7 @@ fn or_whole<'c, 'a>(captures: &'c [Capture<'a>], whole: &'c Capture<'a>) -> &'c 
 
 /// Refuses a pattern that could overflow the stack. The count is conservative, because it includes literal `?`, `*`,
 /// `+` and `-`.
-fn bounded(pattern: &[u8]) -> Checked<&[u8]> {
+fn check_complexity(pattern: &[u8]) -> MatchResult<&[u8]> {
     let pattern = until_zero(pattern);
     let repetitions = pattern.iter().filter(|byte| matches!(byte, b'?' | b'*' | b'+' | b'-')).count();
     if repetitions > REPETITIONS_MAX { Err(c"pattern too complex") } else { Ok(pattern) }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use mlua::{Function, Lua, Result, Value};
 
-use crate::arguments::{Failure, function, one};
+use crate::arguments::{Failure, function, single};
 
 #[derive(Debug)]
 pub(crate) struct Random(u64);
@@ -37,7 +37,7 @@ pub(crate) fn random(lua: &Lua, state: Rc<RefCell<Random>>) -> Result<Function> 
         let fraction = state.borrow_mut().fraction();
         let int = |number| args.integer(number).map(|value| value as i32);
         let (first, last) = match args.len() {
-            0 => return Ok(one(Value::Number(fraction))),
+            0 => return Ok(single(Value::Number(fraction))),
             1 => (1, int(1)?),
             2 => (int(1)?, int(2)?),
             _ => return Err(Failure::message("wrong number of arguments")),
@@ -46,7 +46,7 @@ pub(crate) fn random(lua: &Lua, state: Rc<RefCell<Random>>) -> Result<Function> 
             return Err(Failure::Argument(args.len(), "interval is empty".into()));
         }
         let width = f64::from(last.wrapping_sub(first).wrapping_add(1));
-        Ok(one(Value::Number((fraction * width).floor() + f64::from(first))))
+        Ok(single(Value::Number((fraction * width).floor() + f64::from(first))))
     })
 }
 

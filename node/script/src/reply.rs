@@ -3,7 +3,7 @@
 use mlua::{Error, Lua, Result, Table, Value};
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 
-use crate::work::Work;
+use crate::work::WorkMeter;
 
 /// How deep replies may nest.
 const DEPTH_MAX: usize = 200;
@@ -15,24 +15,24 @@ pub(crate) fn read(lua: &Lua, bytes: &[u8]) -> Result<Value> {
 }
 
 fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
-    let short = || Error::runtime("a reply ends early");
+    let too_short = || Error::runtime("a reply ends early");
     if depth > DEPTH_MAX {
         return Err(Error::runtime("reply is nested too deeply"));
     }
-    let (&kind, body) = rest.split_first().ok_or_else(short)?;
-    let end = body.windows(2).position(|pair| pair == b"\r\n").ok_or_else(short)?;
-    let (line, behind) = body.split_at_checked(end).ok_or_else(short)?;
-    *rest = behind.get(2..).unwrap_or_default();
-    let number = || std::str::from_utf8(line).ok().and_then(|text| text.parse::<i64>().ok()).ok_or_else(short);
-    let single = |name: &str, value: Value| {
+    let (&kind, body) = rest.split_first().ok_or_else(too_short)?;
+    let end = body.windows(2).position(|pair| pair == b"\r\n").ok_or_else(too_short)?;
+    let (line, tail) = body.split_at_checked(end).ok_or_else(too_short)?;
+    *rest = tail.get(2..).unwrap_or_default();
+    let number = || std::str::from_utf8(line).ok().and_then(|text| text.parse::<i64>().ok()).ok_or_else(too_short);
+    let tagged_table = |name: &str, value: Value| {
         let table = lua.create_table_with_capacity(0, 1)?;
         table.raw_set(name, value)?;
         Ok(Value::Table(table))
     };
     let text = |bytes: &[u8]| Ok::<Value, Error>(Value::String(lua.create_string(bytes)?));
     match kind {
-        b'+' => single("ok", text(line)?),
-        b'-' => single("err", text(line)?),
+        b'+' => tagged_table("ok", text(line)?),
+        b'-' => tagged_table("err", text(line)?),
         b':' => Ok(Value::Number(number()? as f64)),
         b'_' => Ok(Value::Nil),
         b'#' => Ok(Value::Boolean(line == b"t")),
@@ -42,25 +42,25 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
                 b"-inf" => f64::NEG_INFINITY,
                 _ => std::str::from_utf8(line).ok().and_then(|text| text.parse().ok()).unwrap_or(f64::NAN),
             };
-            single("double", Value::Number(number))
+            tagged_table("double", Value::Number(number))
         }
-        b'(' => single("big_number", text(line)?),
+        b'(' => tagged_table("big_number", text(line)?),
         b'$' | b'=' | b'*' if line == b"-1" => Ok(Value::Boolean(false)),
         b'$' | b'=' => {
-            let len = usize::try_from(number()?).map_err(|_| short())?;
-            let (bulk, behind) = rest.split_at_checked(len).ok_or_else(short)?;
-            *rest = behind.get(2..).unwrap_or_default();
+            let len = usize::try_from(number()?).map_err(|_| too_short())?;
+            let (bulk, tail) = rest.split_at_checked(len).ok_or_else(too_short)?;
+            *rest = tail.get(2..).unwrap_or_default();
             if kind == b'$' {
                 return text(bulk);
             }
-            let (format, string) = bulk.split_at_checked(4).ok_or_else(short)?;
+            let (format, string) = bulk.split_at_checked(4).ok_or_else(too_short)?;
             let parts = lua.create_table_with_capacity(0, 2)?;
             parts.raw_set("format", text(format.get(..3).unwrap_or_default())?)?;
             parts.raw_set("string", text(string)?)?;
-            single("verbatim_string", Value::Table(parts))
+            tagged_table("verbatim_string", Value::Table(parts))
         }
         b'*' | b'>' => {
-            let len = usize::try_from(number()?).map_err(|_| short())?;
+            let len = usize::try_from(number()?).map_err(|_| too_short())?;
             let list = lua.create_table_with_capacity(len.min(1 << 16), 0)?;
             for at in 1..=len {
                 // Sets by index instead of appending, so that a null leaves a hole.
@@ -69,7 +69,7 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
             Ok(Value::Table(list))
         }
         b'%' | b'~' => {
-            let len = usize::try_from(number()?).map_err(|_| short())?;
+            let len = usize::try_from(number()?).map_err(|_| too_short())?;
             let table = lua.create_table()?;
             for _ in 0..len {
                 let key = read_one(lua, rest, depth + 1)?;
@@ -78,7 +78,7 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
                     table.raw_set(key, value)?;
                 }
             }
-            single(if kind == b'%' { "map" } else { "set" }, Value::Table(table))
+            tagged_table(if kind == b'%' { "map" } else { "set" }, Value::Table(table))
         }
         other => Err(Error::runtime(format!("{:?} begins no reply", char::from(other)))),
     }
@@ -88,14 +88,14 @@ fn read_one(lua: &Lua, rest: &mut &[u8], depth: usize) -> Result<Value> {
 ///
 /// # Errors
 /// As [`WorkMeter::begin_value`].
-pub(crate) fn write(value: &Value, protocol: Protocol, work: Work<'_>, reply: &mut ReplyBuf) -> Result<()> {
+pub(crate) fn write(value: &Value, protocol: Protocol, work: WorkMeter<'_>, reply: &mut ReplyBuf) -> Result<()> {
     let start = reply.len();
     Writer { protocol, work, start, reply }.write(value, 0)
 }
 
 struct Writer<'a> {
     protocol: Protocol,
-    work: Work<'a>,
+    work: WorkMeter<'a>,
     /// The offset in `reply` at which this reply starts.
     start: usize,
     reply: &'a mut ReplyBuf,
@@ -116,7 +116,7 @@ impl Writer<'_> {
             Value::String(text) => self.reply.bulk(&text.as_bytes()),
             Value::Integer(number) => self.reply.integer(*number),
             Value::Number(number) => self.reply.integer(truncated(*number)),
-            Value::Boolean(truth) if self.protocol == Protocol::Resp3 => self.reply.boolean(*truth),
+            Value::Boolean(boolean) if self.protocol == Protocol::Resp3 => self.reply.boolean(*boolean),
             Value::Boolean(true) => self.reply.integer(1),
             Value::Table(table) => return self.write_table(table, depth),
             _ => self.reply.null(),
@@ -191,8 +191,8 @@ impl Writer<'_> {
 
 /// Truncates a number to an integer. Out-of-range values become `i64::MIN`, as on x86-64.
 pub(crate) fn truncated(number: f64) -> i64 {
-    const END: f64 = 9_223_372_036_854_775_808.0;
-    if (-END..END).contains(&number) { number as i64 } else { i64::MIN }
+    const TWO_POW_63: f64 = 9_223_372_036_854_775_808.0;
+    if (-TWO_POW_63..TWO_POW_63).contains(&number) { number as i64 } else { i64::MIN }
 }
 
 /// Cuts `text` at its first zero byte, like a C string.

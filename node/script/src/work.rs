@@ -10,16 +10,16 @@ use mlua::{Error, Lua, Result};
 use crate::interpreter::State;
 
 /// How many values are written between two polls.
-const VALUES_A_LOOK: u32 = 1_000;
+const VALUES_PER_POLL: u32 = 1_000;
 
 /// Counts the values that are written for a script, and polls the host periodically.
-pub(crate) struct Work<'a> {
+pub(crate) struct WorkMeter<'a> {
     lua: &'a Lua,
     state: &'a State,
     values: u32,
 }
 
-impl<'a> Work<'a> {
+impl<'a> WorkMeter<'a> {
     pub(crate) fn new(lua: &'a Lua, state: &'a State) -> Self {
         Self { lua, state, values: 0 }
     }
@@ -33,19 +33,23 @@ impl<'a> Work<'a> {
             return Err(Error::MemoryError("not enough memory".into()));
         }
         self.values = self.values.wrapping_add(1);
-        if self.values.is_multiple_of(VALUES_A_LOOK) { self.state.look(self.lua, written_bytes) } else { Ok(()) }
+        if self.values.is_multiple_of(VALUES_PER_POLL) {
+            self.state.check_abort(self.lua, written_bytes)
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// An output buffer that enforces the script's limits.
 pub(crate) struct Output<'a> {
     bytes: Vec<u8>,
-    work: Work<'a>,
+    work: WorkMeter<'a>,
 }
 
 impl<'a> Output<'a> {
     pub(crate) fn new(lua: &'a Lua, state: &'a State) -> Self {
-        Self { bytes: Vec::new(), work: Work::new(lua, state) }
+        Self { bytes: Vec::new(), work: WorkMeter::new(lua, state) }
     }
 
     /// As [`WorkMeter::begin_value`].

@@ -10,7 +10,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function as LuaFunction, Result, Table};
 use ringmaster_engine::{ScriptId, text_of};
 
-use super::{Declared, Host, Interpreter, Script, ScriptName, USER_FUNCTION, describe};
+use super::{Host, Interpreter, Script, ScriptFlags, ScriptName, USER_FUNCTION, describe};
 
 /// How many loaded libraries an interpreter caches.
 const LIBRARIES_MAX: usize = 1_000;
@@ -55,12 +55,12 @@ pub fn library_name(code: &[u8]) -> std::result::Result<String, String> {
     Ok(name.to_owned())
 }
 
-fn check_name(name: &str, of: &str) -> std::result::Result<(), String> {
+fn check_name(name: &str, kind: &str) -> std::result::Result<(), String> {
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return Ok(());
     }
     Err(format!(
-        "ERR {of} names can only contain letters, numbers, or underscores(_) and must be at least one character long"
+        "ERR {kind} names can only contain letters, numbers, or underscores(_) and must be at least one character long"
     ))
 }
 
@@ -76,10 +76,10 @@ impl Interpreter {
         code: &[u8],
         host: &mut dyn Host,
     ) -> std::result::Result<Rc<Vec<Function>>, String> {
-        if let Some(known) = self.libraries.borrow().get(id) {
-            return Ok(Rc::clone(known));
+        if let Some(cached) = self.libraries.borrow().get(id) {
+            return Ok(Rc::clone(cached));
         }
-        self.make_room();
+        self.reclaim_memory();
         let end = code.iter().position(|byte| *byte == b'\n').unwrap_or(0);
         // Text only, because crafted bytecode can break out of the sandbox.
         let chunk = self.lua.load(code.get(end..).unwrap_or_default());
@@ -89,9 +89,9 @@ impl Interpreter {
             .into_function()
             .map_err(|error| format!("ERR Error compiling function: {}", describe(&error)))?;
         self.state.abandoned.set(false);
-        self.state.ended.set(None);
-        let ran = self.state.host.during(host, || self.register(&code));
-        let functions = ran.map_err(|error| format!("ERR Error registering functions: {}", describe(&error)))??;
+        self.state.abort_reason.set(None);
+        let result = self.state.host.scope(host, || self.register(&code));
+        let functions = result.map_err(|error| format!("ERR Error registering functions: {}", describe(&error)))??;
         if functions.is_empty() {
             return Err("ERR No functions registered".into());
         }
@@ -113,28 +113,28 @@ impl Interpreter {
     /// Runs a library's code. The inner error is the reply for a failure of that code.
     fn register(&self, code: &LuaFunction) -> Result<std::result::Result<Library, String>> {
         let load: LuaFunction = self.lua.registry_value(&self.load_library)?;
-        let (registered, why): (Option<Vec<Table>>, Option<mlua::LuaString>) = load.call(code)?;
+        let (registered, reason): (Option<Vec<Table>>, Option<mlua::LuaString>) = load.call(code)?;
         let Some(registered) = registered else {
-            let why = why.map_or_else(String::new, |why| text_of(&why.as_bytes()));
-            return Ok(Err(format!("ERR Error registering functions: {why}")));
+            let reason = reason.map_or_else(String::new, |reason| text_of(&reason.as_bytes()));
+            return Ok(Err(format!("ERR Error registering functions: {reason}")));
         };
         let mut functions = Vec::with_capacity(registered.len());
-        for made in registered {
-            let name = made.get::<mlua::LuaString>("name")?.to_string_lossy();
-            let description = made.get::<Option<mlua::LuaString>>("description")?;
-            let flags: Vec<String> = made.get("flags")?;
+        for entry in registered {
+            let name = entry.get::<mlua::LuaString>("name")?.to_string_lossy();
+            let description = entry.get::<Option<mlua::LuaString>>("description")?;
+            let flags: Vec<String> = entry.get("flags")?;
             let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
-            let declared = Declared {
-                flags: true,
+            let declared = ScriptFlags {
+                has_shebang: true,
                 no_writes: has("no-writes"),
                 allows_oom: has("allow-oom"),
                 one_slot: !has("allow-cross-slot-keys"),
             };
-            let function: LuaFunction = made.get("run")?;
+            let function: LuaFunction = entry.get("run")?;
             // A function gets its keys in a parameter with any name, which the analysis cannot follow.
             let uses_declared_keys_alone = false;
-            let name_of_script = ScriptName::Function(name.clone());
-            let script = Rc::new(Script { name: name_of_script, function, declared, uses_declared_keys_alone });
+            let script_name = ScriptName::Function(name.clone());
+            let script = Rc::new(Script { name: script_name, function, declared, uses_declared_keys_alone });
             functions.push(Function {
                 name,
                 description: description.map(|text| text.as_bytes().to_vec()),

@@ -6,7 +6,7 @@ use mlua::{Error, Function, Lua, MultiValue, Result, Table, Value, Variadic};
 use ringmaster_engine::Protocol;
 use sha1::{Digest, Sha1};
 
-use super::{CommandFailed, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, number_text};
+use super::{CommandError, State, USER_FUNCTION, USER_SCRIPT, describe, finish_call, finish_pcall, number_text};
 use crate::{bit, cjson, cmsgpack, direct, interrupt, packing, random};
 
 /// The most bytes of a message that `redis.log` logs, as in Redis and Valkey.
@@ -15,13 +15,13 @@ const LOG_BYTES_MAX: usize = 1_024;
 pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> Result<Table> {
     let native = lua.create_table()?;
     native.set("version", version)?;
-    let calling = Rc::clone(state);
-    let finish = lua.create_function(move |lua, ()| finish_call(lua, &calling))?;
-    native.set("call", direct::caller(lua, state, &finish)?)?;
-    let calling = Rc::clone(state);
-    let finish = lua.create_function(move |lua, ()| finish_pcall(lua, &calling))?;
-    native.set("pcall", direct::caller(lua, state, &finish)?)?;
-    native.set("unpack", direct::unpacker(lua)?)?;
+    let call_state = Rc::clone(state);
+    let finish = lua.create_function(move |lua, ()| finish_call(lua, &call_state))?;
+    native.set("call", direct::create_call(lua, state, &finish)?)?;
+    let call_state = Rc::clone(state);
+    let finish = lua.create_function(move |lua, ()| finish_pcall(lua, &call_state))?;
+    native.set("pcall", direct::create_call(lua, state, &finish)?)?;
+    native.set("unpack", direct::create_unpack(lua)?)?;
     let number = version.split('.').filter_map(|part| part.parse::<u32>().ok()).fold(0, |sum, part| sum << 8 | part);
     native.set("version_number", number)?;
     native.set(
@@ -38,7 +38,7 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
                 // On success the function may return no value, which differs from returning nil.
                 let mut values: MultiValue = function.call(args)?;
                 match values.get(1) {
-                    Some(Value::String(text)) => Err(Error::external(CommandFailed(text.as_bytes().to_vec()))),
+                    Some(Value::String(text)) => Err(Error::external(CommandError(text.as_bytes().to_vec()))),
                     _ => {
                         values.truncate(1);
                         Ok(values)
@@ -47,40 +47,40 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
             })
         })?,
     )?;
-    let ending = Rc::clone(state);
+    let abort_state = Rc::clone(state);
     native.set(
         "ended",
         lua.create_function(move |_, caught: Value| {
             if let Value::String(text) = caught {
-                ending.note_error(&text.as_bytes());
+                abort_state.record_error(&text.as_bytes());
             }
-            Ok(ending.ended.get())
+            Ok(abort_state.abort_reason.get())
         })?,
     )?;
-    let asking = Rc::clone(state);
+    let acl_state = Rc::clone(state);
     native.set(
         "permits",
-        lua.create_function(move |_, given: Variadic<Value>| {
-            let args: Vec<Vec<u8>> = given.iter().filter_map(text_of_value).collect();
+        lua.create_function(move |_, lua_args: Variadic<Value>| {
+            let args: Vec<Vec<u8>> = lua_args.iter().filter_map(argument_bytes).collect();
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            Ok(asking.host.ask(|host| host.permits(&args)).flatten())
+            Ok(acl_state.host.with_host(|host| host.permits(&args)).flatten())
         })?,
     )?;
-    let logging = Rc::clone(state);
+    let log_state = Rc::clone(state);
     native.set(
         "log",
         lua.create_function(move |_, (level, text): (u8, mlua::LuaString)| {
             let text = text.as_bytes();
-            let shown = String::from_utf8_lossy(text.get(..LOG_BYTES_MAX).unwrap_or(&text));
-            logging.host.ask(|host| host.log(level, &shown));
+            let message = String::from_utf8_lossy(text.get(..LOG_BYTES_MAX).unwrap_or(&text));
+            log_state.host.with_host(|host| host.log(level, &message));
             Ok(())
         })?,
     )?;
-    let versioned = Rc::clone(state);
+    let resp_state = Rc::clone(state);
     native.set(
         "setresp",
         lua.create_function(move |_, version: u8| {
-            versioned.protocol.set(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
+            resp_state.protocol.set(if version == 3 { Protocol::Resp3 } else { Protocol::Resp2 });
             Ok(())
         })?,
     )?;
@@ -94,8 +94,8 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
                 let line = lua.inspect_stack(level, |frame| {
                     let source = frame.source().source;
                     let name = source.as_deref().and_then(|source| source.strip_prefix('@'));
-                    let of_script = matches!(name, Some(USER_SCRIPT | USER_FUNCTION));
-                    of_script.then(|| frame.current_line()).flatten()
+                    let is_script = matches!(name, Some(USER_SCRIPT | USER_FUNCTION));
+                    is_script.then(|| frame.current_line()).flatten()
                 });
                 match line {
                     None => return Ok(None),
@@ -110,20 +110,20 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
         "describe",
         lua.create_function(|lua, error: Value| {
             Ok(match error {
-                Value::Error(error) => match error.downcast_ref::<CommandFailed>() {
-                    Some(CommandFailed(text)) => (lua.create_string(text)?, true),
+                Value::Error(error) => match error.downcast_ref::<CommandError>() {
+                    Some(CommandError(text)) => (lua.create_string(text)?, true),
                     None => (lua.create_string(describe(&error))?, false),
                 },
                 other => (lua.create_string(other.to_string()?)?, false),
             })
         })?,
     )?;
-    let compiling = Rc::clone(state);
+    let compile_state = Rc::clone(state);
     native.set(
         "compile",
         lua.create_function(move |lua, (text, name, env): (mlua::LuaString, mlua::LuaString, Table)| {
             let memory_bytes = lua.used_memory();
-            let must_stop = || compiling.poll(memory_bytes).is_some();
+            let must_stop = || compile_state.poll(memory_bytes).is_some();
             let compiled = interrupt::compile(lua, &text.as_bytes(), &name.as_bytes(), &must_stop)?;
             if let Ok(function) = &compiled {
                 function.set_environment(env)?;
@@ -139,7 +139,7 @@ pub(super) fn functions(lua: &Lua, state: &Rc<State>, version: &'static str) -> 
 }
 
 /// Converts an argument of `redis.acl_check_cmd` to bytes.
-fn text_of_value(value: &Value) -> Option<Vec<u8>> {
+fn argument_bytes(value: &Value) -> Option<Vec<u8>> {
     match value {
         Value::String(text) => Some(text.as_bytes().to_vec()),
         Value::Integer(number) => Some(number_text(*number as f64).into_bytes()),

@@ -1,6 +1,6 @@
 //! Tests of the sandbox: how scripts are aborted, and what they can do with the libraries.
 
-use super::tests::{Echo, Impatient, run, run_against};
+use super::tests::{Echo, TimeoutHost, run, run_against};
 use super::*;
 
 fn strict() -> Interpreter {
@@ -8,7 +8,7 @@ fn strict() -> Interpreter {
 }
 
 #[test]
-fn no_loop_outlasts_the_end_of_its_script() {
+fn no_loop_survives_an_abort() {
     let interpreter = strict();
     for body in [
         "while true do pcall(spin) end",
@@ -29,14 +29,15 @@ fn no_loop_outlasts_the_end_of_its_script() {
         "while true do pcall(table.insert, {}, -2^31, 1) end",
     ] {
         let body = format!("local text, spin = ('a'):rep(100000), function() while true do end end {body}");
-        let reply = run_against(&mut Impatient(60, Tick::End("too long")), &interpreter, &body, &[], Protocol::Resp2);
+        let reply =
+            run_against(&mut TimeoutHost(60, Tick::Abort("too long")), &interpreter, &body, &[], Protocol::Resp2);
         assert!(reply.starts_with("-ERR too long"), "{body}: {reply}");
         assert_eq!(run_against(&mut Echo, &interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n");
     }
 }
 
 #[test]
-fn a_strict_interpreter_ends_a_script_that_catches_a_memory_error() {
+fn a_strict_interpreter_aborts_a_script_that_catches_a_memory_error() {
     let interpreter = strict();
     for body in [
         "grow()",
@@ -50,7 +51,7 @@ fn a_strict_interpreter_ends_a_script_that_catches_a_memory_error() {
     ] {
         let body = format!("local function grow() local s = 'a' while true do s = s .. s end end {body}");
         run_against(&mut Echo, &interpreter, &body, &[], Protocol::Resp2);
-        assert_eq!(interpreter.ended(), Some(OUT_OF_MEMORY), "{body}");
+        assert_eq!(interpreter.abort_reason(), Some(OUT_OF_MEMORY), "{body}");
         assert_eq!(run_against(&mut Echo, &interpreter, "pcall(error) return 1", &[], Protocol::Resp2), ":1\r\n");
     }
 }

@@ -1,7 +1,7 @@
 use ringmaster_engine::script_id;
 
 use super::*;
-use crate::{AfterRest, Fiber, Progress, Stack, rest};
+use crate::{Fiber, Progress, ResumeAction, Stack, suspend};
 
 /// A host that echoes each command's arguments. The command `reply` returns its argument as a raw reply instead.
 pub(super) struct Echo;
@@ -26,17 +26,17 @@ impl Host for Echo {
     fn log(&mut self, _: u8, _: &str) {}
 
     fn tick(&mut self, _: usize) -> Tick {
-        match rest() {
-            AfterRest::GoOn => Tick::GoOn,
-            AfterRest::End => Tick::End("nobody waits for it"),
+        match suspend() {
+            ResumeAction::Continue => Tick::Continue,
+            ResumeAction::Abort => Tick::Abort("nobody waits for it"),
         }
     }
 }
 
 /// A host that replies OK to every command, and returns the given `Tick` after the given number of ticks.
-pub(super) struct Impatient(pub(super) u32, pub(super) Tick);
+pub(super) struct TimeoutHost(pub(super) u32, pub(super) Tick);
 
-impl Host for Impatient {
+impl Host for TimeoutHost {
     fn call(&mut self, _: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
         reply.ok();
         HostReply::Replied
@@ -50,7 +50,7 @@ impl Host for Impatient {
 
     fn tick(&mut self, _: usize) -> Tick {
         self.0 = self.0.saturating_sub(1);
-        if self.0 == 0 { self.1 } else { Tick::GoOn }
+        if self.0 == 0 { self.1 } else { Tick::Continue }
     }
 }
 
@@ -102,15 +102,15 @@ fn values_become_replies_as_redis_converts_them() {
     ] {
         assert_eq!(run(body), reply, "{body}");
     }
-    let three = |body| run_in(&interpreter(), body, &[], Protocol::Resp3);
-    assert_eq!(three("redis.setresp(3) return true"), "#t\r\n");
-    assert_eq!(three("return {map={a=1}}"), "%1\r\n$1\r\na\r\n:1\r\n");
-    assert_eq!(three("return {double=3.5}"), ",3.5\r\n");
-    assert_eq!(three("return nil"), "_\r\n");
+    let run_resp3 = |body| run_in(&interpreter(), body, &[], Protocol::Resp3);
+    assert_eq!(run_resp3("redis.setresp(3) return true"), "#t\r\n");
+    assert_eq!(run_resp3("return {map={a=1}}"), "%1\r\n$1\r\na\r\n:1\r\n");
+    assert_eq!(run_resp3("return {double=3.5}"), ",3.5\r\n");
+    assert_eq!(run_resp3("return nil"), "_\r\n");
 }
 
 #[test]
-fn tables_of_any_length_become_replies_and_messages() {
+fn tables_of_any_length_convert_to_replies_json_and_msgpack() {
     let filled = "local t = {} for i = 1, 50000 do t[i] = tostring(i) end ";
     for (rest, start) in [
         ("return t", "*50000\r\n$1\r\n1\r\n"),
@@ -125,7 +125,7 @@ fn tables_of_any_length_become_replies_and_messages() {
 }
 
 #[test]
-fn unpack_gives_no_more_than_there_is_room_for() {
+fn unpack_never_overflows_the_lua_stack() {
     for (body, reply) in [
         ("return {unpack({1, 2, 3})}", "*3\r\n:1\r\n:2\r\n:3\r\n"),
         ("return {unpack({1, 2, 3}, 2, 3)}", "*2\r\n:2\r\n:3\r\n"),
@@ -146,10 +146,10 @@ fn unpack_gives_no_more_than_there_is_room_for() {
 
 /// With debug assertions, Lua aborts the process if a value is pushed beyond the stack space that it guarantees.
 #[test]
-fn a_protected_function_may_return_as_much_as_there_is_room_for() {
-    let most = "local most = 0 for n = 0, 8000, 100 do if CALL then most = n end end return most > 7800";
+fn a_protected_function_may_fill_the_lua_stack_with_results() {
+    let body = "local most = 0 for n = 0, 8000, 100 do if CALL then most = n end end return most > 7800";
     for call in ["(pcall(unpack, {}, 1, n))", "(xpcall(function() return unpack({}, 1, n) end, tostring))"] {
-        assert_eq!(run(&most.replace("CALL", call)), ":1\r\n", "{call}");
+        assert_eq!(run(&body.replace("CALL", call)), ":1\r\n", "{call}");
     }
     assert_eq!(
         run("return {select('#', pcall(unpack, {}, 1, 7000)), pcall(error, 'no')}"),
@@ -158,7 +158,7 @@ fn a_protected_function_may_return_as_much_as_there_is_room_for() {
 }
 
 #[test]
-fn replies_become_values_and_come_back_as_they_were() {
+fn replies_round_trip_through_lua_values() {
     for (reply, protocol) in [
         (":7\r\n", 2),
         ("+OK\r\n", 2),
@@ -181,7 +181,7 @@ fn replies_become_values_and_come_back_as_they_were() {
 }
 
 #[test]
-fn errors_say_where_and_can_be_caught() {
+fn errors_include_their_line_and_can_be_caught() {
     let id = |body: &str| script_id(body.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let body = "\nreturn redis.call('reply', '-WRONGTYPE no\\r\\n')";
     assert_eq!(run(body), format!("-WRONGTYPE no script: {}, on @user_script:2.\r\n", id(body)));
@@ -198,7 +198,7 @@ fn errors_say_where_and_can_be_caught() {
 }
 
 #[test]
-fn nothing_of_a_script_is_left_behind() {
+fn a_script_leaves_no_state_behind() {
     let interpreter = interpreter();
     let run = |body: &str| run_in(&interpreter, body, &[], Protocol::Resp2);
     assert!(run("x = 1").contains("Attempt to modify a readonly table"));
@@ -228,19 +228,19 @@ fn nothing_of_a_script_is_left_behind() {
 }
 
 #[test]
-fn a_script_that_does_not_end_is_ended_whatever_it_catches() {
+fn an_endless_script_is_aborted_whatever_it_catches() {
     let interpreter = interpreter();
-    let run = |body, tick| run_against(&mut Impatient(3, tick), &interpreter, body, &[], Protocol::Resp2);
+    let run = |body, tick| run_against(&mut TimeoutHost(3, tick), &interpreter, body, &[], Protocol::Resp2);
     for body in ["while true do end", "while true do pcall(function()\nwhile true do end\nend)\nend"] {
-        let reply = run(body, Tick::End("Script killed by user with SCRIPT KILL"));
+        let reply = run(body, Tick::Abort("Script killed by user with SCRIPT KILL"));
         assert!(reply.contains("Script killed by user with SCRIPT KILL"), "{reply}");
         assert_eq!(run(body, Tick::Abandon), "");
-        assert_eq!(run("return 1", Tick::GoOn), ":1\r\n", "the next one runs");
+        assert_eq!(run("return 1", Tick::Continue), ":1\r\n", "the next one runs");
     }
 }
 
 #[test]
-fn a_script_is_left_half_way_and_goes_on_where_it_was() {
+fn a_suspended_script_resumes_where_it_stopped() {
     let count = "local n = 0 for i = 1, 1e6 do n = n + i % 2 end return {n, unpack(redis.call(ARGV[1]))}";
     let counting = |text: &'static [u8]| {
         let run = move || run_in(&interpreter(), count, &[text], Protocol::Resp2);
@@ -248,21 +248,21 @@ fn a_script_is_left_half_way_and_goes_on_where_it_was() {
     };
     let mut fibers = [counting(b"a"), counting(b"b")];
     let mut replies = [const { None }; 2];
-    let mut rests = 0;
+    let mut suspensions = 0;
     while replies.contains(&None) {
         for (fiber, reply) in fibers.iter_mut().zip(&mut replies) {
-            match fiber.go_on() {
-                Some(Progress::HalfWay) => rests += 1,
+            match fiber.resume() {
+                Some(Progress::Suspended) => suspensions += 1,
                 Some(Progress::Done(text, _)) => *reply = Some(text),
                 None => {}
             }
         }
     }
-    assert!(rests > 20, "{rests} rests");
+    assert!(suspensions > 20, "{suspensions} rests");
     assert_eq!(replies, ["a", "b"].map(|text| Some(format!("*2\r\n:500000\r\n$1\r\n{text}\r\n"))));
     let mut endless =
         Fiber::new(Stack::new().unwrap(), || run_in(&interpreter(), "while true do end", &[], Protocol::Resp2));
-    assert!(matches!(endless.go_on(), Some(Progress::HalfWay)));
+    assert!(matches!(endless.resume(), Some(Progress::Suspended)));
     drop(endless);
 }
 
@@ -299,10 +299,10 @@ fn json_is_read_and_written_as_lua_cjson_does() {
 
 #[test]
 fn message_pack_is_read_and_written() {
-    let same = "local t = {1, -1, 200, 70000, 2^40, -2^40, 1.5, 0.1, 'x', ('y'):rep(300), true, false, {a = {b = 1}}} \
+    let round_trip = "local t = {1, -1, 200, 70000, 2^40, -2^40, 1.5, 0.1, 'x', ('y'):rep(300), true, false, {a = {b = 1}}} \
                 local u = cmsgpack.unpack(cmsgpack.pack(t)) \
                 return cjson.encode(t) == cjson.encode(u) and 1 or 0";
-    assert_eq!(run(same), ":1\r\n");
+    assert_eq!(run(round_trip), ":1\r\n");
     assert_eq!(run("return bit.tohex(('B'):len() and cmsgpack.pack({1, 'a'}):byte(1))"), "$8\r\n00000092\r\n");
     assert_eq!(run("return {cmsgpack.unpack(cmsgpack.pack(1, 'a'))}"), "*2\r\n:1\r\n$1\r\na\r\n");
     assert_eq!(run("return {cmsgpack.unpack_one(cmsgpack.pack(7, 8))}"), "*2\r\n:1\r\n:7\r\n");
@@ -314,7 +314,7 @@ fn message_pack_is_read_and_written() {
 }
 
 #[test]
-fn bits_and_structs_are_those_of_c() {
+fn bit_and_struct_match_the_c_libraries() {
     assert_eq!(
         run("return {bit.band(0xff, 0x0f), bit.bor(1, 2, 4), bit.bxor(5, 1), bit.bnot(0)}"),
         "*4\r\n:15\r\n:7\r\n:4\r\n:-1\r\n"
@@ -332,7 +332,7 @@ fn bits_and_structs_are_those_of_c() {
 }
 
 #[test]
-fn errors_of_libraries_say_what_those_written_in_c_say_and_where() {
+fn library_errors_match_the_c_libraries_and_include_the_line() {
     for (script, error) in [
         ("return cjson.decode('[1,]')", "user_script:1: Expected value but found T_ARR_END at character 4"),
         ("\nlocal x = bit.tobit({})", "user_script:2: bad argument #1 to 'tobit' (number expected, got table)"),
@@ -348,18 +348,18 @@ fn errors_of_libraries_say_what_those_written_in_c_say_and_where() {
 }
 
 #[test]
-fn who_catches_the_error_of_a_command_gets_its_text() {
+fn pcall_returns_the_text_of_a_command_error() {
     assert!(
         run("local ok, e = pcall(redis.setresp, 9) return type(e) .. ':' .. e")
             .contains("string:ERR RESP version must be 2 or 3.")
     );
     assert!(run("local ok, e = pcall(error, {err = 'MINE'}) return e").contains("MINE"));
-    let asked = "return {pcall(error, setmetatable({}, {__index = function(_, name) return 'its ' .. name end}))}";
-    assert_eq!(run(asked), "*2\r\n$-1\r\n$7\r\nits err\r\n");
+    let with_index = "return {pcall(error, setmetatable({}, {__index = function(_, name) return 'its ' .. name end}))}";
+    assert_eq!(run(with_index), "*2\r\n$-1\r\n$7\r\nits err\r\n");
 }
 
 #[test]
-fn texts_end_as_those_of_c_and_keep_their_bytes() {
+fn c_strings_end_at_a_zero_byte_and_keep_invalid_utf8() {
     let bytes = |body: &str| {
         let mut reply = ReplyBuf::new(Protocol::Resp3);
         let interpreter = interpreter();
@@ -380,7 +380,7 @@ fn texts_end_as_those_of_c_and_keep_their_bytes() {
 }
 
 #[test]
-fn functions_that_have_nothing_to_say_give_no_value() {
+fn functions_without_a_result_return_no_value() {
     for call in ["redis.log('1', 'x')", "redis.setresp(2.5)", "redis.set_repl(-0.5)", "redis.debug()"] {
         assert_eq!(run(&format!("return select('#', {call})")), ":0\r\n", "{call}");
     }
@@ -388,7 +388,7 @@ fn functions_that_have_nothing_to_say_give_no_value() {
 }
 
 #[test]
-fn an_error_is_placed_where_it_is_raised_last_whatever_it_is() {
+fn any_error_reports_the_line_where_it_was_last_raised() {
     assert!(
         run("\nerror({err = 'X', line = 9})").contains("X script: ") && run("\nerror({err = 'X'})").contains(":2.")
     );
@@ -397,7 +397,7 @@ fn an_error_is_placed_where_it_is_raised_last_whatever_it_is() {
 }
 
 #[test]
-fn numbers_become_arguments_and_replies_as_the_field_has_them() {
+fn numbers_convert_as_in_redis() {
     assert_eq!(run("return 1/0"), format!(":{}\r\n", i64::MIN));
     assert_eq!(run("return -2.9"), ":-2\r\n");
     assert_eq!(run("return cjson.encode(9664689690432640)"), "$19\r\n9.6646896904326e+15\r\n");
@@ -435,12 +435,12 @@ fn no_pattern_overruns_the_stack() {
 }
 
 #[test]
-fn functions_that_call_each_other_through_c_end_before_the_stack_does() {
+fn recursion_through_c_functions_fails_before_the_native_stack_overflows() {
     // Scripts run on fibers, whose stacks are larger than a test thread's.
     let run = |body: &'static str| {
         let mut fiber = Fiber::new(Stack::new().unwrap(), move || run(body));
         loop {
-            if let Progress::Done(reply, _) = fiber.go_on().unwrap() {
+            if let Progress::Done(reply, _) = fiber.resume().unwrap() {
                 break reply;
             }
         }
@@ -459,15 +459,15 @@ fn functions_that_call_each_other_through_c_end_before_the_stack_does() {
 }
 
 #[test]
-fn what_rust_writes_for_a_script_ends_as_the_script_would() {
+fn encoding_in_rust_obeys_the_time_and_memory_limits_of_the_script() {
     let interpreter = interpreter();
     let run = |host: &mut dyn Host, body: &str| run_against(host, &interpreter, body, &[], Protocol::Resp2);
     for written in ["t", "cjson.encode(t)", "{map = {[1] = t}}"] {
         // Each of the 60 levels contains the previous one twice, so the table expands to 2^60 values.
         let body = format!("local t = {{}} for i = 1, 60 do t = {{t, t}} end return {written}");
-        let ended = run(&mut Impatient(9, Tick::End("enough")), &body);
-        assert!(ended.starts_with("-ERR") && ended.contains("enough"), "{body}: {ended}");
-        assert_eq!(run(&mut Impatient(9, Tick::Abandon), &body), "");
+        let error_reply = run(&mut TimeoutHost(9, Tick::Abort("enough")), &body);
+        assert!(error_reply.starts_with("-ERR") && error_reply.contains("enough"), "{body}: {error_reply}");
+        assert_eq!(run(&mut TimeoutHost(9, Tick::Abandon), &body), "");
         assert_eq!(run(&mut Echo, "return 1"), ":1\r\n", "the next one goes on");
     }
     // The invalid option at the end of the format is reached only after everything else is written.
@@ -475,8 +475,8 @@ fn what_rust_writes_for_a_script_ends_as_the_script_would() {
     for written in ["t", "cjson.encode(t)", "cmsgpack.pack(t)", packed, "cjson.encode(string.rep('\\1', 20000000))"] {
         let body =
             format!("local s, t = string.rep('x', 100000), {{}} for i = 1, 1000 do t[i] = s end return {written}");
-        let ended = run(&mut Echo, &body);
-        assert!(ended.starts_with("-ERR") && ended.contains("not enough memory"), "{body}: {ended}");
+        let error_reply = run(&mut Echo, &body);
+        assert!(error_reply.starts_with("-ERR") && error_reply.contains("not enough memory"), "{body}: {error_reply}");
     }
 }
 
@@ -504,7 +504,7 @@ fn coroutines_take_turns_with_the_script() {
 }
 
 #[test]
-fn a_script_that_is_to_end_does_so_from_any_coroutine() {
+fn an_abort_stops_a_script_in_any_coroutine() {
     let interpreter = interpreter();
     for body in [
         "coroutine.wrap(function() while true do end end)()",
@@ -512,14 +512,15 @@ fn a_script_that_is_to_end_does_so_from_any_coroutine() {
         "pcall(coroutine.wrap(function() while true do end end)) redis.call('set', 'k', 'v') return 1",
         "coroutine.resume(coroutine.create(function() while true do end end)) return redis.call('set', 'k', 'v')",
     ] {
-        let ended = run_against(&mut Impatient(3, Tick::End("enough")), &interpreter, body, &[], Protocol::Resp2);
-        assert!(ended.starts_with("-ERR") && ended.contains("enough"), "{body}: {ended}");
+        let error_reply =
+            run_against(&mut TimeoutHost(3, Tick::Abort("enough")), &interpreter, body, &[], Protocol::Resp2);
+        assert!(error_reply.starts_with("-ERR") && error_reply.contains("enough"), "{body}: {error_reply}");
         assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "the next one goes on");
     }
 }
 
 #[test]
-fn texts_are_loaded_piece_by_piece() {
+fn load_reads_source_in_pieces() {
     let pieces = |text: &str| {
         format!(
             "local n, t = 0, {{{text}}} local f, e = load(function() n = n + 1 return t[n] end) return f and f() or e"
@@ -587,9 +588,9 @@ fn a_library_registers_functions_and_sees_little_else() {
         assert_eq!(call_library(&interpreter, code), reply, "{code}");
     }
     let endless = b"#!lua name=x\nwhile true do end";
-    let mut host = Impatient(3, Tick::End("FUNCTION LOAD timeout"));
-    let ended = interpreter.library(&script_id(endless), endless, &mut host).unwrap_err();
-    assert!(ended.contains("FUNCTION LOAD timeout"), "{ended}");
+    let mut host = TimeoutHost(3, Tick::Abort("FUNCTION LOAD timeout"));
+    let error_reply = interpreter.library(&script_id(endless), endless, &mut host).unwrap_err();
+    assert!(error_reply.contains("FUNCTION LOAD timeout"), "{error_reply}");
     assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "scripts go on");
 }
 

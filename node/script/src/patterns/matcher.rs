@@ -9,7 +9,7 @@ const CAPTURES_MAX: usize = 32;
 const STEPS_PER_POLL: usize = 20_000;
 
 /// The error is Lua's message. As in Lua, a malformed part of a pattern is an error only once matching reaches it.
-pub(super) type Checked<T> = Result<T, &'static CStr>;
+pub(super) type MatchResult<T> = Result<T, &'static CStr>;
 
 #[derive(Clone, Copy)]
 pub(super) enum Capture<'a> {
@@ -34,7 +34,12 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     }
 
     /// Returns the start and end of the first match at or after `from`. An anchored pattern matches only at `from`.
-    pub(super) fn find(&mut self, pattern: &[u8], from: usize, is_anchored: bool) -> Checked<Option<(usize, usize)>> {
+    pub(super) fn find(
+        &mut self,
+        pattern: &[u8],
+        from: usize,
+        is_anchored: bool,
+    ) -> MatchResult<Option<(usize, usize)>> {
         for start in from..=if is_anchored { from } else { self.subject.len() } {
             self.count = 0;
             if let Some(end) = self.run(pattern, start)? {
@@ -49,7 +54,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         let Some(first) = text.first() else { return Some((from, from)) };
         let offset = self.rest(from).windows(text.len()).position(|window| {
             window.first() == Some(first) && {
-                self.spend(text.len());
+                self.count_steps(text.len());
                 window == text
             }
         })?;
@@ -69,7 +74,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         self.subject.get(at..).unwrap_or_default()
     }
 
-    pub(super) fn spend(&mut self, steps: usize) {
+    pub(super) fn count_steps(&mut self, steps: usize) {
         self.steps += steps;
         if self.steps >= STEPS_PER_POLL {
             self.steps = 0;
@@ -78,9 +83,9 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     }
 
     /// Matches `pattern` at `at`, and returns where the match ends. Recurses once for each repetition and parenthesis.
-    fn run(&mut self, mut pattern: &[u8], mut at: usize) -> Checked<Option<usize>> {
+    fn run(&mut self, mut pattern: &[u8], mut at: usize) -> MatchResult<Option<usize>> {
         loop {
-            self.spend(1);
+            self.count_steps(1);
             let (matched, rest) = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok((at == self.subject.len()).then_some(at)),
@@ -91,7 +96,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
                 [b'%', b'b', ..] => return Err(c"unbalanced pattern"),
                 [b'%', b'f', rest @ ..] if rest.starts_with(b"[") => {
                     let (set, rest) = split_class(rest)?;
-                    self.spend(set.len());
+                    self.count_steps(set.len());
                     let has = |at: usize| class_has(set, self.subject.get(at).copied().unwrap_or(0));
                     ((has(at) && !has(at.wrapping_sub(1))).then_some(0), rest)
                 }
@@ -111,11 +116,17 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     }
 
     fn accepts(&mut self, class: &[u8], at: usize) -> bool {
-        self.spend(class.len());
+        self.count_steps(class.len());
         self.subject.get(at).is_some_and(|byte| class_has(class, *byte))
     }
 
-    fn greedy(&mut self, class: &[u8], (min, max): (usize, usize), rest: &[u8], at: usize) -> Checked<Option<usize>> {
+    fn greedy(
+        &mut self,
+        class: &[u8],
+        (min, max): (usize, usize),
+        rest: &[u8],
+        at: usize,
+    ) -> MatchResult<Option<usize>> {
         let longest = (at..).take(max).take_while(|at| self.accepts(class, *at)).count();
         for len in (min..=longest).rev() {
             if let Some(end) = self.run(rest, at + len)? {
@@ -125,7 +136,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Ok(None)
     }
 
-    fn lazy(&mut self, class: &[u8], rest: &[u8], mut at: usize) -> Checked<Option<usize>> {
+    fn lazy(&mut self, class: &[u8], rest: &[u8], mut at: usize) -> MatchResult<Option<usize>> {
         loop {
             let end = self.run(rest, at)?;
             if end.is_some() || !self.accepts(class, at) {
@@ -135,7 +146,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         }
     }
 
-    fn open(&mut self, capture: Capture<'a>, rest: &[u8], at: usize) -> Checked<Option<usize>> {
+    fn open(&mut self, capture: Capture<'a>, rest: &[u8], at: usize) -> MatchResult<Option<usize>> {
         self.set(self.count, capture)?;
         self.count += 1;
         let end = self.run(rest, at)?;
@@ -143,7 +154,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Ok(end)
     }
 
-    fn close(&mut self, rest: &[u8], at: usize) -> Checked<Option<usize>> {
+    fn close(&mut self, rest: &[u8], at: usize) -> MatchResult<Option<usize>> {
         let innermost = self.captures().iter().enumerate().rfind(|(_, capture)| matches!(capture, Capture::Open(_)));
         let Some((index, &Capture::Open(start))) = innermost else { return Err(c"invalid pattern capture") };
         self.set(index, Capture::Text(self.slice(start, at)))?;
@@ -154,7 +165,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
         Ok(end)
     }
 
-    fn set(&mut self, index: usize, capture: Capture<'a>) -> Checked<()> {
+    fn set(&mut self, index: usize, capture: Capture<'a>) -> MatchResult<()> {
         *self.captures.get_mut(index).ok_or(c"too many captures")? = capture;
         Ok(())
     }
@@ -163,7 +174,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     fn balanced(&mut self, open: u8, close: u8, at: usize) -> Option<usize> {
         let mut depth = 1_usize;
         let inner = self.rest(at).strip_prefix(&[open])?.iter().position(|&byte| {
-            self.spend(1);
+            self.count_steps(1);
             depth = if byte == close { depth - 1 } else { depth + usize::from(byte == open) };
             depth == 0
         })?;
@@ -171,12 +182,12 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
     }
 
     /// Matches a back reference (`%1` to `%9`), and returns the length of the match.
-    fn back_reference(&mut self, digit: u8, at: usize) -> Checked<Option<usize>> {
+    fn back_reference(&mut self, digit: u8, at: usize) -> MatchResult<Option<usize>> {
         match self.captures().get(usize::from(digit.wrapping_sub(b'1'))) {
             None | Some(Capture::Open(_)) => Err(c"invalid capture index"),
             Some(Capture::Position(_)) => Ok(None),
             Some(&Capture::Text(text)) => {
-                self.spend(text.len());
+                self.count_steps(text.len());
                 Ok(self.rest(at).starts_with(text).then_some(text.len()))
             }
         }
@@ -184,7 +195,7 @@ impl<'a, P: Fn() + Copy> Matcher<'a, P> {
 }
 
 /// Splits a character class off the front of a pattern: `x`, `.`, `%x` or `[set]`.
-fn split_class(pattern: &[u8]) -> Checked<(&[u8], &[u8])> {
+fn split_class(pattern: &[u8]) -> MatchResult<(&[u8], &[u8])> {
     let len = match pattern {
         [b'%', ..] => 2,
         [b'[', b'^', members @ ..] | [b'[', members @ ..] => {

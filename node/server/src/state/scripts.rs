@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use ringmaster_engine::{BucketId, ScriptTxn};
 use ringmaster_replica::{Access, Admission, Gate, Mono};
 use ringmaster_runtime::env::boot_now;
-use ringmaster_script::{AfterRest, Fiber, Interpreter, Limits, Progress, Stack, Tick, rest};
+use ringmaster_script::{Fiber, Interpreter, Limits, Progress, ResumeAction, Stack, Tick, suspend};
 
 use self::budget::Budget;
 use super::registry::Client;
@@ -173,12 +173,12 @@ impl Fibers {
         let _used = Used(&self.in_use);
         let mut fiber = Fiber::new(stack, work);
         loop {
-            match fiber.go_on() {
+            match fiber.resume() {
                 Some(Progress::Done(result, stack)) => {
                     self.idle.borrow_mut().push(stack);
                     return Ok(result);
                 }
-                Some(Progress::HalfWay) => tokio::task::yield_now().await,
+                Some(Progress::Suspended) => tokio::task::yield_now().await,
                 None => return Err(std::io::ErrorKind::Other.into()),
             }
         }
@@ -221,11 +221,11 @@ impl<'a> Slices<'a> {
 
     /// Yields to other connections. The engine must be told first that the execution is suspended, so that no thread
     /// blocks on its lanes.
-    pub(crate) fn rest(&mut self) -> AfterRest {
+    pub(crate) fn rest(&mut self) -> ResumeAction {
         self.has_rested = true;
         let writer = tracking::suspend();
         self.charge();
-        let next = rest();
+        let next = suspend();
         self.budget.iter().for_each(Budget::resume);
         tracking::resume(writer);
         self.began = Some(boot_now());
@@ -408,12 +408,12 @@ impl<'a, 's> Watch<'a, 's> {
     /// Decides whether the script continues. If its slice is over, it yields first.
     pub(crate) fn tick(&mut self, txn: &mut ScriptTxn<'_, '_>, memory_bytes: usize) -> Tick {
         if self.slices.is_out_of_time() {
-            return Tick::End(OUT_OF_TIME);
+            return Tick::Abort(OUT_OF_TIME);
         }
         let now = boot_now();
         let began = *self.began.get_or_insert(now);
         if !self.slices.is_over(now) {
-            return Tick::GoOn;
+            return Tick::Continue;
         }
         let elapsed = now.since(began);
         self.show(elapsed);
@@ -424,8 +424,8 @@ impl<'a, 's> Watch<'a, 's> {
         }
         txn.suspend();
         match self.slices.rest() {
-            AfterRest::GoOn => Tick::GoOn,
-            AfterRest::End => Tick::End(ROLE_LOST),
+            ResumeAction::Continue => Tick::Continue,
+            ResumeAction::Abort => Tick::Abort(ROLE_LOST),
         }
     }
 
@@ -461,23 +461,23 @@ impl<'a, 's> Watch<'a, 's> {
     fn ending(&mut self, txn: &ScriptTxn<'_, '_>, now: Mono, elapsed: Duration) -> Option<Tick> {
         let is_killed = self.running.as_ref().is_some_and(|running| running.kill.load(Ordering::Acquire));
         if is_killed && !self.wrote {
-            return Some(Tick::End(KILLED));
+            return Some(Tick::Abort(KILLED));
         }
         if self.client.is_evicted() && !self.wrote {
-            return Some(Tick::End(EVICTED));
+            return Some(Tick::Abort(EVICTED));
         }
         if is_permitted(&self.shared.gate, self.access, now) {
             self.without_role = None;
             let is_in_the_way =
                 self.access == Access::ReplicaRead && elapsed > IN_THE_WAY_MAX && txn.has_lane_waiters();
-            return is_in_the_way.then_some(Tick::End(IN_THE_WAY));
+            return is_in_the_way.then_some(Tick::Abort(IN_THE_WAY));
         }
         if self.may_be_abandoned && !self.wrote {
             return Some(Tick::Abandon);
         }
         let since = *self.without_role.get_or_insert(now);
         let has_written = self.wrote || txn.has_written();
-        ends_without_role(has_written, now.since(since), self.shared.has_successor()).then_some(Tick::End(ROLE_LOST))
+        ends_without_role(has_written, now.since(since), self.shared.has_successor()).then_some(Tick::Abort(ROLE_LOST))
     }
 }
 

@@ -41,7 +41,7 @@ impl Host for Loading {
     fn tick(&mut self, _: usize) -> Tick {
         let now = boot_now();
         let took = now.since(*self.began.get_or_insert(now));
-        if took > LOADING_MAX { Tick::End("FUNCTION LOAD timeout") } else { Tick::GoOn }
+        if took > LOADING_MAX { Tick::Abort("FUNCTION LOAD timeout") } else { Tick::Continue }
     }
 }
 

@@ -169,7 +169,7 @@ impl<'a> Wanted<'a> {
             calls: ScriptCalls::default(),
         };
         self.interpreter.run(&self.script, (self.keys, self.args), &mut commands, reply);
-        if let Some(error) = commands.confinement.verdict(commands.txn, self.interpreter.ended()) {
+        if let Some(error) = commands.confinement.verdict(commands.txn, self.interpreter.abort_reason()) {
             commands.txn.roll_back();
             *commands.published = Published::default();
             reply.truncate(start);
@@ -185,7 +185,7 @@ impl<'a> Wanted<'a> {
 /// Whether a script must not write, because it declares `no-writes` or was called by a `_RO` command.
 fn is_read_only(script: &Script, reads: bool) -> Result<bool, String> {
     let declared = script.declared();
-    if reads && declared.flags && !declared.no_writes {
+    if reads && declared.has_shebang && !declared.no_writes {
         return Err("ERR Can not execute a script with write flag using *_ro command.".into());
     }
     Ok(reads || declared.no_writes)
