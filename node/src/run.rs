@@ -17,7 +17,7 @@ use ringmaster_cluster::peer::{Identity, MemberKeys, Secrets};
 use ringmaster_cluster::restart::{self, FormerRing, Legacy};
 use ringmaster_cluster::storage::{Storage, StorageConfig};
 use ringmaster_engine::{Engine, EngineConfig};
-use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig};
+use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
 use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
 use ringmaster_runtime::heap::{begin_with_small_pages, look_when_asked};
@@ -225,7 +225,7 @@ impl Member {
                 boot,
                 shard,
                 drift_ppm: DRIFT_PPM,
-                held: legacy.map_or_else(Held::default, |legacy| legacy.held.clone()),
+                held: legacy.map_or_else(HeldLog::default, |legacy| legacy.held.clone()),
             });
             match storage {
                 Some(storage) => core.with_disk(storage.sync, options.storage_lasts),
@@ -239,7 +239,7 @@ impl Member {
             engine: Arc::clone(&engine),
             gate: Arc::clone(&gate),
             replica,
-            lead: Lead::default(),
+            lead: LeaderCore::default(),
             wake: Box::new(move || wake_shared.wake()),
             hold_writes: Box::new(move |span| held.hold_writes(span)),
             graveyard: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),

@@ -17,7 +17,7 @@ use ringmaster_node::consensus::{Leadership, RaftTiming};
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealEnv, boot_now};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
-use ringmaster_replica::{Access, Admission, Gate, Held, Lead, MemberCore, MemberCoreConfig};
+use ringmaster_replica::{Access, Admission, Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Command, Database, FeatureLevel, Formation, FoundingMember, Generation, MemberId,
     Placement, ReserveMember, Settings, ShardId, Slot, SlotRange,
@@ -89,7 +89,7 @@ async fn start_at(
     let failure = Arc::new(Mutex::new(None));
     let failed = Arc::clone(&failure);
     let replica =
-        MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm: 1_000, held: Held::default() });
+        MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm: 1_000, held: HeldLog::default() });
     let parts = MemberParts {
         env: env.clone(),
         identity,
@@ -107,7 +107,7 @@ async fn start_at(
         engine: Arc::clone(&engine),
         gate: Arc::new(Gate::default()),
         replica: Some(replica),
-        lead: Lead::default(),
+        lead: LeaderCore::default(),
         wake: Box::new(|| {}),
         hold_writes: Box::new(move |span| *held.lock().unwrap() = Instant::now() + span),
         graveyard: Box::new(drop),

@@ -12,7 +12,7 @@ use ringmaster_cluster::consensus::RaftTiming;
 use ringmaster_cluster::control::{Control, MemberConfig, MemberParts};
 use ringmaster_cluster::peer::{Identity, Secrets};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, Eviction, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig, Mono};
+use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig, Mono};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Database, FeatureLevel, Generation, Holder, MemberId, MemberStatus, Ring, Seq,
     ShardEpoch, ShardId, VoterId,
@@ -254,8 +254,9 @@ async fn run_member(
     let (rung, held_rung) = (Arc::clone(&bell), Arc::clone(&bell));
     // Weak references, so that a reference cycle does not keep a dead process and its data in memory.
     let (dying, held, holding) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
-    let replica = shard
-        .map(|shard| MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: Held::default() }));
+    let replica = shard.map(|shard| {
+        MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: HeldLog::default() })
+    });
     let replica = replica.map(|core| core.with_long_lease(long_lease)).map(|core| match &volume {
         Some(volume) => core.with_disk(volume.sync, false),
         None => core,
@@ -277,7 +278,7 @@ async fn run_member(
         engine: Arc::clone(&node.engine),
         gate: Arc::clone(&node.gate),
         replica,
-        lead: Lead::default().with_long_lease(long_lease),
+        lead: LeaderCore::default().with_long_lease(long_lease),
         wake: Box::new(move || rung.notify_waiters()),
         hold_writes: Box::new(move |span| {
             let Some(held) = held.upgrade() else { return };

@@ -325,10 +325,10 @@ impl Connection {
     }
 
     async fn answer_what_may_leave(&mut self) -> Result<(), Over> {
-        let look = self.node.gate.look(self.node.env.now());
+        let look = self.node.gate.snapshot(self.node.env.now());
         for item in &mut self.queue {
             if let State::Held { ticket, .. } = &mut item.state {
-                look.note_lease(ticket);
+                look.record_lease(ticket);
             }
         }
         while let Some(item) = self.queue.front_mut() {

@@ -32,7 +32,7 @@ pub(crate) use driver::{Following, LogKept};
 pub use handle::{ControlHandle, begin_to_leave};
 pub(crate) use moves::{Importing, Imports, Piece, is_whole};
 use ringmaster_engine::{Engine, GarbageBatch};
-use ringmaster_replica::{Gate, Input, Lead, MemberCore, Mono};
+use ringmaster_replica::{Gate, Input, LeaderCore, MemberCore, Mono};
 use ringmaster_ring::{
     Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, ShardId,
 };
@@ -79,7 +79,7 @@ pub struct MemberParts<E: Env> {
     pub gate: Arc<Gate>,
     /// None for a witness.
     pub replica: Option<MemberCore>,
-    pub lead: Lead,
+    pub lead: LeaderCore,
     pub wake: Box<dyn Fn() + Send + Sync>,
     /// Delays client writes for the given duration.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 
 use ringmaster_engine::Engine;
-use ringmaster_replica::Held;
+use ringmaster_replica::HeldLog;
 use ringmaster_ring::{BootId, Generation, Ring};
 use ringmaster_runtime::env::Disk;
 
@@ -23,7 +23,7 @@ const FILE: &str = "generation";
 #[derive(Clone, Debug)]
 pub struct Legacy {
     pub engine: Arc<Engine>,
-    pub held: Held,
+    pub held: HeldLog,
     pub former: Option<FormerRing>,
     /// The process was asked to shut down, and is waiting to be replaced.
     pub is_leaving: bool,

@@ -34,7 +34,7 @@ use log_writer::LogWriter;
 use parking_lot::Mutex;
 pub use report::StorageReport;
 use ringmaster_engine::Engine;
-use ringmaster_replica::{DiskDuty, Held, History, Input, MemberCore, Mono};
+use ringmaster_replica::{DiskDuty, HeldLog, History, Input, MemberCore, Mono};
 use ringmaster_ring::{DISK_BOOTS_MAX, Seq, ShardId, StorageCause, StorageProblem, SyncMode};
 pub use ringmaster_runtime::control_plane::StorageFacts;
 use ringmaster_runtime::env::{Env, Quota, RealEnv, RealFiles};
@@ -117,7 +117,7 @@ trait Host: Send + Sync + 'static {
     /// The core's current requirements for the disk. `None` once nothing may be written any more.
     fn duty(&self) -> Option<DiskDuty>;
     /// The lineage and log history of the data. `None` during a full sync or while the data is being discarded.
-    fn whole(&self) -> Option<(u64, Held)>;
+    fn whole(&self) -> Option<(u64, HeldLog)>;
     /// The last record that no later primary will replace.
     fn committed(&self) -> Seq;
     /// Fetches the history of the shard's primary, if one answers in time.
@@ -151,7 +151,7 @@ impl Storage {
         driver: &Arc<Driver<RealEnv>>,
         identity: &Identity,
         runtime: tokio::runtime::Handle,
-        held: Option<Held>,
+        held: Option<HeldLog>,
         report: Arc<StorageReport>,
     ) -> io::Result<Self> {
         let (main, log) = (config.files(&config.directory), config.files(&config.log_directory));
@@ -225,7 +225,7 @@ impl Storage {
 }
 
 /// The core's disk duty and data state after it acknowledged its last write.
-type LastWord = (DiskDuty, Option<(u64, Held)>);
+type LastWord = (DiskDuty, Option<(u64, HeldLog)>);
 
 /// Returns `None` while the files are still loading, because there is nothing to close then.
 fn last_word(core: &MemberCore) -> Option<LastWord> {
@@ -278,7 +278,7 @@ impl Host for RealHost {
         last_word.map_or_else(|| self.driver.disk_duty(), |word| Some(word?.0))
     }
 
-    fn whole(&self) -> Option<(u64, Held)> {
+    fn whole(&self) -> Option<(u64, HeldLog)> {
         let last_word = self.last_word.lock().clone();
         last_word.map_or_else(|| self.driver.inspect(MemberCore::whole).flatten(), |word| word?.1)
     }

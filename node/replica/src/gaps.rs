@@ -13,9 +13,9 @@ const HALF_LIFE: Duration = Duration::from_secs(10);
 /// normally are.
 const GAP_MAX: Duration = Duration::from_millis(700);
 /// The timeout is this multiple of the longest recent gap.
-const GAPS: u32 = 3;
+const GAP_FACTOR: u32 = 3;
 /// The timeout never exceeds this multiple of its minimum.
-const PATIENCE_MAX: u32 = 4;
+const TIMEOUT_FACTOR_MAX: u32 = 4;
 
 /// Tracks the longest recent gap between heartbeats.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +32,7 @@ impl Gaps {
     }
 
     /// Records a heartbeat that arrived `gap` after the previous one.
-    pub fn saw(&mut self, gap: Duration, now: Mono) {
+    pub fn record(&mut self, gap: Duration, now: Mono) {
         let gap = gap.min(GAP_MAX);
         if gap >= self.longest(now) {
             *self = Self::new(gap, now);
@@ -46,8 +46,8 @@ impl Gaps {
 
     /// How long to wait for the next heartbeat. Returns `min` while heartbeats are punctual.
     #[must_use]
-    pub fn patience(&self, least: Duration, now: Mono) -> Duration {
-        (self.longest(now) * GAPS).clamp(least, least * PATIENCE_MAX)
+    pub fn timeout(&self, min: Duration, now: Mono) -> Duration {
+        (self.longest(now) * GAP_FACTOR).clamp(min, min * TIMEOUT_FACTOR_MAX)
     }
 }
 
@@ -56,18 +56,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_grows_with_the_gaps_and_goes_back() {
+    fn the_timeout_grows_with_the_gaps_and_decays() {
         let (ms, at) = (Duration::from_millis, |s| Mono::ZERO.plus(Duration::from_secs(s)));
         let mut gaps = Gaps::default();
-        gaps.saw(ms(100), at(1));
-        assert_eq!(gaps.patience(ms(500), at(1)), ms(500), "as always");
-        gaps.saw(ms(300), at(2));
-        gaps.saw(ms(100), at(3));
-        assert_eq!(gaps.patience(ms(500), at(11)), ms(900), "the longest one counts");
-        assert_eq!(gaps.patience(ms(400), at(12)), ms(450), "less and less");
-        assert_eq!(gaps.patience(ms(400), at(1_000_000)), ms(400));
-        gaps.saw(Duration::from_secs(60), at(1_000_001));
-        assert_eq!(gaps.patience(ms(500), at(1_000_001)), ms(2_000), "but never very long");
-        assert_eq!(gaps.patience(ms(500), at(1_000_022)), ms(525), "an outage is soon forgotten");
+        gaps.record(ms(100), at(1));
+        assert_eq!(gaps.timeout(ms(500), at(1)), ms(500), "as always");
+        gaps.record(ms(300), at(2));
+        gaps.record(ms(100), at(3));
+        assert_eq!(gaps.timeout(ms(500), at(11)), ms(900), "the longest one counts");
+        assert_eq!(gaps.timeout(ms(400), at(12)), ms(450), "less and less");
+        assert_eq!(gaps.timeout(ms(400), at(1_000_000)), ms(400));
+        gaps.record(Duration::from_secs(60), at(1_000_001));
+        assert_eq!(gaps.timeout(ms(500), at(1_000_001)), ms(2_000), "but never very long");
+        assert_eq!(gaps.timeout(ms(500), at(1_000_022)), ms(525), "an outage is soon forgotten");
     }
 }

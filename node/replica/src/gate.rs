@@ -54,7 +54,7 @@ pub struct GateState {
     pub disk_is_stopped: bool,
     /// The disk has stopped and there is no other copy. Reads then return unsynced writes instead of waiting for them,
     /// and the connections of those writes are closed.
-    pub reads_wait_for_nobody: bool,
+    pub reads_uncommitted: bool,
     /// Until when a replica may answer READONLY reads.
     pub fresh_until: Mono,
     pub acks: Acks,
@@ -71,7 +71,7 @@ impl Default for GateState {
             lineage: 0,
             writes_refused: false,
             disk_is_stopped: false,
-            reads_wait_for_nobody: false,
+            reads_uncommitted: false,
             fresh_until: Mono::ZERO,
             acks: Acks::InSync,
         }
@@ -211,13 +211,13 @@ impl Gate {
     /// lanes that the command touched. `now` must be read after the execution.
     #[must_use]
     pub fn answer(&self, ticket: &Ticket, after: Seq, now: Mono) -> Answer {
-        self.look(now).answer(ticket, after)
+        self.snapshot(now).answer(ticket, after)
     }
 
     /// Reads the state that [`answer`](Self::answer) needs, once for several replies that are sent together. `now` must
     /// be read after all their commands were executed.
     #[must_use]
-    pub fn look(&self, now: Mono) -> Look {
+    pub fn snapshot(&self, now: Mono) -> GateSnapshot {
         let role = PackedRole(self.role.load(Ordering::Acquire));
         let lineage = self.lineage.load(Ordering::Acquire);
         let leased = now.0 < self.lease_until.load(Ordering::Acquire) || !Rule::LeaseAtFlush.holds();
@@ -227,7 +227,7 @@ impl Gate {
         // If the role has changed meanwhile, these values may mix two states. Replies then wait, and are woken after
         // `publish`.
         let role = if self.role.load(Ordering::Relaxed) == role.0 { role } else { role.changing() };
-        Look { role, lineage, leased, committed, replica_mark, fresh }
+        GateSnapshot { role, lineage, leased, committed, replica_mark, fresh }
     }
 
     /// Whether this member replies to writes right after executing them, without waiting for replicas to acknowledge.
@@ -280,7 +280,7 @@ impl Gate {
             lineage,
             writes_refused: _,
             disk_is_stopped: _,
-            reads_wait_for_nobody: _,
+            reads_uncommitted: _,
             fresh_until,
             acks: _,
         } = *state;
@@ -306,7 +306,7 @@ impl Gate {
 
 /// The gate's state at one instant.
 #[derive(Clone, Copy)]
-pub struct Look {
+pub struct GateSnapshot {
     role: PackedRole,
     lineage: u64,
     leased: bool,
@@ -315,13 +315,13 @@ pub struct Look {
     fresh: bool,
 }
 
-impl Look {
+impl GateSnapshot {
     /// Upgrades a read's ticket to [`TicketKind::LeasedRead`] if the lease of its epoch is valid. Call this for every
     /// withheld reply as soon as it is produced, because the lease may expire later.
-    pub fn note_lease(&self, ticket: &mut Ticket) {
-        let of_role = (self.role.epoch(), self.lineage) == (ticket.epoch, ticket.lineage);
+    pub fn record_lease(&self, ticket: &mut Ticket) {
+        let is_same_role = (self.role.epoch(), self.lineage) == (ticket.epoch, ticket.lineage);
         let served = matches!(self.role.state(), State::Is(Phase::Primary | Phase::Frozen));
-        if ticket.kind == TicketKind::Read && self.leased && served && of_role {
+        if ticket.kind == TicketKind::Read && self.leased && served && is_same_role {
             ticket.kind = TicketKind::LeasedRead;
         }
     }
@@ -332,16 +332,16 @@ impl Look {
         use TicketKind::{LeasedRead, Read, ReplicaRead, Write};
         let Self { role, lineage, leased, committed, replica_mark, fresh } = *self;
         let mut ticket = *ticket;
-        self.note_lease(&mut ticket);
+        self.record_lease(&mut ticket);
         let send_if = |condition| if condition { Answer::Send } else { Answer::Wait };
-        let cannot_be_given = if ticket.kind == Write { Answer::Close } else { Answer::Rerun };
+        let abandon = if ticket.kind == Write { Answer::Close } else { Answer::Rerun };
         match (ticket.kind, role.state()) {
             (_, State::Changing) => Answer::Wait,
-            _ if lineage != ticket.lineage => cannot_be_given,
+            _ if lineage != ticket.lineage => abandon,
             // No other copy can take over, so the write would block its connection until the disk works again.
-            (Write, State::Is(Phase::Primary)) if after.0 > committed && role.reads_wait_for_nobody() => Answer::Close,
+            (Write, State::Is(Phase::Primary)) if after.0 > committed && role.reads_uncommitted() => Answer::Close,
             (Write | LeasedRead, State::Is(Phase::Primary)) => {
-                let is_gated = ticket.kind == Write || (Rule::ReadsAreGated.holds() && !role.reads_wait_for_nobody());
+                let is_gated = ticket.kind == Write || (Rule::ReadsAreGated.holds() && !role.reads_uncommitted());
                 send_if(leased && (after.0 <= committed || role.acks_at_primary() || !is_gated))
             }
             // Frozen: this member's commands precede everything that its successor executes.
@@ -349,9 +349,9 @@ impl Look {
             // A former primary learns from its successor's stream, or from the ring, which of its writes survived (rule
             // 8).
             (Write | LeasedRead, State::Is(Phase::Replica | Phase::Idle | Phase::Pending)) => {
-                let is_kept = after.0 <= replica_mark;
+                let has_survived = after.0 <= replica_mark;
                 // The successor's disk may have stopped too, and then its mark does not advance.
-                if !is_kept && role.disk_is_stopped() { cannot_be_given } else { send_if(is_kept) }
+                if !has_survived && role.disk_is_stopped() { abandon } else { send_if(has_survived) }
             }
             // A retired member follows no primary, so its `replica_mark` no longer advances.
             (Write | LeasedRead, State::Is(Phase::Retired)) if after.0 <= replica_mark => Answer::Send,
@@ -360,7 +360,7 @@ impl Look {
             (ReplicaRead, State::Is(Phase::Replica)) if role.epoch() == ticket.epoch && fresh => {
                 send_if(after.0 <= replica_mark)
             }
-            (Write | LeasedRead | Read | ReplicaRead, _) => cannot_be_given,
+            (Write | LeasedRead | Read | ReplicaRead, _) => abandon,
         }
     }
 }
@@ -383,7 +383,7 @@ impl PackedRole {
     const WRITES_REFUSED: u64 = 1 << 3;
     const ACKS_AT_PRIMARY: u64 = 1 << 4;
     const DISK_IS_STOPPED: u64 = 1 << 5;
-    const READS_WAIT_FOR_NOBODY: u64 = 1 << 6;
+    const READS_UNCOMMITTED: u64 = 1 << 6;
     const LINEAGE_SHIFT: u32 = 7;
     const LINEAGE_MASK: u64 = (1 << 9) - 1;
     const EPOCH_SHIFT: u32 = 16;
@@ -403,7 +403,7 @@ impl PackedRole {
         let lineage = (state.lineage & Self::LINEAGE_MASK) << Self::LINEAGE_SHIFT;
         let epoch = (state.epoch.0 & Self::EPOCH_MASK) << Self::EPOCH_SHIFT;
         let stopped = if state.disk_is_stopped { Self::DISK_IS_STOPPED } else { 0 };
-        let reads = if state.reads_wait_for_nobody { Self::READS_WAIT_FOR_NOBODY } else { 0 };
+        let reads = if state.reads_uncommitted { Self::READS_UNCOMMITTED } else { 0 };
         Self(phase | refused | acks | stopped | reads | lineage | epoch)
     }
 
@@ -435,8 +435,8 @@ impl PackedRole {
         self.0 & Self::DISK_IS_STOPPED != 0
     }
 
-    fn reads_wait_for_nobody(self) -> bool {
-        self.0 & Self::READS_WAIT_FOR_NOBODY != 0
+    fn reads_uncommitted(self) -> bool {
+        self.0 & Self::READS_UNCOMMITTED != 0
     }
 
     fn acks_at_primary(self) -> bool {
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_goes_out_under_a_lease_and_once_its_sequence_is_committed() {
+    fn a_reply_is_sent_under_a_lease_once_its_sequence_is_committed() {
         let gate = gate(primary());
         for access in [Access::Read, Access::Write] {
             let ticket = gate.ticket(access);
@@ -514,11 +514,11 @@ mod tests {
     }
 
     #[test]
-    fn a_read_after_which_the_lease_was_valid_is_answered_as_a_write_is_and_another_runs_again() {
+    fn a_leased_read_is_answered_like_a_write_and_an_unleased_read_runs_again() {
         let gate = gate(primary());
         let (mut leased, mut late) = (gate.ticket(Access::Read), gate.ticket(Access::Read));
-        gate.look(NOW).note_lease(&mut leased);
-        gate.look(LEASED).note_lease(&mut late);
+        gate.snapshot(NOW).record_lease(&mut leased);
+        gate.snapshot(LEASED).record_lease(&mut late);
         let replica =
             GateState { phase: Phase::Replica, epoch: ShardEpoch(4), replica_mark: Seq(11), ..GateState::default() };
         assert!(gate.publish(&replica));
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retired_member_answers_what_is_known_to_be_kept_and_closes_the_other_connections() {
+    fn a_retired_member_answers_surviving_writes_and_closes_the_other_connections() {
         let gate = gate(primary());
         let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
         assert!(gate.publish(&GateState { phase: Phase::Retired, replica_mark: Seq(11), ..GateState::default() }));
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_are_woken_by_what_they_wait_for_and_not_by_freshness() {
+    fn waiters_are_woken_by_commits_and_leases_but_not_by_freshness() {
         let gate = gate(primary());
         assert!(!gate.publish(&primary()));
         assert!(!gate.publish(&GateState { fresh_until: Mono(9), ..primary() }));

@@ -35,8 +35,8 @@ impl History {
     /// Whether a log that ends at `last` is a prefix of this history's log, which ends at `end`.
     #[must_use]
     pub fn is_prefix(&self, last: Position, end: Seq) -> bool {
-        let of_same_epoch = self.epoch_at(last.seq) == Some(last.epoch) || !Rule::TailMatchesByEpoch.holds();
-        last.seq <= end && of_same_epoch
+        let is_same_epoch = self.epoch_at(last.seq) == Some(last.epoch) || !Rule::TailMatchesByEpoch.holds();
+        last.seq <= end && is_same_epoch
     }
 
     /// Records that `epoch` starts at sequence `first`.

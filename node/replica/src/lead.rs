@@ -16,9 +16,9 @@ use ringmaster_ring::{
     Position, Ring, Rule, Shard, ShardChange, ShardId, Version,
 };
 
-use self::grants::{Asks, Grants, LeaseAsk};
-use self::recover::{ByDisks, by_disks};
-use self::watch::{Patience, Watch};
+use self::grants::{Grants, LeaseRequest, LeaseRequests};
+use self::recover::{RecoveryPlan, plan_recovery};
+use self::watch::{FailureDetector, Timeouts};
 use crate::time::millis;
 use crate::wanted::Proposals;
 use crate::{AskId, Mono};
@@ -27,7 +27,7 @@ pub use io::*;
 
 /// The lease and failover state machine of one voter. Idle unless the voter is the leader.
 #[derive(Debug, Default)]
-pub struct Lead {
+pub struct LeaderCore {
     ring: Option<Arc<Ring>>,
     leadership: Option<Leadership>,
     /// Overrides [`LONG_LEASE`], if set.
@@ -40,11 +40,11 @@ pub struct Lead {
 #[derive(Debug)]
 struct Leadership {
     since: Mono,
-    asks: Asks,
+    requests: LeaseRequests,
     grants: Grants,
     long_lease: Duration,
     long_grants: Grants,
-    watch: Watch,
+    watch: FailureDetector,
     /// Failovers that were proposed and whose outcome is not known yet (rule 1).
     failovers: BTreeMap<ShardId, Failover>,
     proposals: Proposals,
@@ -66,7 +66,7 @@ impl Leadership {
 
     /// Whether the feature level may rise now. Below the level of long leases the ring records no withdrawals, so a
     /// shard that has lost all its processes would then wait out a long lease that was never granted (rule L12).
-    fn may_raise_level(&self, to: FeatureLevel, ring: &Ring, now: Mono) -> bool {
+    fn can_raise_level(&self, to: FeatureLevel, ring: &Ring, now: Mono) -> bool {
         let is_down =
             |shard: &Shard| shard.in_sync.iter().all(|(&member, &boot)| ring.is_superseded(Holder { member, boot }));
         let begins_long_leases = to.has(Feature::ReplicaLeases) && !ring.has(Feature::ReplicaLeases);
@@ -99,7 +99,7 @@ impl Failover {
     }
 }
 
-impl Lead {
+impl LeaderCore {
     /// For simulations. The members must use the same length.
     #[must_use]
     pub fn with_long_lease(self, long_lease: Duration) -> Self {
@@ -108,36 +108,36 @@ impl Lead {
 
     /// Handles one input at time `now`, and appends the resulting actions to `out`.
     pub fn handle(&mut self, input: LeadInput, now: Mono, out: &mut Vec<LeadOutput>) {
-        self.forgive_a_pause(now);
+        self.discount_pause(now);
         // Many shards send these inputs at once, so they must not trigger a pass over all shards.
         let mut is_routine = matches!(input, LeadInput::LeaseAsk { .. } | LeadInput::QuorumConfirmed { .. });
         match input {
             LeadInput::Suspected(suspicion) => {
                 if let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) {
-                    is_routine = !leadership.watch.suspected(suspicion, millis(ring.settings.lease_ms), now);
+                    is_routine = !leadership.watch.on_suspicion(suspicion, millis(ring.settings.lease_ms), now);
                 }
             }
             LeadInput::Leading => self.begin(now, out),
             LeadInput::NotLeading => self.end(out),
-            LeadInput::Ring(ring) => self.learn(ring, now),
+            LeadInput::Ring(ring) => self.on_ring(ring, now),
             LeadInput::Tick => {}
             LeadInput::LeaseAsk { route, ask, shard, epoch, holder } => {
                 let Some(leadership) = &mut self.leadership else {
                     out.push(refusal(route, ask));
                     return;
                 };
-                leadership.watch.asked(shard, holder, now);
-                leadership.asks.push(route, ask, (shard, epoch, holder), now);
+                leadership.watch.on_lease_request(shard, holder, now);
+                leadership.requests.push(route, ask, (shard, epoch, holder), now);
                 if !Rule::QuorumAfterAsk.holds() {
-                    let asks = leadership.asks.take_all();
-                    self.answer(asks, true, now, out);
+                    let requests = leadership.requests.take_all();
+                    self.answer(requests, true, now, out);
                 }
             }
             LeadInput::QuorumConfirmed { round } => self.end_round(round, true, now, out),
             LeadInput::QuorumFailed { round } => self.end_round(round, false, now, out),
             LeadInput::Probed { member, result } => {
                 if let Some(leadership) = &mut self.leadership {
-                    leadership.watch.probed(member, result, now);
+                    leadership.watch.on_probe(member, result, now);
                 }
             }
         }
@@ -164,23 +164,23 @@ impl Lead {
         let (Some(leadership), Some(ring)) = (&self.leadership, &self.ring) else { return None };
         let Leadership { since, watch, grants, failovers, .. } = leadership;
         let lease = millis(ring.settings.lease_ms);
-        let patience = watch.patience(millis(ring.settings.failover_after_ms), lease, now);
+        let timeouts = watch.timeouts(millis(ring.settings.failover_after_ms), lease, now);
         let dead =
-            ring.shards.keys().filter(|id| !failovers.contains_key(id) && watch.is_dead(**id, ring, now, patience));
+            ring.shards.keys().filter(|id| !failovers.contains_key(id) && watch.is_dead(**id, ring, now, timeouts));
         dead.map(|id| grants.end(*id).max(since.plus(lease))).filter(|at| *at > now).min()
     }
 
     fn begin(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
         // A restart within the same term starts a new leadership, because the earlier grants are no longer known.
         self.end(out);
-        let mut watch = Watch::default();
+        let mut watch = FailureDetector::default();
         if let Some(ring) = &self.ring {
-            watch = Watch::new(millis(ring.settings.failover_after_ms), now);
-            watch.see(ring, now);
+            watch = FailureDetector::new(millis(ring.settings.failover_after_ms), now);
+            watch.on_ring(ring, now);
         }
         self.leadership = Some(Leadership {
             since: now,
-            asks: Asks::default(),
+            requests: LeaseRequests::default(),
             grants: Grants::default(),
             long_lease: self.long_lease.unwrap_or(LONG_LEASE),
             long_grants: Grants::default(),
@@ -192,17 +192,17 @@ impl Lead {
 
     fn end(&mut self, out: &mut Vec<LeadOutput>) {
         let Some(mut leadership) = self.leadership.take() else { return };
-        for LeaseAsk { route, ask, .. } in leadership.asks.take_all() {
+        for LeaseRequest { route, ask, .. } in leadership.requests.take_all() {
             out.push(refusal(route, ask));
         }
     }
 
-    fn learn(&mut self, ring: Arc<Ring>, now: Mono) {
+    fn on_ring(&mut self, ring: Arc<Ring>, now: Mono) {
         if self.ring.as_ref().is_some_and(|known| ring.epoch <= known.epoch) {
             return;
         }
         if let Some(leadership) = &mut self.leadership {
-            leadership.watch.see(&ring, now);
+            leadership.watch.on_ring(&ring, now);
             leadership.failovers.retain(|id, failover| !failover.is_decided(*id, &ring));
         }
         self.ring = Some(ring);
@@ -210,16 +210,16 @@ impl Lead {
 
     fn end_round(&mut self, round: RoundId, confirmed: bool, now: Mono, out: &mut Vec<LeadOutput>) {
         if let Some(leadership) = &mut self.leadership {
-            let asks = leadership.asks.end_round(round);
-            self.answer(asks, confirmed, now, out);
+            let requests = leadership.requests.end_round(round);
+            self.answer(requests, confirmed, now, out);
         }
     }
 
     /// Answers lease requests after their quorum round has ended (`lease` in the protocol).
-    fn answer(&mut self, asks: Vec<LeaseAsk>, confirmed: bool, now: Mono, out: &mut Vec<LeadOutput>) {
+    fn answer(&mut self, requests: Vec<LeaseRequest>, confirmed: bool, now: Mono, out: &mut Vec<LeadOutput>) {
         let waiting = self.is_waiting(now);
         let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
-        for LeaseAsk { route, ask, shard: id, epoch, holder, received_at, .. } in asks {
+        for LeaseRequest { route, ask, shard: id, epoch, holder, received_at, .. } in requests {
             let failing_over = leadership.failovers.contains_key(&id) && Rule::NoGrantsDuringFailover.holds();
             let is_primary = ring.shards.get(&id).is_some_and(|s| s.primary == holder && s.epoch == epoch);
             let granted = confirmed && is_primary && !failing_over;
@@ -231,7 +231,7 @@ impl Lead {
             if is_long {
                 leadership.long_grants.grant(id, holder, received_at.plus(leadership.long_lease));
             }
-            let others_over = !waiting && leadership.grants.are_over(id, Some(holder), now);
+            let others_over = !waiting && leadership.grants.have_expired(id, Some(holder), now);
             let prev_over = granted && (others_over || !Rule::PreviousOverMeansAllGrants.holds());
             out.push(LeadOutput::Answer { route, ask, granted, prev_over, is_long });
         }
@@ -241,12 +241,12 @@ impl Lead {
     fn confirm_quorum(&mut self, now: Mono, out: &mut Vec<LeadOutput>) {
         let (Some(leadership), Some(ring)) = (&mut self.leadership, &self.ring) else { return };
         let lease = millis(ring.settings.lease_ms);
-        if let Some(round) = leadership.asks.overdue(now, lease) {
-            for LeaseAsk { route, ask, .. } in leadership.asks.end_round(round) {
+        if let Some(round) = leadership.requests.overdue(now, lease) {
+            for LeaseRequest { route, ask, .. } in leadership.requests.end_round(round) {
                 out.push(refusal(route, ask));
             }
         }
-        if let Some(round) = leadership.asks.begin_round(RoundId(self.last_round.saturating_add(1)), now) {
+        if let Some(round) = leadership.requests.begin_round(RoundId(self.last_round.saturating_add(1)), now) {
             self.last_round = round.0;
             out.push(LeadOutput::ConfirmQuorum { round });
         }
@@ -258,41 +258,42 @@ impl Lead {
         let may_promote = !self.is_waiting(now) || !Rule::NewLeaderWaits.holds();
         let Some(leadership) = &mut self.leadership else { return };
         let lease = millis(ring.settings.lease_ms);
-        let patience = leadership.watch.patience(millis(ring.settings.failover_after_ms), lease, now);
+        let timeouts = leadership.watch.timeouts(millis(ring.settings.failover_after_ms), lease, now);
 
-        let probes = leadership.watch.due_probes(&ring, now, patience);
+        let probes = leadership.watch.due_probes(&ring, now, timeouts);
         out.extend(probes.into_iter().map(|member| LeadOutput::Probe { member }));
 
         for (id, shard) in &ring.shards {
-            let over = leadership.grants.are_over(*id, None, now) || !Rule::FailoverWaitsForGrants.holds();
+            let over = leadership.grants.have_expired(*id, None, now) || !Rule::FailoverWaitsForGrants.holds();
             if may_promote
                 && over
                 && !leadership.failovers.contains_key(id)
-                && leadership.watch.is_dead(*id, &ring, now, patience)
-                && let Some(change) = choose(&ring, *id, shard, &leadership.watch, now, patience)
+                && leadership.watch.is_dead(*id, &ring, now, timeouts)
+                && let Some(change) = choose_successor(&ring, *id, shard, &leadership.watch, now, timeouts)
                 && leadership.is_safe(&change, &ring, *id, shard, now)
                 && let Some(command) = Command::on_shard(&ring, *id, change)
             {
                 leadership.failovers.insert(*id, Failover { version: shard.version, command });
             }
         }
-        leadership.grants.forget_ended(now);
-        leadership.long_grants.forget_ended(now);
+        leadership.grants.remove_expired(now);
+        leadership.long_grants.remove_expired(now);
 
-        let mut wanted: Vec<Command> = leadership.failovers.values().map(|failover| failover.command.clone()).collect();
-        let level = next_feature_level(&ring).filter(|to| leadership.may_raise_level(*to, &ring, now));
-        wanted.extend(level.map(|to| Command::RaiseFeatureLevel { to }));
-        leadership.proposals.want(wanted, now, |command| out.push(LeadOutput::Propose(command)));
+        let mut commands: Vec<Command> =
+            leadership.failovers.values().map(|failover| failover.command.clone()).collect();
+        let level = next_feature_level(&ring).filter(|to| leadership.can_raise_level(*to, &ring, now));
+        commands.extend(level.map(|to| Command::RaiseFeatureLevel { to }));
+        leadership.proposals.update(commands, now, |command| out.push(LeadOutput::Propose(command)));
     }
 
     /// Extends the members' deadlines by the time for which this process was paused. Grants still expire on schedule.
-    fn forgive_a_pause(&mut self, now: Mono) {
+    fn discount_pause(&mut self, now: Mono) {
         let gap = now.since(self.seen_at);
         self.seen_at = self.seen_at.max(now);
         let Some(ring) = &self.ring else { return };
         if let Some(leadership) = self.leadership.as_mut().filter(|_| gap > millis(ring.settings.failover_after_ms) / 2)
         {
-            leadership.watch.forgive(gap);
+            leadership.watch.extend_deadlines(gap);
         }
     }
 }
@@ -302,32 +303,32 @@ fn refusal(route: RouteId, ask: AskId) -> LeadOutput {
 }
 
 /// Chooses how to replace a shard's dead primary, once every grant on the shard has expired.
-fn choose(
+fn choose_successor(
     ring: &Ring,
     id: ShardId,
     shard: &Shard,
-    watch: &Watch,
+    watch: &FailureDetector,
     now: Mono,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Option<ShardChange> {
     let in_sync: Vec<Holder> =
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
     let without_replica = || {
-        let answers = |disk: &EligibleDisk| watch.position(disk.holder, now, patience).is_some();
-        match (by_disks(ring, id, answers, watch.waited(id, now)), ring.on_data_loss(id)) {
-            (ByDisks::Recover(change), _) => Some(change),
-            (ByDisks::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, patience),
-            (ByDisks::Lost, OnDataLoss::Wait) | (ByDisks::Wait, _) => None,
+        let is_alive = |disk: &EligibleDisk| watch.position(disk.holder, now, timeouts).is_some();
+        match (plan_recovery(ring, id, is_alive, watch.wait_times(id, now)), ring.on_data_loss(id)) {
+            (RecoveryPlan::Recover(change), _) => Some(change),
+            (RecoveryPlan::Lost, OnDataLoss::StartEmpty) => start_empty_on(ring, id, shard, watch, now, timeouts),
+            (RecoveryPlan::Lost, OnDataLoss::Wait) | (RecoveryPlan::Wait, _) => None,
         }
     };
     if in_sync.iter().all(|holder| ring.is_superseded(*holder)) {
         return without_replica();
     }
     let others = || in_sync.iter().copied().filter(|holder| *holder != shard.primary && !ring.is_superseded(*holder));
-    if !others().all(|holder| watch.is_known(id, holder.member, now, patience)) {
+    if !others().all(|holder| watch.is_probed(id, holder.member, now, timeouts)) {
         return None;
     }
-    let alive = others().filter_map(|holder| Some((watch.position(holder, now, patience)?, holder)));
+    let alive = others().filter_map(|holder| Some((watch.position(holder, now, timeouts)?, holder)));
     // Rule 11: a handover is aborted in favour of the member that handed over. Otherwise the most advanced replica
     // wins, with ties going to the lowest serial. A copy whose data differs comes last, unless it may have acknowledged
     // writes that the others lack.
@@ -338,7 +339,7 @@ fn choose(
     };
     let Some((_, to)) = alive.max_by_key(rank) else { return without_replica() };
     // Drop an unreachable former primary from the in-sync set, or the new primary would wait for its acknowledgements.
-    let drop_former = !watch.answers(id, ring, now, patience);
+    let drop_former = !watch.is_responsive(id, ring, now, timeouts);
     Some(ShardChange::Failover { to, drop_former })
 }
 
@@ -348,13 +349,13 @@ fn start_empty_on(
     ring: &Ring,
     id: ShardId,
     shard: &Shard,
-    watch: &Watch,
+    watch: &FailureDetector,
     now: Mono,
-    patience: Patience,
+    timeouts: Timeouts,
 ) -> Option<ShardChange> {
     let process = |member: &Member| -> Option<BootId> { member.boot().filter(|boot| member.gone != Some(*boot)) };
     let present = ring.members_of(id).filter_map(|(member, m)| Some(Holder { member, boot: process(m)? }));
-    let alive = present.filter(|holder| watch.position(*holder, now, patience).is_some());
+    let alive = present.filter(|holder| watch.position(*holder, now, timeouts).is_some());
     let on = alive.min_by_key(|holder| (holder.member != shard.primary.member, holder.member))?;
     Some(ShardChange::StartEmpty { on })
 }

@@ -41,17 +41,17 @@ use ringmaster_ring::{
     ShardId,
 };
 
-use self::books::Books;
+use self::books::ReplicaProgress;
 use self::disk::OwnDisk;
-use self::follow::Follow;
+use self::follow::Follower;
 use self::grants::Grants;
-use self::import::{Imported, Released, Target};
+use self::import::{ImportProgress, SlotRelease, Target};
 use self::lease::Lease;
-use self::leave::End;
+use self::leave::Termination;
 use self::log::{Data, Log};
-use self::moves::{Asked, Source};
+use self::moves::{SlotRequest, Source};
 use self::serve::Subscription;
-use self::slots::{Departed, Leftovers, SharesOf};
+use self::slots::{DepartedSlots, SharesKey, StaleSlots};
 use crate::time::millis;
 use crate::wanted::Proposals;
 use crate::{GateState, History, Mono, Phase};
@@ -62,7 +62,7 @@ pub use io::*;
 /// How long a successor waits for the release while the former primary still responds, although its lease has expired.
 /// The release is likely to arrive by then, so that no client request has to fail: a script that has already written
 /// gets this long to finish.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(6);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The startup parameters of a [`MemberCore`].
 #[derive(Clone, Debug)]
@@ -74,12 +74,12 @@ pub struct MemberCoreConfig {
     /// By how much two clocks may drift apart, in parts per million.
     pub drift_ppm: u32,
     /// The log of the data that was loaded from disk at startup, or [`HeldLog::default`] if there is none.
-    pub held: Held,
+    pub held: HeldLog,
 }
 
 /// Describes the log that a member holds: where its epochs began, and where it ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldLog {
     pub history: History,
     pub end: Seq,
 }
@@ -90,9 +90,9 @@ pub enum SyncState {
     /// Follows no primary: it serves, is retired, or has no primary to follow yet.
     None,
     /// Has requested a stream from the primary.
-    Asked,
+    Requested,
     /// Receives a full sync: a scan of all data.
-    Walking,
+    Scanning,
     /// Receives the log.
     Following,
 }
@@ -121,7 +121,7 @@ pub struct MemberCore {
     grants: Grants,
     /// The progress of this primary's replicas. Present from when this member starts to serve an epoch until it follows
     /// another primary.
-    books: Option<Books>,
+    progress: Option<ReplicaProgress>,
     /// The gate may admit commands.
     executing: bool,
     /// An [`Output::Barrier`] is pending: the gate admits no new commands, but earlier ones may still be running.
@@ -130,21 +130,21 @@ pub struct MemberCore {
     released_on: Option<StreamId>,
     /// The handover release that was received: its sender, the new epoch, and the sender's last record.
     release: Option<(Holder, ShardEpoch, Position)>,
-    follow: Follow,
+    follow: Follower,
     /// The committed sequence that the primary of the accepted epoch has reported.
     primary_mark: Seq,
     /// The highest sequence that this member executed as primary and that is known to have survived after it stopped
     /// serving. Either its successor has committed that sequence, or the ring shows that the handover is done.
-    kept: Seq,
+    survived: Seq,
     subscriptions: BTreeMap<MemberId, Subscription>,
     source: Source,
     target: Target,
-    leftovers: Leftovers,
-    departed: Departed,
+    leftovers: StaleSlots,
+    departed: DepartedSlots,
     /// The state from which the last [`Output::Slots`] was computed.
-    shares_of: Option<SharesOf>,
+    shares_key: Option<SharesKey>,
     /// `None` until the process is asked to terminate.
-    end: Option<End>,
+    termination: Option<Termination>,
     is_retired: bool,
     proposals: Proposals,
     published: GateState,
@@ -181,21 +181,21 @@ impl MemberCore {
             lease: Lease::default(),
             long_lease: LONG_LEASE,
             grants: Grants::default(),
-            books: None,
+            progress: None,
             executing: false,
             draining: false,
             released_on: None,
             release: None,
-            follow: Follow::default(),
+            follow: Follower::default(),
             primary_mark: Seq(0),
-            kept: Seq(0),
+            survived: Seq(0),
             subscriptions: BTreeMap::new(),
             source: Source::default(),
             target: Target::default(),
-            leftovers: Leftovers::default(),
-            departed: Departed::default(),
-            shares_of: None,
-            end: None,
+            leftovers: StaleSlots::default(),
+            departed: DepartedSlots::default(),
+            shares_key: None,
+            termination: None,
             is_retired: false,
             proposals: Proposals::default(),
             published: GateState::default(),
@@ -207,22 +207,22 @@ impl MemberCore {
     /// replication has stopped. Returns `None` if the data matches no log, because it is a partial full sync or was
     /// about to be discarded.
     #[must_use]
-    pub fn into_held(mut self, end: Seq) -> Option<Held> {
+    pub fn into_held(mut self, end: Seq) -> Option<HeldLog> {
         // Some applied or executed records may not have been reported yet.
-        self.log.applied(end);
-        if self.books.is_some() || self.draining {
+        self.log.mark_applied(end);
+        if self.progress.is_some() || self.draining {
             self.log.end = self.log.end.max(end);
         }
         let is_whole = self.log.data == Data::Whole && self.log.end == end;
-        is_whole.then_some(Held { history: self.log.history, end })
+        is_whole.then_some(HeldLog { history: self.log.history, end })
     }
 
     /// Handles one input at time `now`, and appends the resulting actions to `out`.
     pub fn handle(&mut self, input: Input, now: Mono, out: &mut Vec<Output>) {
-        self.forgive_a_pause(now);
+        self.discount_pause(now);
         let mut after = AfterPublish::default();
         match input {
-            Input::Ring(ring) => self.learn(ring, now),
+            Input::Ring(ring) => self.on_ring(ring, now),
             Input::Tick => {}
             Input::LogEnd(end) => {
                 if self.executing || self.draining {
@@ -231,13 +231,13 @@ impl MemberCore {
             }
             Input::LeaseGranted { ask, prev_over, is_long } => {
                 if let Some(terms) = self.lease_terms() {
-                    self.lease.granted(ask, prev_over, is_long, now, terms);
+                    self.lease.on_granted(ask, prev_over, is_long, now, terms);
                 }
             }
             Input::GrantAsked { stream, request } => self.on_grant_asked(stream, request, now, out),
             Input::Granted { from, epoch, asked_at } => self.on_granted(from, epoch, asked_at, now),
-            Input::Leave => self.end = Some(End::Asked(now)),
-            Input::Stay => self.end = Some(End::Withdrawn),
+            Input::Leave => self.termination = Some(Termination::Requested(now)),
+            Input::Stay => self.termination = Some(Termination::Withdrawn),
             Input::Loaded { held, boots, written_ms } => self.on_loaded(held, boots, written_ms),
             Input::Synced { lineage, seq } => self.on_synced(lineage, seq, out),
             Input::DiskStopped => self.on_disk_stopped(out),
@@ -259,15 +259,15 @@ impl MemberCore {
                 self.on_ack(stream, from, epoch, (seq, Some(disk)), now, out);
             }
             Input::Busy { stream, from } => {
-                if let Some(books) = &mut self.books {
-                    books.busy(from, stream, now);
+                if let Some(progress) = &mut self.progress {
+                    progress.on_busy(from, stream, now);
                 }
             }
             Input::Accepted { stream, epoch, start } => self.on_accepted(stream, epoch, start, now, &mut after, out),
             Input::Refused { stream, reason } => self.on_refused(stream, reason, now),
             Input::StreamLost { stream } => {
-                if self.follow.heard(stream, now).is_some() {
-                    self.follow.over(now);
+                if self.follow.on_message(stream, now).is_some() {
+                    self.follow.back_off(now);
                 }
             }
             Input::Records { stream, epoch, entry_epoch, first, last, committed } => {
@@ -277,24 +277,24 @@ impl MemberCore {
                 self.on_heartbeat(stream, epoch, end, committed, now, out);
             }
             Input::Applied { last } => self.on_applied(last, out),
-            Input::WalkDone { stream, epoch, end, history } => self.on_walk_done(stream, epoch, end, history, now, out),
+            Input::ScanDone { stream, epoch, end, history } => self.on_scan_done(stream, epoch, end, history, now, out),
             Input::Discarded => self.on_discarded(out),
             Input::Release { stream, epoch, last } => self.on_release(stream, epoch, last, now),
             Input::MoveAsked { stream, from, to, slots, begun, epoch, at, kept_after, log_end } => {
                 if self.executing {
                     self.log.end = self.log.end.max(log_end);
                 }
-                self.on_move_asked(slots, Asked { stream, from, to, begun, epoch, at, kept_after }, &mut after);
+                self.on_move_asked(slots, SlotRequest { stream, from, to, begun, epoch, at, kept_after }, &mut after);
             }
             Input::MoveReached { stream, from, is_close } => self.on_move_reached(stream, from, is_close),
             Input::MoveLost { stream, from } => self.on_move_lost(stream, from),
             Input::Frozen { end } => self.on_frozen(end),
             Input::ImportAccepted { stream, start } => self.on_import_accepted(stream, start),
             Input::Imported { stream, position, is_whole, own } => {
-                self.on_imported(stream, Imported { position, is_whole, own });
+                self.on_imported(stream, ImportProgress { position, is_whole, own });
             }
             Input::MoveReleased { stream, epoch, version, last } => {
-                self.on_move_released(stream, Released { epoch, version, last });
+                self.on_move_released(stream, SlotRelease { epoch, version, last });
             }
             Input::ImportLost { stream } => self.on_import_lost(stream, now),
             Input::Emptied { is_done } => self.on_emptied(is_done, now),
@@ -305,11 +305,11 @@ impl MemberCore {
     /// Takes every step that the current state allows, and publishes the new gate state.
     fn advance(&mut self, now: Mono, mut after: AfterPublish, out: &mut Vec<Output>) {
         if let Some(ring) = self.view.clone().filter(|_| !self.is_loading()) {
-            self.mind_disk(&ring, now);
+            self.update_disk(&ring, now);
             let shard = ring.shards.get(&self.shard_id);
             match shard {
                 _ if self.is_retired => self.retire(&mut after, out),
-                Some(shard) => self.take_part(&ring, shard, now, &mut after, out),
+                Some(shard) => self.run_duties(&ring, shard, now, &mut after, out),
                 None => {}
             }
             // Park incoming slots before proposing `TakeSlots`: they must not be written while it may commit (rule M6).
@@ -318,7 +318,9 @@ impl MemberCore {
                 _ if self.is_retired => {}
                 Some(shard) => self.propose(&ring, shard, now, &mut after.proposals),
                 // The shard does not exist yet. The only possible action is to report that this process is terminating.
-                None => self.want(self.tell_end(&ring).into_iter().collect(), now, &mut after.proposals),
+                None => {
+                    self.set_proposals(self.termination_command(&ring).into_iter().collect(), now, &mut after.proposals)
+                }
             }
         }
         let state = self.gate_state_at(now);
@@ -340,23 +342,23 @@ impl MemberCore {
     }
 
     /// Runs this member's duties in an existing shard.
-    fn take_part(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish, out: &mut Vec<Output>) {
+    fn run_duties(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish, out: &mut Vec<Output>) {
         self.pretend_to_have_served(shard, now);
         self.stop_if_deposed(shard, after);
         if !self.draining && self.log.data != Data::Discarding {
             self.serve_if_allowed(ring, shard, now, after, out);
-            self.tend_streams(ring, shard, now, out);
+            self.advance_streams(ring, shard, now, out);
             self.follow_primary(ring, shard, now, after, out);
         }
-        self.count(shard, now);
-        self.give_slots(ring, shard, now, after);
-        self.take_slots(ring, shard, now, after);
-        self.empty_leftovers(ring, shard, now, after);
-        self.ask_for_lease(ring, shard, now, out);
+        self.update_committed(shard, now);
+        self.advance_exports(ring, shard, now, after);
+        self.advance_imports(ring, shard, now, after);
+        self.empty_stale_slots(ring, shard, now, after);
+        self.request_lease(ring, shard, now, out);
         self.watch_primary(ring, shard, now, out);
     }
 
-    fn learn(&mut self, ring: Arc<Ring>, now: Mono) {
+    fn on_ring(&mut self, ring: Arc<Ring>, now: Mono) {
         if self.view.as_ref().is_some_and(|view| ring.epoch <= view.epoch) {
             return;
         }
@@ -368,35 +370,35 @@ impl MemberCore {
                 self.joined_at.entry(*member).or_insert(seen_at);
             }
             if let Some(before) = before {
-                self.departed.note(&before.slots, &shard.slots, now);
+                self.departed.record(&before.slots, &shard.slots, now);
             }
             if before.is_none_or(|before| shard.epoch != before.epoch) {
                 self.epoch_seen_at = now;
                 self.grants.healthy_at = now;
-                self.lease.ask_at_once();
+                self.lease.request_now();
             }
-            if let Some(books) = &mut self.books {
-                books.see(&ring, shard, now);
+            if let Some(progress) = &mut self.progress {
+                progress.on_ring(&ring, shard, now);
             }
             self.grants.is_self_sufficient = ring.is_self_sufficient(shard);
-            self.note_what_was_kept(shard);
+            self.record_survived_writes(shard);
         }
         // A member whose serial is below `next_serial` and missing from the ring has been deleted.
         let me = ring.members.get(&self.me.member);
         self.is_retired |= me.map_or(self.me.member < ring.next_serial, |member| !member.is_active());
-        self.follow.hurry();
+        self.follow.retry_now();
         self.view = Some(ring);
     }
 
     /// Records which of this member's writes survived a finished handover. The successor started from a prefix of the
     /// local log, and the whole in-sync set holds that prefix (rule 8). The successor's stream reports the same, but
     /// perhaps only after this member is retired.
-    fn note_what_was_kept(&mut self, shard: &Shard) {
+    fn record_survived_writes(&mut self, shard: &Shard) {
         if let Some(start) = shard.kept_through
             && self.log.data == Data::Whole
             && self.log.history.is_prefix(start, self.log.end)
         {
-            self.kept = self.kept.max(start.seq);
+            self.survived = self.survived.max(start.seq);
         }
     }
 
@@ -409,7 +411,7 @@ impl MemberCore {
     fn is_primary(&self, shard: &Shard) -> bool {
         self.is_mine(shard)
             && self.accepted == shard.epoch
-            && self.books.as_ref().is_some_and(|books| books.epoch == shard.epoch)
+            && self.progress.as_ref().is_some_and(|progress| progress.epoch == shard.epoch)
     }
 
     /// Whether this process hands the shard over: it served in the epoch before, and the ring names it as the former
@@ -417,19 +419,19 @@ impl MemberCore {
     fn is_frozen(&self, shard: &Shard) -> bool {
         shard.pending_from == Some(self.me)
             && self
-                .books
+                .progress
                 .as_ref()
-                .is_some_and(|books| books.epoch.next() == shard.epoch && self.accepted == books.epoch)
+                .is_some_and(|progress| progress.epoch.next() == shard.epoch && self.accepted == progress.epoch)
     }
 
     /// Runs only when a test disables `Rule::OneHandoverAtATime`: lets a member hand over an epoch that it never
     /// served.
     fn pretend_to_have_served(&mut self, shard: &Shard, now: Mono) {
         let before = ShardEpoch(shard.epoch.0.saturating_sub(1));
-        let named = shard.pending_from == Some(self.me) && self.books.is_none() && self.accepted < before;
+        let named = shard.pending_from == Some(self.me) && self.progress.is_none() && self.accepted < before;
         if named && !Rule::OneHandoverAtATime.holds() {
             self.accepted = before;
-            self.books = Some(Books::open(before, self.log.end, shard, now));
+            self.progress = Some(ReplicaProgress::open(before, self.log.end, shard, now));
         }
     }
 
@@ -452,8 +454,8 @@ impl MemberCore {
         after: &mut AfterPublish,
         out: &mut Vec<Output>,
     ) {
-        let already = self.books.as_ref().is_some_and(|books| books.epoch == shard.epoch);
-        if !self.is_mine(shard) || already || self.accepted > shard.epoch || !self.log.is_quiet() {
+        let already = self.progress.as_ref().is_some_and(|progress| progress.epoch == shard.epoch);
+        if !self.is_mine(shard) || already || self.accepted > shard.epoch || !self.log.is_applied() {
             return;
         }
         match shard.recovered_at {
@@ -462,24 +464,24 @@ impl MemberCore {
             _ if self.log.data != Data::Whole => return,
             _ => {}
         }
-        if !self.may_succeed(ring, shard, now) {
+        if !self.can_succeed(ring, shard, now) {
             return;
         }
         self.unfollow(out);
-        self.close_books(out);
+        self.close_progress(out);
         let start = self.log.position();
         self.log.history.begin(shard.epoch, start.seq.next());
         self.accepted = shard.epoch;
-        self.books = Some(Books::open(shard.epoch, start.seq, shard, now));
+        self.progress = Some(ReplicaProgress::open(shard.epoch, start.seq, shard, now));
         self.executing = true;
         self.release = None;
         self.released_on = None;
-        self.lease.ask_at_once();
+        self.lease.request_now();
         out.push(Output::Serve { epoch: shard.epoch, start });
     }
 
     /// Whether the former primary can no longer serve (rules 7, 10 and L5).
-    fn may_succeed(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
+    fn can_succeed(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
         let grant_is_over = now >= self.grants.given_until || !Rule::PromotedOutwaitsGrant.holds();
         let Some(former) = shard.pending_from else { return grant_is_over };
         if !Rule::SuccessorWaits.holds() {
@@ -492,20 +494,20 @@ impl MemberCore {
                 return true;
             }
         }
-        let former_answers = self.follow.hears(former, now, millis(ring.settings.failover_after_ms));
-        let waited = now.since(self.epoch_seen_at) > RELEASE_PATIENCE;
-        grant_is_over && self.lease.previous_is_over(shard.epoch) && (waited || !former_answers)
+        let former_responds = self.follow.has_recent_message(former, now, millis(ring.settings.failover_after_ms));
+        let waited = now.since(self.epoch_seen_at) > RELEASE_TIMEOUT;
+        grant_is_over && self.lease.previous_is_over(shard.epoch) && (waited || !former_responds)
     }
 
     /// Advances the committed sequence from the acknowledgements, but only while the lease proves that no other primary
     /// does so.
-    fn count(&mut self, shard: &Shard, now: Mono) {
-        let vouched = self.vouched(Rule::CommitFollowsSync);
+    fn update_committed(&mut self, shard: &Shard, now: Mono) {
+        let ackable = self.ackable(Rule::CommitFollowsSync);
         let is_leased = now < self.lease_until(shard);
-        if let Some(books) = &mut self.books {
-            books.watch(self.log.end, now);
+        if let Some(progress) = &mut self.progress {
+            progress.start_ack_timers(self.log.end, now);
             if is_leased {
-                books.count(self.me, shard, self.log.end, vouched);
+                progress.update_committed(self.me, shard, self.log.end, ackable);
             }
         }
     }
@@ -517,36 +519,36 @@ impl MemberCore {
         // reason to remove them.
         if self.is_primary(shard)
             && !ring.is_superseded(self.me)
-            && let Some(books) = &mut self.books
+            && let Some(progress) = &mut self.progress
         {
             let lag_max = millis(ring.settings.copy_lag_ms_max);
-            let remove = books.to_remove(self.me, ring, shard, now, lag_max);
+            let remove = progress.to_remove(self.me, ring, shard, now, lag_max);
             if !Rule::RemovalSeenCommitted.holds() {
-                books.count_as_removed(&remove);
+                progress.count_as_removed(&remove);
             }
-            let may_begin = books.review_addition(ring, now, lag_max, millis(ring.settings.lease_ms) / 4);
+            let may_begin = progress.review_addition(ring, now, lag_max, millis(ring.settings.lease_ms) / 4);
             if may_begin && remove.is_empty() {
-                books.begin_addition(self.shard_id, ring, shard, now, lag_max);
+                progress.begin_addition(self.shard_id, ring, shard, now, lag_max);
             }
             changes.extend(remove.into_iter().map(ShardChange::Remove));
-            changes.extend(books.addition());
+            changes.extend(progress.addition());
             // The former primary cannot be retired before the handover is done, so that it first learns that its writes
             // survived.
-            if shard.pending_from.is_some() && books.start_is_committed() {
-                let epoch = self.log.history.epoch_at(books.start()).unwrap_or_default();
-                changes.push(ShardChange::HandoverDone { start: Position { epoch, seq: books.start() } });
+            if shard.pending_from.is_some() && progress.start_is_committed() {
+                let epoch = self.log.history.epoch_at(progress.start()).unwrap_or_default();
+                changes.push(ShardChange::HandoverDone { start: Position { epoch, seq: progress.start() } });
             }
         }
         changes.extend(self.end_of_freeze(ring, now));
         changes.extend(self.hand_over(ring, shard, now).or_else(|| self.hand_over_for_disk(ring, shard, now)));
         let of_shard = changes.into_iter().filter_map(|change| Command::on_shard(ring, self.shard_id, change));
-        let others = [self.open_take(), self.tell_end(ring), self.tell_withdrawal(ring, shard)];
-        self.want(of_shard.chain(others.into_iter().flatten()).collect(), now, out);
+        let others = [self.pending_take(), self.termination_command(ring), self.withdrawal_command(ring, shard)];
+        self.set_proposals(of_shard.chain(others.into_iter().flatten()).collect(), now, out);
     }
 
     /// Replaces the set of pending proposals with `commands`, and emits those that are due.
-    fn want(&mut self, commands: Vec<Command>, now: Mono, out: &mut Vec<Output>) {
-        self.proposals.want(commands, now, |command| out.push(Output::Propose(command)));
+    fn set_proposals(&mut self, commands: Vec<Command>, now: Mono, out: &mut Vec<Output>) {
+        self.proposals.update(commands, now, |command| out.push(Output::Propose(command)));
     }
 
     /// Gives up every role permanently, then discards the data.
@@ -556,17 +558,17 @@ impl MemberCore {
             self.draining = true;
             after.barrier = true;
         }
-        self.kept = self.kept.max(self.replica_mark());
-        if let Some(books) = &self.books {
+        self.survived = self.survived.max(self.replica_mark());
+        if let Some(progress) = &self.progress {
             // A dissolved shard has no successor that could confirm the primary's writes.
-            self.kept = self.kept.max(books.committed);
+            self.survived = self.survived.max(progress.committed);
         }
         self.unfollow(out);
-        self.close_books(out);
+        self.close_progress(out);
         self.refuse_all(out);
-        self.give_no_more(after);
-        self.import_no_more(after);
-        if self.draining || self.log.data == Data::Discarding || !self.log.is_quiet() || self.log.is_empty() {
+        self.stop_exports(after);
+        self.stop_imports(after);
+        if self.draining || self.log.data == Data::Discarding || !self.log.is_applied() || self.log.is_empty() {
             return;
         }
         // The lineage is not incremented: no more commands run here, and replies to surviving writes may still be sent.
@@ -582,22 +584,26 @@ impl MemberCore {
         self.lineage = self.lineage.saturating_add(1);
         self.begin_lineage();
         self.primary_mark = Seq(0);
-        self.kept = Seq(0);
-        self.close_books(out);
+        self.survived = Seq(0);
+        self.close_progress(out);
         after.discard = true;
     }
 
     fn gate_state_at(&self, now: Mono) -> GateState {
         let lineage = self.lineage;
-        let idle =
-            GateState { lineage, replica_mark: self.kept, disk_is_stopped: self.disk_hangs(), ..GateState::default() };
+        let idle = GateState {
+            lineage,
+            replica_mark: self.survived,
+            disk_is_stopped: self.is_disk_hung(),
+            ..GateState::default()
+        };
         if self.is_retired {
             return GateState { phase: Phase::Retired, ..idle };
         }
         let Some(ring) = &self.view else { return idle };
         let Some(shard) = ring.shards.get(&self.shard_id) else { return idle };
         let idle = GateState { acks: if self.syncs_first() { Acks::InSync } else { ring.settings.acks }, ..idle };
-        if let Some(books) = &self.books {
+        if let Some(progress) = &self.progress {
             let unfrozen = self.is_frozen(shard) && self.unfreezes_by_timer(ring, now);
             let phase = match () {
                 () if (self.is_primary(shard) && self.executing) || unfrozen => Some(Phase::Primary),
@@ -609,10 +615,10 @@ impl MemberCore {
                 return GateState {
                     phase,
                     disk_is_stopped,
-                    reads_wait_for_nobody: disk_is_stopped && books.needed(self.me, shard).next().is_none(),
-                    epoch: books.epoch,
+                    reads_uncommitted: disk_is_stopped && progress.needed(self.me, shard).next().is_none(),
+                    epoch: progress.epoch,
                     lease_until: self.lease_until(shard),
-                    committed: books.committed,
+                    committed: progress.committed,
                     writes_refused: disk_is_stopped || shard.in_sync.len() < usize::from(ring.settings.min_in_sync),
                     ..idle
                 };
@@ -622,11 +628,11 @@ impl MemberCore {
             return GateState { phase: Phase::Pending, epoch: shard.epoch, ..idle };
         }
         // A replica keeps its phase while it reconnects, because the records up to its `replica_mark` stay committed.
-        if self.accepted == shard.epoch && self.log.data == Data::Whole && self.books.is_none() {
+        if self.accepted == shard.epoch && self.log.data == Data::Whole && self.progress.is_none() {
             return GateState {
                 phase: Phase::Replica,
                 epoch: self.accepted,
-                replica_mark: self.replica_mark().max(self.kept),
+                replica_mark: self.replica_mark().max(self.survived),
                 fresh_until: self.fresh_until(ring, shard),
                 ..idle
             };
@@ -640,17 +646,17 @@ impl MemberCore {
     }
 
     /// Extends the deadlines of other members by the time for which this process was paused.
-    fn forgive_a_pause(&mut self, now: Mono) {
+    fn discount_pause(&mut self, now: Mono) {
         let gap = now.since(self.seen_at);
         self.seen_at = self.seen_at.max(now);
         if self.view.as_ref().is_some_and(|view| gap > millis(view.settings.lease_ms) / 2) {
-            self.follow.forgive(gap);
+            self.follow.extend_deadlines(gap);
             self.grants.healthy_at = self.grants.healthy_at.plus(gap);
             if let Some(disk) = &mut self.disk {
-                disk.forgive(gap);
+                disk.extend_deadlines(gap);
             }
-            if let Some(books) = &mut self.books {
-                books.forgive(gap);
+            if let Some(progress) = &mut self.progress {
+                progress.extend_deadlines(gap);
             }
         }
     }

@@ -15,16 +15,16 @@ impl Mono {
     pub const ZERO: Self = Self(0);
 
     #[must_use]
-    pub const fn plus(self, span: Duration) -> Self {
+    pub const fn plus(self, duration: Duration) -> Self {
         // A duration above 584 years does not fit in a `u64`, and saturates like the sum.
-        let ns = span.as_nanos();
+        let ns = duration.as_nanos();
         let ns = if ns > u64::MAX as u128 { u64::MAX } else { ns as u64 };
         Self(self.0.saturating_add(ns))
     }
 
     #[must_use]
-    pub const fn minus(self, span: Duration) -> Self {
-        Self(self.0.saturating_sub(Self::ZERO.plus(span).0))
+    pub const fn minus(self, duration: Duration) -> Self {
+        Self(self.0.saturating_sub(Self::ZERO.plus(duration).0))
     }
 
     /// The time elapsed since `earlier`, or zero if `earlier` is later.

@@ -10,43 +10,43 @@ use ringmaster_ring::Command;
 use crate::Mono;
 
 /// The first backoff before a command is proposed again. Longer than a commit usually takes.
-const PAUSE_FIRST: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_FIRST: Duration = Duration::from_millis(25);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
-struct Wanted {
+struct Proposal {
     command: Command,
-    again_at: Mono,
-    pause: Duration,
+    retry_at: Mono,
+    backoff: Duration,
 }
 
 /// The commands that were proposed and are still needed.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
-    wanted: Vec<Wanted>,
+    pending: Vec<Proposal>,
 }
 
 impl Proposals {
     pub(crate) fn is_empty(&self) -> bool {
-        self.wanted.is_empty()
+        self.pending.is_empty()
     }
 
     /// Replaces the set of needed commands, and calls `propose` for each one that is new or due for a retry.
-    pub(crate) fn want(&mut self, commands: Vec<Command>, now: Mono, mut propose: impl FnMut(Command)) {
-        self.wanted.retain(|wanted| commands.contains(&wanted.command));
+    pub(crate) fn update(&mut self, commands: Vec<Command>, now: Mono, mut propose: impl FnMut(Command)) {
+        self.pending.retain(|pending| commands.contains(&pending.command));
         for command in commands {
-            match self.wanted.iter_mut().find(|wanted| wanted.command == command) {
-                Some(wanted) if now < wanted.again_at => {}
-                Some(wanted) => {
-                    wanted.pause = (wanted.pause * 2).min(PAUSE_MAX);
-                    wanted.again_at = now.plus(wanted.pause);
+            match self.pending.iter_mut().find(|pending| pending.command == command) {
+                Some(pending) if now < pending.retry_at => {}
+                Some(pending) => {
+                    pending.backoff = (pending.backoff * 2).min(BACKOFF_MAX);
+                    pending.retry_at = now.plus(pending.backoff);
                     propose(command);
                 }
                 None => {
-                    self.wanted.push(Wanted {
+                    self.pending.push(Proposal {
                         command: command.clone(),
-                        again_at: now.plus(PAUSE_FIRST),
-                        pause: PAUSE_FIRST,
+                        retry_at: now.plus(BACKOFF_FIRST),
+                        backoff: BACKOFF_FIRST,
                     });
                     propose(command);
                 }

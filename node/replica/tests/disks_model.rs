@@ -39,7 +39,7 @@ struct Member {
     /// The last acknowledgement that the primary received in this epoch: the acknowledged log and the synced log.
     acked: Option<(Bits, Option<Bits>)>,
     /// For the invariant checks: the writes that this disk must keep, and whether the disk was lost.
-    owes: Bits,
+    must_keep: Bits,
     was_lost: bool,
 }
 
@@ -55,9 +55,9 @@ struct State {
     proposal: Option<(usize, bool)>,
     /// The record that imported slots which have not been taken yet.
     import: Bits,
-    made: u8,
+    write_count: u8,
     /// For the invariant checks: the writes acknowledged to clients, and those that an empty start has invalidated.
-    told: Bits,
+    confirmed: Bits,
     void: Bits,
     /// The remaining budget for each kind of fault.
     crashes: u8,
@@ -112,7 +112,7 @@ impl Model {
         self.without != Some(rule)
     }
 
-    fn vouched(&self, member: &Member, rule: Rule) -> Bits {
+    fn ackable(&self, member: &Member, rule: Rule) -> Bits {
         let syncs_first = self.sync == SyncMode::Always && self.holds(rule);
         if syncs_first { member.log & member.synced.unwrap_or(0) } else { member.log }
     }
@@ -122,7 +122,7 @@ impl Model {
         member.is_alive && (!may_count || !self.holds(Rule::DiskStandsInSet))
     }
 
-    fn counts(&self, state: &State, index: usize) -> bool {
+    fn is_eligible(&self, state: &State, index: usize) -> bool {
         let member = &state.members[index];
         let Disk { log, boots } = member.claim;
         let is_named = boots & member.in_sync != 0 || (boots != 0 && !self.holds(Rule::DiskNamesBoot));
@@ -150,11 +150,13 @@ impl Model {
             }
             return;
         }
-        if state.made < self.writes {
-            let write = 1 << state.made;
-            step("write", &|next| (next.members[p].log, next.made) = (primary.log | write, state.made + 1));
-            if state.made == 0 {
-                step("import", &|next| (next.members[p].log, next.made, next.import) = (write, 1, write));
+        if state.write_count < self.writes {
+            let write = 1 << state.write_count;
+            step("write", &|next| {
+                (next.members[p].log, next.write_count) = (primary.log | write, state.write_count + 1)
+            });
+            if state.write_count == 0 {
+                step("import", &|next| (next.members[p].log, next.write_count, next.import) = (write, 1, write));
             }
         }
         let (acked, on_disk) = match replica.in_sync {
@@ -163,35 +165,38 @@ impl Model {
         };
         // An import stands for data that another shard acknowledged long ago. This shard confirms it to clients only
         // after `TakeSlots`.
-        let committed = acked & self.vouched(&primary, Rule::CommitFollowsSync);
+        let committed = acked & self.ackable(&primary, Rule::CommitFollowsSync);
         let answered = committed & !(state.import | state.void);
-        step("answer", &|next| (next.told, next.mark) = (state.told | answered, state.mark | committed));
+        step("answer", &|next| (next.confirmed, next.mark) = (state.confirmed | answered, state.mark | committed));
         let are_on_disks = [on_disk, primary.synced].iter().all(|disk| has(disk.unwrap_or(0), state.import));
         if state.import != 0 && has(acked, state.import) && (are_on_disks || !self.holds(Rule::TakeNeedsDisks)) {
             step("take", &|next| {
-                (next.told, next.mark, next.import) = (state.told | state.import, state.mark | state.import, 0);
-                next.members.iter_mut().for_each(|member| member.owes |= state.import);
+                (next.confirmed, next.mark, next.import) =
+                    (state.confirmed | state.import, state.mark | state.import, 0);
+                next.members.iter_mut().for_each(|member| member.must_keep |= state.import);
                 next.raise_version();
             });
         }
         let fits = is_prefix(replica.log, primary.log);
         if self.may_change(&replica) && (fits || replica.in_sync == 0) {
-            for walks in [false, true].into_iter().filter(|walks| if *walks { replica.in_sync == 0 } else { fits }) {
-                step(if walks { "full sync from" } else { "replicate from" }, &|next| {
+            for is_full_sync in
+                [false, true].into_iter().filter(|is_full_sync| if *is_full_sync { replica.in_sync == 0 } else { fits })
+            {
+                step(if is_full_sync { "full sync from" } else { "replicate from" }, &|next| {
                     let replica = &mut next.members[r];
-                    if walks {
+                    if is_full_sync {
                         Self::discard(replica);
                         replica.needs_snapshot = true;
                     }
                     replica.log = primary.log;
-                    replica.acked = Some((self.vouched(replica, Rule::AcksFollowSync), replica.synced));
+                    replica.acked = Some((self.ackable(replica, Rule::AcksFollowSync), replica.synced));
                 });
             }
         }
         if replica.in_sync != 0 && (!replica.may_live() || state.removals > 0) {
             step("remove the replica of", &|next| {
                 next.removals -= u8::from(replica.may_live());
-                (next.members[r].in_sync, next.members[r].owes) = (0, 0);
+                (next.members[r].in_sync, next.members[r].must_keep) = (0, 0);
                 next.raise_version();
             });
         }
@@ -208,13 +213,13 @@ impl Model {
     }
 
     /// Adds the possible events of one member and its disk.
-    fn live(&self, state: &State, index: usize, steps: &mut Steps) {
+    fn member_steps(&self, state: &State, index: usize, steps: &mut Steps) {
         let member = state.members[index];
         let mut step = |name, change: &dyn Fn(&mut Member), spend: &dyn Fn(&mut State)| {
             let mut next = *state;
             change(&mut next.members[index]);
             spend(&mut next);
-            let claim = |state: &State| self.counts(state, index).then_some(state.members[index].boot);
+            let claim = |state: &State| self.is_eligible(state, index).then_some(state.members[index].boot);
             if claim(state) != claim(&next) && self.holds(Rule::DisksRaiseVersion) {
                 next.raise_version();
             }
@@ -259,7 +264,7 @@ impl Model {
         let keeps_up =
             !member.is_outdated && (member.needs_snapshot || (member.disk.boots != 0 && member.disk.log == member.log));
         if self.sync == SyncMode::EverySecond && member.lives_in_sync() && keeps_up {
-            step("two seconds pass for", &|next| next.owes = state.told, &|_| {});
+            step("two seconds pass for", &|next| next.must_keep = state.confirmed, &|_| {});
         }
     }
 
@@ -269,13 +274,13 @@ impl Model {
             return;
         }
         let all_are_gone = !state.members.iter().any(Member::may_live);
-        let counting = || (0..2).filter(|index| self.counts(state, *index));
+        let counting = || (0..2).filter(|index| self.is_eligible(state, *index));
         let greatest = counting().map(|index| state.members[index].claim.log).max();
         for index in (0..2).filter(|index| state.members[*index].is_alive) {
             let is_greatest =
                 Some(state.members[index].claim.log) == greatest || !self.holds(Rule::RecoveryTakesGreatest);
             let is_best = is_greatest && (all_are_gone || !self.holds(Rule::RecoveryWaitsForAll));
-            if self.counts(state, index) && (self.sync == SyncMode::Always || is_best) {
+            if self.is_eligible(state, index) && (self.sync == SyncMode::Always || is_best) {
                 steps.push(("decide to recover on", index, State { proposal: Some((index, true)), ..*state }));
             } else if all_are_gone && greatest.is_none() {
                 steps.push(("decide to start empty on", index, State { proposal: Some((index, false)), ..*state }));
@@ -287,28 +292,29 @@ impl Model {
     fn commit(&self, state: &State, on: usize, from_disk: bool) -> Result<State, &'static str> {
         let kept = if from_disk { state.members[on].claim.log } else { 0 };
         for member in state.members.iter().filter(|member| member.in_sync != 0) {
-            let owes = if self.sync == SyncMode::Always { state.told } else { member.owes & state.told };
-            if !member.was_lost && !member.is_given_up && !has(kept, owes) {
+            let must_keep =
+                if self.sync == SyncMode::Always { state.confirmed } else { member.must_keep & state.confirmed };
+            if !member.was_lost && !member.is_given_up && !has(kept, must_keep) {
                 return Err("lost write");
             }
         }
-        if from_disk && self.sync == SyncMode::Always && !has(kept, state.told) {
+        if from_disk && self.sync == SyncMode::Always && !has(kept, state.confirmed) {
             return Err("lost write");
         }
         if kept & state.void != 0 {
             return Err("void write is back");
         }
-        let mut next = State { told: state.told & kept, ..*state };
+        let mut next = State { confirmed: state.confirmed & kept, ..*state };
         if !from_disk {
-            (next.empty_since, next.void) = (1 << state.made, (1 << state.made) - 1);
+            (next.empty_since, next.void) = (1 << state.write_count, (1 << state.write_count) - 1);
             next.members[on].needs_snapshot = false;
             if next.members[on].log != 0 {
                 Self::discard(&mut next.members[on]);
             }
         }
-        next.members.iter_mut().for_each(|member| (member.in_sync, member.owes) = (0, 0));
+        next.members.iter_mut().for_each(|member| (member.in_sync, member.must_keep) = (0, 0));
         let member = &mut next.members[on];
-        (member.in_sync, member.owes) = (member.boot, next.told);
+        (member.in_sync, member.must_keep) = (member.boot, next.confirmed);
         member.was_lost &= !member.is_alive;
         next.begin_epoch(on);
         next.mark = kept;
@@ -327,9 +333,9 @@ impl Model {
         let mut at = 0;
         while let Some((state, ..)) = found.get(at).copied() {
             let primary = &state.members[state.primary];
-            let mut failure = (primary.lives_in_sync() && !has(primary.log, state.told)).then_some("lost write");
+            let mut failure = (primary.lives_in_sync() && !has(primary.log, state.confirmed)).then_some("lost write");
             self.serve(&state, &mut steps);
-            (0..2).for_each(|index| self.live(&state, index, &mut steps));
+            (0..2).for_each(|index| self.member_steps(&state, index, &mut steps));
             self.lead(&state, &mut steps);
             match state.proposal.map(|(on, from_disk)| (on, self.commit(&state, on, from_disk))) {
                 Some((on, Ok(next))) => steps.push(("commit for", on, next)),
@@ -337,10 +343,10 @@ impl Model {
                 None => {}
             }
             if let Some(what) = failure {
-                let way = std::iter::successors(Some(at), |at| Some(found[*at].1)).take_while(|at| *at != 0);
-                let mut way: Vec<String> = way.map(|at| format!("{} {}", found[at].2, found[at].3)).collect();
-                way.reverse();
-                return Err(format!("{what}: {}", way.join(", ")));
+                let path = std::iter::successors(Some(at), |at| Some(found[*at].1)).take_while(|at| *at != 0);
+                let mut path: Vec<String> = path.map(|at| format!("{} {}", found[at].2, found[at].3)).collect();
+                path.reverse();
+                return Err(format!("{what}: {}", path.join(", ")));
             }
             let new = steps.drain(..).filter(|(_, _, next)| *next != state && seen.insert(*next));
             found.extend(new.map(|(name, index, next)| (next, at, name, index)));

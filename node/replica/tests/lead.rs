@@ -13,28 +13,28 @@ fn quick() -> Settings {
 
 /// A leader, and all outputs that it has produced.
 struct Leader {
-    lead: Lead,
-    said: Vec<LeadOutput>,
+    lead: LeaderCore,
+    outputs: Vec<LeadOutput>,
     ring: Arc<Ring>,
 }
 
 impl Leader {
     /// Begins to lead at 1 s.
     fn of(ring: Arc<Ring>) -> Self {
-        let lead = Lead::default();
-        let mut leader = Self { lead, said: Vec::new(), ring: ring.clone() };
-        leader.give(LeadInput::Ring(ring), 1_000);
-        leader.give(LeadInput::Leading, 1_000);
+        let lead = LeaderCore::default();
+        let mut leader = Self { lead, outputs: Vec::new(), ring: ring.clone() };
+        leader.handle(LeadInput::Ring(ring), 1_000);
+        leader.handle(LeadInput::Leading, 1_000);
         leader
     }
 
-    fn give(&mut self, input: LeadInput, ms: u64) -> Vec<LeadOutput> {
+    fn handle(&mut self, input: LeadInput, ms: u64) -> Vec<LeadOutput> {
         if let LeadInput::Ring(ring) = &input {
             self.ring = ring.clone();
         }
         let mut out = Vec::new();
         self.lead.handle(input, at_ms(ms), &mut out);
-        self.said.extend(out.iter().cloned());
+        self.outputs.extend(out.iter().cloned());
         out
     }
 
@@ -42,10 +42,10 @@ impl Leader {
     fn lease(&mut self, holder: Holder, ms: u64) -> (bool, bool) {
         let epoch = self.ring.shards[&SHARD].epoch;
         let (route, ask) = (RouteId(ms), AskId(ms));
-        let out = self.give(LeadInput::LeaseAsk { route, ask, shard: SHARD, epoch, holder }, ms);
+        let out = self.handle(LeadInput::LeaseAsk { route, ask, shard: SHARD, epoch, holder }, ms);
         let round =
             out.iter().find_map(|o| if let LeadOutput::ConfirmQuorum { round } = o { Some(*round) } else { None });
-        let answers = self.give(LeadInput::QuorumConfirmed { round: round.unwrap() }, ms);
+        let answers = self.handle(LeadInput::QuorumConfirmed { round: round.unwrap() }, ms);
         let answer = answers.iter().find_map(|output| match output {
             LeadOutput::Answer { granted, prev_over, .. } => Some((*granted, *prev_over)),
             _ => None,
@@ -54,14 +54,14 @@ impl Leader {
     }
 
     /// Ticks every 10 ms, and answers each probe with `probe`. Returns the first proposal and its time.
-    fn run(&mut self, from_ms: u64, to_ms: u64, finds: impl Fn(MemberId) -> Probe) -> Option<(u64, Command)> {
+    fn run(&mut self, from_ms: u64, to_ms: u64, probe: impl Fn(MemberId) -> Probe) -> Option<(u64, Command)> {
         let mut proposed = None;
         for ms in (from_ms..to_ms).step_by(10) {
-            let mut out = self.give(LeadInput::Tick, ms);
+            let mut out = self.handle(LeadInput::Tick, ms);
             for output in std::mem::take(&mut out) {
                 match output {
                     LeadOutput::Probe { member } => {
-                        out.extend(self.give(LeadInput::Probed { member, result: finds(member) }, ms));
+                        out.extend(self.handle(LeadInput::Probed { member, result: probe(member) }, ms));
                     }
                     other => out.push(other),
                 }
@@ -87,7 +87,7 @@ fn change_of(proposed: Option<(u64, Command)>) -> (u64, ShardChange) {
 }
 
 #[test]
-fn a_lease_needs_a_confirmation_that_began_after_the_ask() {
+fn a_lease_needs_a_quorum_round_that_began_after_the_request() {
     let mut leader = Leader::of(ring(2, quick()));
     let ask = |n: u64| LeadInput::LeaseAsk {
         route: RouteId(n),
@@ -96,18 +96,18 @@ fn a_lease_needs_a_confirmation_that_began_after_the_ask() {
         epoch: ShardEpoch(1),
         holder: first(0),
     };
-    let out = leader.give(ask(1), 1_000);
+    let out = leader.handle(ask(1), 1_000);
     let [LeadOutput::ConfirmQuorum { round }, ..] = out.as_slice() else { panic!("{out:?}") };
-    let (round, out) = (*round, leader.give(ask(2), 1_001));
+    let (round, out) = (*round, leader.handle(ask(2), 1_001));
     assert!(!out.iter().any(|o| matches!(o, LeadOutput::ConfirmQuorum { .. })), "one confirmation at a time");
-    let out = leader.give(LeadInput::QuorumConfirmed { round }, 1_002);
+    let out = leader.handle(LeadInput::QuorumConfirmed { round }, 1_002);
     let answered: Vec<_> = out.iter().filter(|o| matches!(o, LeadOutput::Answer { granted: true, .. })).collect();
     assert!(matches!(answered.as_slice(), [LeadOutput::Answer { route: RouteId(1), .. }]), "{out:?}");
     assert!(out.iter().any(|o| matches!(o, LeadOutput::ConfirmQuorum { .. })), "the other has one of its own");
 }
 
 #[test]
-fn only_the_present_primary_in_its_present_process_gets_a_lease() {
+fn only_the_current_process_of_the_primary_gets_a_lease() {
     let mut leader = Leader::of(ring(2, quick()));
     assert!(leader.lease(first(0), 1_010).0);
     assert!(!leader.lease(first(1), 1_020).0, "a replica");
@@ -119,15 +119,15 @@ fn a_failed_confirmation_and_a_lost_leadership_grant_nothing() {
     let mut leader = Leader::of(ring(2, quick()));
     let ask =
         LeadInput::LeaseAsk { route: RouteId(1), ask: AskId(1), shard: SHARD, epoch: ShardEpoch(1), holder: first(0) };
-    leader.give(ask.clone(), 1_000);
-    leader.give(LeadInput::QuorumFailed { round: RoundId(1) }, 1_001);
-    leader.give(ask.clone(), 1_002);
-    leader.give(LeadInput::NotLeading, 1_003);
-    leader.give(LeadInput::QuorumConfirmed { round: RoundId(2) }, 1_004);
-    leader.give(ask, 1_005);
-    let answers = leader.said.iter().filter(|o| matches!(o, LeadOutput::Answer { .. })).count();
+    leader.handle(ask.clone(), 1_000);
+    leader.handle(LeadInput::QuorumFailed { round: RoundId(1) }, 1_001);
+    leader.handle(ask.clone(), 1_002);
+    leader.handle(LeadInput::NotLeading, 1_003);
+    leader.handle(LeadInput::QuorumConfirmed { round: RoundId(2) }, 1_004);
+    leader.handle(ask, 1_005);
+    let answers = leader.outputs.iter().filter(|o| matches!(o, LeadOutput::Answer { .. })).count();
     assert_eq!(answers, 3, "each is told");
-    assert!(!leader.said.iter().any(|o| matches!(o, LeadOutput::Answer { granted: true, .. })));
+    assert!(!leader.outputs.iter().any(|o| matches!(o, LeadOutput::Answer { granted: true, .. })));
 }
 
 #[test]
@@ -136,21 +136,21 @@ fn a_new_leader_renews_the_primary_and_promotes_nobody_before_one_lease() {
     assert_eq!(leader.lease(first(0), 1_010), (true, false));
     assert!(leader.lead.is_waiting(at_ms(1_399)) && !leader.lead.is_waiting(at_ms(1_400)));
     let mut leader = Leader::of(ring(2, quick()));
-    let finds = |member: MemberId| if member == MemberId(0) { Probe::Refused } else { alive(first(1), 3) };
-    let (ms, change) = change_of(leader.run(1_000, 2_000, finds));
+    let probe = |member: MemberId| if member == MemberId(0) { Probe::Refused } else { alive(first(1), 3) };
+    let (ms, change) = change_of(leader.run(1_000, 2_000, probe));
     assert_eq!(ms, 1_400);
     assert_eq!(change, ShardChange::Failover { to: first(1), drop_former: true });
 }
 
 #[test]
-fn a_failover_waits_for_the_grant_of_the_dead_and_takes_the_most_advanced() {
+fn a_failover_waits_for_the_last_grant_and_promotes_the_most_advanced_replica() {
     let mut leader = Leader::of(ring(3, quick()));
     assert!(leader.lease(first(0), 2_000).0);
-    let finds = |member: MemberId| match member.0 {
+    let probe = |member: MemberId| match member.0 {
         0 => Probe::Refused,
         n => alive(first(n), u64::from(n) * 10),
     };
-    let (ms, change) = change_of(leader.run(2_010, 3_000, finds));
+    let (ms, change) = change_of(leader.run(2_010, 3_000, probe));
     assert_eq!(ms, 2_400, "at the end of the grant, and not later");
     assert_eq!(change, ShardChange::Failover { to: first(2), drop_former: true });
     assert!(!leader.lease(first(0), 2_990).0, "no lease from the proposal to its outcome");
@@ -161,18 +161,18 @@ fn a_failover_takes_a_copy_that_differs_only_to_save_acknowledged_writes() {
     for (members, acks, expected) in [(3, Acks::InSync, 1), (3, Acks::Primary, 2), (2, Acks::InSync, 1)] {
         let mut ring = ring(members, Settings { acks, ..quick() });
         Arc::make_mut(&mut ring).members.get_mut(&MemberId(members - 1)).unwrap().check.differs = true;
-        let finds = |member: MemberId| match member.0 {
+        let probe = |member: MemberId| match member.0 {
             0 => Probe::Refused,
             n => alive(first(n), u64::from(n) * 10),
         };
-        let (_, change) = change_of(Leader::of(ring).run(1_010, 5_000, finds));
+        let (_, change) = change_of(Leader::of(ring).run(1_010, 5_000, probe));
         assert_eq!(change, ShardChange::Failover { to: first(expected), drop_former: true });
     }
 }
 
 /// Uses the default settings, and tries every time of death between two lease requests or two probes.
 #[test]
-fn all_is_known_of_a_dead_primary_before_its_last_lease_ends() {
+fn a_dead_primary_is_detected_before_its_last_lease_expires() {
     let settings = Settings::default();
     let lease_ms = u64::from(settings.lease_ms);
     for died_ms in (2_000..2_200).step_by(10) {
@@ -186,11 +186,11 @@ fn all_is_known_of_a_dead_primary_before_its_last_lease_ends() {
             assert_eq!(leader.run(ms, ms + 1, |member| alive(first(member.0), 1)), None);
         }
         assert_eq!(leader.lead.next_failover(at_ms(died_ms)), None);
-        let finds = |member: MemberId| if member == MemberId(0) { Probe::Refused } else { alive(first(member.0), 1) };
+        let probe = |member: MemberId| if member == MemberId(0) { Probe::Refused } else { alive(first(member.0), 1) };
         let ends_ms = asked_ms + lease_ms;
-        assert_eq!(leader.run(died_ms, ends_ms, finds), None);
+        assert_eq!(leader.run(died_ms, ends_ms, probe), None);
         assert_eq!(leader.lead.next_failover(at_ms(ends_ms - 1)), Some(at_ms(ends_ms)), "it died at {died_ms}");
-        let (ms, change) = change_of(leader.run(ends_ms, ends_ms + 100, finds));
+        let (ms, change) = change_of(leader.run(ends_ms, ends_ms + 100, probe));
         assert_eq!((ms, change), (ends_ms, ShardChange::Failover { to: first(1), drop_former: true }));
     }
 }
@@ -198,18 +198,18 @@ fn all_is_known_of_a_dead_primary_before_its_last_lease_ends() {
 /// The promoted replica restarts just as the failover is proposed. The old primary may then hold the only copy of the
 /// data.
 #[test]
-fn a_failover_to_a_process_that_is_no_more_is_refused_and_holds_no_lease_up() {
+fn a_failover_to_a_superseded_process_is_refused_and_blocks_no_lease() {
     let before = ring(2, quick());
     let mut leader = Leader::of(before.clone());
     assert!(leader.lease(first(0), 2_000).0);
-    let finds = |member: MemberId| if member == MemberId(0) { Probe::Silent } else { alive(first(1), 1) };
-    let (_, change) = change_of(leader.run(2_010, 4_000, finds));
+    let probe = |member: MemberId| if member == MemberId(0) { Probe::Silent } else { alive(first(1), 1) };
+    let (_, change) = change_of(leader.run(2_010, 4_000, probe));
     assert_eq!(change, ShardChange::Failover { to: first(1), drop_former: true });
     assert!(!leader.lease(first(0), 4_010).0);
     let now = announced(&before, process(1, 2), 1);
     let refused = now.apply(&Command::on_shard(&now, SHARD, change).unwrap());
     assert_eq!(refused, Err(Rejection::StaleBoot { member: MemberId(1), boot: first(1).boot }));
-    leader.give(LeadInput::Ring(now), 4_020);
+    leader.handle(LeadInput::Ring(now), 4_020);
     assert!(leader.lease(first(0), 4_030).0);
 }
 
@@ -240,9 +240,9 @@ fn a_restarted_primary_is_replaced_as_soon_as_its_grant_is_over() {
     let before = ring(2, quick());
     let mut leader = Leader::of(before.clone());
     leader.lease(first(0), 2_000);
-    leader.give(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_020);
-    let finds = |member: MemberId| alive(if member == MemberId(0) { process(0, 2) } else { first(1) }, 1);
-    let (ms, change) = change_of(leader.run(2_030, 3_000, finds));
+    leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_020);
+    let probe = |member: MemberId| alive(if member == MemberId(0) { process(0, 2) } else { first(1) }, 1);
+    let (ms, change) = change_of(leader.run(2_030, 3_000, probe));
     assert_eq!((ms, change), (2_400, ShardChange::Failover { to: first(1), drop_former: true }));
 }
 
@@ -253,7 +253,7 @@ fn a_shard_whose_only_copy_restarted_starts_empty_unless_its_owner_wants_to_wait
         let before = ring(1, settings);
         let mut leader = Leader::of(before.clone());
         leader.lease(first(0), 2_000);
-        leader.give(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
+        leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
         let proposed = leader.run(2_020, 3_000, |_| alive(process(0, 2), 0));
         match on_data_loss {
             OnDataLoss::StartEmpty => {
@@ -270,54 +270,54 @@ fn a_shard_without_slots_starts_empty_although_its_owner_wants_to_wait() {
     let mut before = ring(1, Settings { copies: 1, on_data_loss: OnDataLoss::Wait, ..quick() });
     Arc::make_mut(&mut before).shards.values_mut().for_each(|shard| shard.slots.clear());
     let mut leader = Leader::of(before.clone());
-    leader.give(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
+    leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
     let (_, change) = change_of(leader.run(2_020, 3_000, |_| alive(process(0, 2), 0)));
     assert_eq!(change, ShardChange::StartEmpty { on: process(0, 2) });
 }
 
 #[test]
-fn an_empty_start_on_a_process_that_is_no_more_is_given_up_for_another() {
+fn an_empty_start_on_a_superseded_process_is_retried_on_its_successor() {
     let before = ring(1, Settings { copies: 1, ..quick() });
     let mut leader = Leader::of(before.clone());
     let second = announced(&before, process(0, 2), 1);
-    leader.give(LeadInput::Ring(second.clone()), 2_000);
+    leader.handle(LeadInput::Ring(second.clone()), 2_000);
     assert!(leader.run(2_010, 2_500, |_| alive(process(0, 2), 0)).is_some());
-    leader.give(LeadInput::Ring(announced(&second, process(0, 3), 1)), 2_500);
+    leader.handle(LeadInput::Ring(announced(&second, process(0, 3), 1)), 2_500);
     let (_, change) = change_of(leader.run(2_510, 3_000, |_| alive(process(0, 3), 0)));
     assert_eq!(change, ShardChange::StartEmpty { on: process(0, 3) });
 }
 
 #[test]
-fn a_handover_whose_successor_dies_goes_back_to_who_handed_over() {
+fn a_handover_whose_successor_dies_returns_to_the_former_primary() {
     let before = ring(3, quick());
     let mut leader = Leader::of(before.clone());
     leader.lease(first(0), 2_000);
-    leader.give(LeadInput::Ring(changed(&before, ShardChange::Handover { to: first(1) })), 2_010);
-    let finds = |member: MemberId| match member.0 {
+    leader.handle(LeadInput::Ring(changed(&before, ShardChange::Handover { to: first(1) })), 2_010);
+    let probe = |member: MemberId| match member.0 {
         1 => Probe::Refused,
         2 => alive(first(2), 99),
         n => alive(first(n), 7),
     };
-    let (ms, change) = change_of(leader.run(2_020, 3_000, finds));
+    let (ms, change) = change_of(leader.run(2_020, 3_000, probe));
     assert_eq!((ms, change), (2_400, ShardChange::Failover { to: first(0), drop_former: true }));
 }
 
 #[test]
-fn a_successor_hears_that_the_former_lease_is_over_when_it_is() {
+fn a_successor_gets_prev_over_exactly_when_the_former_lease_expires() {
     let before = ring(2, quick());
     let mut leader = Leader::of(before.clone());
     leader.lease(first(0), 2_000);
-    leader.give(LeadInput::Ring(changed(&before, ShardChange::Handover { to: first(1) })), 2_010);
+    leader.handle(LeadInput::Ring(changed(&before, ShardChange::Handover { to: first(1) })), 2_010);
     assert_eq!(leader.lease(first(1), 2_399), (true, false));
     assert!(!leader.lease(first(0), 2_399).0, "the former gets nothing after the commit");
     assert_eq!(leader.lease(first(1), 2_400), (true, true));
 }
 
 #[test]
-fn a_pause_of_the_leader_is_no_silence_of_the_primaries() {
+fn a_pause_of_the_leader_does_not_time_out_the_primaries() {
     let mut leader = Leader::of(ring(2, quick()));
     leader.lease(first(0), 2_000);
-    let out = leader.give(LeadInput::Tick, 5_000);
+    let out = leader.handle(LeadInput::Tick, 5_000);
     assert!(!out.iter().any(|o| matches!(o, LeadOutput::Propose(_))), "{out:?}");
     assert_eq!(leader.run(5_010, 5_100, |member| alive(first(member.0), 1)), None);
 }
@@ -327,9 +327,9 @@ fn the_feature_level_rises_once_every_member_supports_it() {
     let mut ring = ring(2, quick());
     let mut leader = Leader::of(ring.clone());
     ring = announced(&ring, process(0, 2), 3);
-    assert!(!leader.give(LeadInput::Ring(ring.clone()), 1_010).iter().any(|o| matches!(o, LeadOutput::Propose(_))));
+    assert!(!leader.handle(LeadInput::Ring(ring.clone()), 1_010).iter().any(|o| matches!(o, LeadOutput::Propose(_))));
     ring = announced(&ring, process(1, 2), 2);
-    let out = leader.give(LeadInput::Ring(ring.clone()), 1_020);
+    let out = leader.handle(LeadInput::Ring(ring.clone()), 1_020);
     let raise = Command::RaiseFeatureLevel { to: FeatureLevel(2) };
     assert!(out.iter().any(|o| matches!(o, LeadOutput::Propose(command) if *command == raise)), "{out:?}");
     let ring = after(&ring, &raise);
@@ -341,14 +341,14 @@ fn a_shard_that_restarts_as_a_newer_version_resumes_before_long_leases_begin() {
     let to = FeatureLevel::SUPPORTED;
     let raise = Command::RaiseFeatureLevel { to };
     let ring = [0, 1].into_iter().fold(ring(2, quick()), |ring, member| announced(&ring, process(member, 2), to.0));
-    let finds = |member: MemberId| alive(process(member.0, 2), 0);
-    let raised_first = Leader::of(after(&ring, &raise)).run(1_000, 92_000, finds);
+    let probe = |member: MemberId| alive(process(member.0, 2), 0);
+    let raised_first = Leader::of(after(&ring, &raise)).run(1_000, 92_000, probe);
     assert_eq!(raised_first.map(|(ms, _)| ms), Some(91_000), "the shard would outwait a long lease");
 
     let mut leader = Leader::of(ring.clone());
-    let (_, resume) = leader.run(1_000, 2_000, finds).unwrap();
+    let (_, resume) = leader.run(1_000, 2_000, probe).unwrap();
     assert!(matches!(resume, Command::Shard { .. }), "{resume:?}");
-    let out = leader.give(LeadInput::Ring(after(&ring, &resume)), 2_000);
+    let out = leader.handle(LeadInput::Ring(after(&ring, &resume)), 2_000);
     assert!(out.iter().any(|o| matches!(o, LeadOutput::Propose(command) if *command == raise)), "{out:?}");
 
     let stays_down = Leader::of(ring).run(1_000, 92_000, |_| Probe::Silent);
@@ -378,7 +378,7 @@ fn a_complete_disk_waits_a_limited_time_for_another_that_may_go_further() {
     let ring = [0, 1].into_iter().fold(ring(2, quick()), |ring, member| announced(&ring, first(member), level.0));
     let ring = after(&ring, &Command::RaiseFeatureLevel { to: level });
     let loading = restarted_with_disk(&restarted_with_disk(&ring, 0, Some(101)), 1, None);
-    let finds = |member: MemberId| Probe::Alive {
+    let probe = |member: MemberId| Probe::Alive {
         boot: process(member.0, 2).boot,
         shard_epoch: ShardEpoch(1),
         position: Position::default(),
@@ -388,11 +388,11 @@ fn a_complete_disk_waits_a_limited_time_for_another_that_may_go_further() {
     };
 
     let mut leader = Leader::of(loading.clone());
-    assert_eq!(leader.run(1_000, 30_000, finds), None);
+    assert_eq!(leader.run(1_000, 30_000, probe), None);
     let loaded = restarted_with_disk(&loading, 1, Some(200));
-    leader.give(LeadInput::Ring(loaded.clone()), 30_000);
-    assert_eq!(leader.run(30_000, 30_500, finds).map(|(_, command)| command), recover(&loaded, 1, 200));
+    leader.handle(LeadInput::Ring(loaded.clone()), 30_000);
+    assert_eq!(leader.run(30_000, 30_500, probe).map(|(_, command)| command), recover(&loaded, 1, 200));
 
-    let proposed = Leader::of(loading.clone()).run(1_000, 122_000, finds);
+    let proposed = Leader::of(loading.clone()).run(1_000, 122_000, probe);
     assert_eq!(proposed, recover(&loading, 0, 101).map(|command| (121_000, command)), "the other load never ends");
 }

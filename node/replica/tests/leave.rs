@@ -13,7 +13,7 @@ fn leaving(members: u32) -> (Member, Arc<Ring>) {
     for replica in 1..members {
         member.subscribe(first(replica), 1, at(0, 0), false);
     }
-    member.give(Input::Leave);
+    member.handle(Input::Leave);
     let ring = after(&ring, &Command::Leave(first(0)));
     member.learn(&ring);
     (member, ring)
@@ -23,7 +23,7 @@ fn leaving(members: u32) -> (Member, Arc<Ring>) {
 fn handovers(member: &mut Member, replicas: &[u32], ms: u64) -> Vec<ShardChange> {
     let mut all = Vec::new();
     for _ in 0..ms / 50 {
-        all.extend(proposed(&member.live(50)));
+        all.extend(proposed(&member.run_for(50)));
         for replica in replicas {
             member.ack(first(*replica), 1, 0);
         }
@@ -58,7 +58,7 @@ fn with_spare(member: &mut Member, ring: &Arc<Ring>, replaced: u32) -> Arc<Ring>
 }
 
 #[test]
-fn a_primary_that_nobody_hands_over_does_it_by_itself_within_the_shortest_grace() {
+fn without_an_operator_a_primary_hands_over_within_the_shortest_grace_period() {
     let (mut member, ring) = leaving(2);
     assert_eq!(handovers(&mut member, &[1], 2_500), [], "an operator has the first word");
     assert_eq!(handovers(&mut member, &[1], 1_000), to(1));
@@ -67,7 +67,7 @@ fn a_primary_that_nobody_hands_over_does_it_by_itself_within_the_shortest_grace(
 }
 
 #[test]
-fn a_primary_that_was_not_asked_to_end_hands_nothing_over() {
+fn a_primary_that_is_not_terminating_does_not_hand_over() {
     let (mut member, ring) = primary(2);
     member.subscribe(first(1), 1, at(0, 0), false);
     // The operator marks a member as leaving to move its vote.
@@ -82,7 +82,7 @@ fn a_replica_that_leaves_too_or_has_gone_or_is_not_in_sync_does_not_take_over() 
     assert_eq!(handovers(&mut member, &[1], 10_000), []);
 
     let (mut member, _) = leaving(2);
-    member.give(Input::ReplicaLost { stream: StreamId(1), from: first(1) });
+    member.handle(Input::ReplicaLost { stream: StreamId(1), from: first(1) });
     assert_eq!(handovers(&mut member, &[], 10_000), []);
 
     let (mut member, ring) = leaving(2);
@@ -112,7 +112,7 @@ fn a_replica_that_stays_takes_over_rather_than_one_that_is_being_replaced() {
 }
 
 #[test]
-fn a_spare_takes_over_by_itself_only_once_an_operator_would_have_had_it_do_so() {
+fn a_spare_takes_over_only_after_the_discovery_delay() {
     for (tls, too_early_ms) in [(TlsUse::Off, 19_000), (TlsUse::Optional, 44_000)] {
         let (mut member, mut ring) = leaving(1);
         Arc::make_mut(&mut ring).settings.tls = tls;
@@ -129,7 +129,7 @@ fn a_new_replica_takes_over_within_half_a_minute_also_with_tls() {
     Arc::make_mut(&mut ring).settings.tls = TlsUse::Optional;
     let ring = with_spare(&mut member, &ring, 0);
     assert_eq!(handovers(&mut member, &[1], 1_000), []);
-    member.give(Input::Leave);
+    member.handle(Input::Leave);
     member.learn(&after(&ring, &Command::Leave(first(0))));
     assert_eq!(handovers(&mut member, &[1], 24_000), []);
     assert_eq!(handovers(&mut member, &[1], 2_000), to(1));
@@ -138,7 +138,7 @@ fn a_new_replica_takes_over_within_half_a_minute_also_with_tls() {
 /// Both members of a shard are deleted. The replica's spare joins first, and stops being a spare once that replica is
 /// retired.
 #[test]
-fn a_new_member_is_no_better_known_because_the_one_it_replaced_is_gone() {
+fn retiring_the_replaced_member_does_not_shorten_the_discovery_delay() {
     let (mut member, ring) = leaving(2);
     let ring = after(&ring, &Command::Leave(first(1)));
     member.learn(&ring);

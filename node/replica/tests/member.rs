@@ -10,38 +10,38 @@ use ringmaster_ring::*;
 #[test]
 fn a_sole_copy_counts_its_own_log_and_only_under_a_lease() {
     let (mut member, _) = primary(1);
-    member.give(Input::LogEnd(Seq(5)));
+    member.handle(Input::LogEnd(Seq(5)));
     assert_eq!(member.gate().committed, Seq(5));
     member.ms += 400;
-    member.give(Input::LogEnd(Seq(6)));
+    member.handle(Input::LogEnd(Seq(6)));
     assert_eq!(member.gate().committed, Seq(5), "the lease is over");
 }
 
 #[test]
-fn what_is_committed_waits_for_every_in_sync_replica() {
+fn a_commit_waits_for_every_in_sync_replica() {
     let (mut member, _) = primary(3);
     member.subscribe(first(1), 1, at(0, 0), false);
     member.subscribe(first(2), 1, at(0, 0), false);
-    member.give(Input::LogEnd(Seq(4)));
+    member.handle(Input::LogEnd(Seq(4)));
     member.ack(first(1), 1, 4);
     assert_eq!(member.gate().committed, Seq(0));
     member.ack(first(2), 1, 3);
     assert_eq!(member.gate().committed, Seq(3));
-    let told: Vec<(Seq, bool)> =
+    let reported: Vec<(Seq, bool)> =
         member.core.replicas().iter().map(|replica| (replica.acknowledged.seq, replica.follows)).collect();
-    assert_eq!(told, [(Seq(4), true), (Seq(3), true)]);
+    assert_eq!(reported, [(Seq(4), true), (Seq(3), true)]);
 }
 
 #[test]
-fn an_in_sync_replica_that_is_late_is_taken_out_and_counts_until_the_ring_says_so() {
+fn a_late_replica_is_removed_and_counts_until_the_removal_commits() {
     let (mut member, ring) = primary(2);
     member.subscribe(first(1), 1, at(0, 0), false);
     member.ack(first(1), 1, 0);
-    member.give(Input::LogEnd(Seq(1)));
-    let out = member.live(850);
+    member.handle(Input::LogEnd(Seq(1)));
+    let out = member.run_for(850);
     assert_eq!(proposed(&out), []);
     // A replica may lag for one second, of which the last part is reserved for the commit.
-    let out = member.live(100);
+    let out = member.run_for(100);
     assert!(proposed(&out).contains(&ShardChange::Remove(first(1))));
     assert_eq!(member.gate().committed, Seq(0), "the removal is not seen");
     member.learn(&changed(&ring, ShardChange::Remove(first(1))));
@@ -53,71 +53,71 @@ fn a_replica_in_the_middle_of_a_long_record_is_not_late_and_one_that_has_stopped
     let (mut member, _) = primary(2);
     member.subscribe(first(1), 1, at(0, 0), false);
     member.ack(first(1), 1, 0);
-    member.give(Input::LogEnd(Seq(1)));
+    member.handle(Input::LogEnd(Seq(1)));
     for _ in 0..10 {
-        assert_eq!(proposed(&member.live(500)), []);
+        assert_eq!(proposed(&member.run_for(500)), []);
         member.ack(first(1), 1, 0);
-        member.give(Input::Busy { stream: StreamId(1), from: first(1) });
+        member.handle(Input::Busy { stream: StreamId(1), from: first(1) });
     }
-    assert!(proposed(&member.live(950)).contains(&ShardChange::Remove(first(1))));
+    assert!(proposed(&member.run_for(950)).contains(&ShardChange::Remove(first(1))));
 }
 
 #[test]
-fn a_replica_whose_stream_broke_is_taken_out_unless_it_comes_again_soon() {
+fn a_replica_whose_stream_broke_is_removed_unless_it_reconnects_soon() {
     let (mut member, _) = primary(2);
     member.subscribe(first(1), 7, at(0, 0), true);
     member.ack(first(1), 7, 0);
-    member.give(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
-    assert!(proposed(&member.live(200)).is_empty(), "it has time to connect anew");
-    assert_eq!(proposed(&member.live(100)), vec![ShardChange::Remove(first(1))]);
+    member.handle(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
+    assert!(proposed(&member.run_for(200)).is_empty(), "it has time to connect anew");
+    assert_eq!(proposed(&member.run_for(100)), vec![ShardChange::Remove(first(1))]);
     let (mut member, _) = primary(2);
     member.subscribe(first(1), 7, at(0, 0), true);
-    member.give(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
+    member.handle(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
     member.subscribe(first(1), 8, at(0, 0), true);
     member.ack(first(1), 8, 0);
-    assert!(proposed(&member.live(400)).is_empty(), "it came again");
+    assert!(proposed(&member.run_for(400)).is_empty(), "it came again");
 }
 
 #[test]
-fn a_primary_that_a_newer_process_superseded_takes_no_replica_out_and_asks_for_no_lease() {
+fn a_superseded_primary_removes_no_replica_and_requests_no_lease() {
     let (mut member, ring) = primary(2);
     member.subscribe(first(1), 7, at(0, 0), true);
     member.ack(first(1), 7, 0);
     member.learn(&announced(&ring, process(0, 2), 1));
     // The replica disconnects to follow the newer process.
-    member.give(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
-    let out = member.live(2_000);
+    member.handle(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
+    let out = member.run_for(2_000);
     assert_eq!(proposed(&out), []);
     assert!(!has(&out, |o| matches!(o, Output::AskLease { .. })));
 }
 
 #[test]
-fn a_replica_that_restarted_is_taken_out_at_once() {
+fn a_replica_that_restarted_is_removed_at_once() {
     let (mut member, ring) = primary(2);
     let out = member.learn(&announced(&ring, process(1, 2), 1));
     assert_eq!(proposed(&out), [ShardChange::Remove(first(1))]);
 }
 
 #[test]
-fn a_pause_of_the_primary_is_no_lateness_of_its_replicas() {
+fn a_pause_of_the_primary_does_not_make_its_replicas_late() {
     let (mut member, _) = primary(2);
     member.subscribe(first(1), 1, at(0, 0), false);
     member.ack(first(1), 1, 0);
-    member.give(Input::LogEnd(Seq(1)));
+    member.handle(Input::LogEnd(Seq(1)));
     member.ms += 5_000;
-    assert_eq!(proposed(&member.give(Input::Tick)), []);
+    assert_eq!(proposed(&member.handle(Input::Tick)), []);
 }
 
 #[test]
-fn a_replica_that_was_paused_answers_no_reads_from_before() {
-    let mut member = Member::new(first(1), Held::default());
+fn a_replica_that_was_paused_serves_no_stale_reads() {
+    let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&ring(2, Settings::default())));
-    member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
+    member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
     let fresh_until = member.gate().fresh_until;
     assert_eq!(fresh_until, at_ms(member.ms + u64::from(Settings::default().copy_fresh_ms)));
     member.ms += 60_000;
     assert!(
-        !has(&member.give(Input::Tick), |o| matches!(o, Output::Unfollow { .. })),
+        !has(&member.handle(Input::Tick), |o| matches!(o, Output::Unfollow { .. })),
         "that is not its primary's silence"
     );
     assert_eq!(member.gate().fresh_until, fresh_until);
@@ -128,10 +128,10 @@ fn a_proposal_is_repeated_while_it_is_wanted_and_no_longer() {
     let (mut member, ring) = primary(2);
     let ring = announced(&ring, process(1, 2), 1);
     member.learn(&ring);
-    let again = proposed(&member.live(1_000)).len();
+    let again = proposed(&member.run_for(1_000)).len();
     assert!((4..=10).contains(&again), "{again}");
     member.learn(&changed(&ring, ShardChange::Remove(first(1))));
-    assert_eq!(proposed(&member.live(1_000)), []);
+    assert_eq!(proposed(&member.run_for(1_000)), []);
 }
 
 /// A ring in which member 1 is announced and outside the in-sync set.
@@ -145,14 +145,14 @@ fn with_spare() -> (Member, Arc<Ring>) {
 #[test]
 fn a_replica_is_added_once_it_holds_what_was_committed_and_is_needed_from_then_on() {
     let (mut member, ring) = with_spare();
-    member.give(Input::LogEnd(Seq(3)));
+    member.handle(Input::LogEnd(Seq(3)));
     assert_eq!(member.gate().committed, Seq(3));
     member.subscribe(first(1), 1, at(0, 0), true);
     assert_eq!(proposed(&member.ack(first(1), 1, 2)), []);
     assert_eq!(proposed(&member.ack(first(1), 1, 3)), [ShardChange::Add(first(1))]);
-    member.give(Input::LogEnd(Seq(4)));
+    member.handle(Input::LogEnd(Seq(4)));
     assert_eq!(member.gate().committed, Seq(3), "it may be in the set already");
-    member.live(600);
+    member.run_for(600);
     assert_eq!(member.gate().committed, Seq(3), "time is no outcome");
     let ring = changed(&ring, ShardChange::Remove(first(1)));
     member.learn(&ring);
@@ -161,14 +161,14 @@ fn a_replica_is_added_once_it_holds_what_was_committed_and_is_needed_from_then_o
 
 /// Nothing was written since the replica's last message, so it still holds all committed records.
 #[test]
-fn a_replica_that_was_taken_out_for_its_silence_comes_back_only_once_it_speaks() {
+fn a_replica_removed_for_silence_is_added_again_only_after_it_acknowledges() {
     let (mut member, ring) = primary(2);
     member.subscribe(first(1), 1, at(0, 0), false);
     member.ack(first(1), 1, 0);
-    assert!(proposed(&member.live(1_200)).contains(&ShardChange::Remove(first(1))));
+    assert!(proposed(&member.run_for(1_200)).contains(&ShardChange::Remove(first(1))));
     let out = member.learn(&changed(&ring, ShardChange::Remove(first(1))));
     assert_eq!(proposed(&out), []);
-    assert_eq!(proposed(&member.live(1_000)), []);
+    assert_eq!(proposed(&member.run_for(1_000)), []);
     assert_eq!(proposed(&member.ack(first(1), 1, 0)), [ShardChange::Add(first(1))]);
 }
 
@@ -178,7 +178,7 @@ fn an_addition_whose_replica_falls_silent_is_withdrawn_on_the_same_version() {
     member.subscribe(first(1), 1, at(0, 0), true);
     let added = member.ack(first(1), 1, 0);
     assert_eq!(proposed(&added), [ShardChange::Add(first(1))]);
-    let out = member.live(1_500);
+    let out = member.run_for(1_500);
     let withdrawal = Command::on_shard(&ring, SHARD, ShardChange::Remove(first(1))).unwrap();
     assert!(has(&out, |o| matches!(o, Output::Propose(command) if *command == withdrawal)), "{out:?}");
 }
@@ -186,7 +186,7 @@ fn an_addition_whose_replica_falls_silent_is_withdrawn_on_the_same_version() {
 #[test]
 fn an_acknowledgement_of_a_former_stream_counts_for_nothing() {
     let (mut member, _) = with_spare();
-    member.give(Input::LogEnd(Seq(3)));
+    member.handle(Input::LogEnd(Seq(3)));
     member.subscribe(first(1), 1, at(0, 0), true);
     member.subscribe(first(1), 2, at(0, 0), true);
     let out = member.ack(first(1), 1, 3);
@@ -214,43 +214,43 @@ fn a_replica_keeps_its_data_until_it_has_seen_itself_outside_the_set() {
     let mut member = Member::new(first(1), held(7));
     let (stream, last, may_discard) = follow_of(&member.learn(&ring));
     assert_eq!((last, may_discard), (at(1, 7), false));
-    let walk = |stream| Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::Walk };
-    let out = member.give(walk(stream));
+    let full_sync = |stream| Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::Walk };
+    let out = member.handle(full_sync(stream));
     assert!(!has(&out, |o| matches!(o, Output::Discard)) && has(&out, |o| matches!(o, Output::Unfollow { .. })));
     let (stream, _, may_discard) = follow_of(&member.learn(&changed(&ring, ShardChange::Remove(first(1)))));
     assert!(may_discard);
-    let out = member.give(walk(stream));
+    let out = member.handle(full_sync(stream));
     assert!(matches!(out.as_slice(), [.., Output::Publish(GateState { lineage: 1, .. }), Output::Discard]), "{out:?}");
-    assert!(!has(&out, |o| matches!(o, Output::Walk { .. })), "nothing is applied to data that is being dropped");
-    assert!(has(&member.give(Input::Discarded), |o| matches!(o, Output::Walk { .. })));
+    assert!(!has(&out, |o| matches!(o, Output::BeginScan { .. })), "nothing is applied to data that is being dropped");
+    assert!(has(&member.handle(Input::Discarded), |o| matches!(o, Output::BeginScan { .. })));
 }
 
 #[test]
-fn a_walk_acknowledges_nothing_until_it_is_done_and_begins_anew_when_it_breaks() {
+fn a_full_sync_acknowledges_nothing_until_it_is_done_and_restarts_when_it_breaks() {
     let ring = changed(&ring(2, Settings::default()), ShardChange::Remove(first(1)));
-    let mut member = Member::new(first(1), Held::default());
+    let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&ring));
-    let out = member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::Walk });
-    assert!(has(&out, |o| matches!(o, Output::Walk { .. })));
+    let out = member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::Walk });
+    assert!(has(&out, |o| matches!(o, Output::BeginScan { .. })));
     let beat = |stream| Input::Heartbeat { stream, epoch: ShardEpoch(1), end: Seq(9), committed: Seq(9) };
-    assert!(member.give(beat(stream)).is_empty());
-    let out = member.give(Input::StreamLost { stream });
+    assert!(member.handle(beat(stream)).is_empty());
+    let out = member.handle(Input::StreamLost { stream });
     assert!(has(&out, |o| matches!(o, Output::Discard)), "{out:?}");
-    member.give(Input::Discarded);
-    let (stream, last, _) = follow_of(&member.live(50));
+    member.handle(Input::Discarded);
+    let (stream, last, _) = follow_of(&member.run_for(50));
     assert_eq!(last, at(0, 0));
-    member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::Walk });
-    let Held { history, end: _ } = held(9);
-    let out = member.give(Input::WalkDone { stream, epoch: ShardEpoch(1), end: at(1, 9), history });
+    member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::Walk });
+    let HeldLog { history, end: _ } = held(9);
+    let out = member.handle(Input::ScanDone { stream, epoch: ShardEpoch(1), end: at(1, 9), history });
     assert!(has(&out, |o| matches!(o, Output::SendAck { seq: Seq(9), .. })), "{out:?}");
     assert_eq!(member.core.position(), at(1, 9));
 }
 
 #[test]
 fn records_are_applied_in_order_and_acknowledged_once_they_are() {
-    let mut member = Member::new(first(1), Held::default());
+    let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&ring(2, Settings::default())));
-    member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
+    member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
     let records = |first: u64, last: u64| Input::Records {
         stream,
         epoch: ShardEpoch(1),
@@ -259,12 +259,12 @@ fn records_are_applied_in_order_and_acknowledged_once_they_are() {
         last: Seq(last),
         committed: Seq(1),
     };
-    let out = member.give(records(1, 2));
+    let out = member.handle(records(1, 2));
     assert!(matches!(out.as_slice(), [Output::Apply { first: Seq(1), last: Seq(2), .. }]), "{out:?}");
-    let out = member.give(Input::Applied { last: at(1, 2) });
+    let out = member.handle(Input::Applied { last: at(1, 2) });
     assert!(has(&out, |o| matches!(o, Output::SendAck { seq: Seq(2), .. })));
     assert_eq!(member.gate().replica_mark, Seq(1), "READONLY reads show what is committed");
-    let out = member.give(records(4, 4));
+    let out = member.handle(records(4, 4));
     assert!(has(&out, |o| matches!(o, Output::Unfollow { .. })) && !has(&out, |o| matches!(o, Output::Apply { .. })));
 }
 
@@ -277,7 +277,7 @@ fn a_handover_freezes_drains_and_only_then_releases() {
         matches!(out.as_slice(), [Output::Publish(GateState { phase: Phase::Frozen, .. }), Output::Barrier]),
         "{out:?}"
     );
-    let out = member.give(Input::Barrier { end: Seq(3) });
+    let out = member.handle(Input::Barrier { end: Seq(3) });
     let last = at(1, 3);
     assert!(has(&out, |o| matches!(o, Output::Release { epoch: ShardEpoch(2), last: l, .. } if *l == last)), "{out:?}");
     let (_, position, _) = follow_of(&out);
@@ -288,15 +288,15 @@ fn a_handover_freezes_drains_and_only_then_releases() {
 #[test]
 fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
     let before = ring(2, Settings::default());
-    let mut member = Member::new(first(1), Held::default());
+    let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&before));
-    member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
+    member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
     // The release arrives before the ring that contains the handover.
-    member.give(Input::Release { stream, epoch: ShardEpoch(2), last: at(1, 1) });
+    member.handle(Input::Release { stream, epoch: ShardEpoch(2), last: at(1, 1) });
     let out = member.learn(&changed(&before, ShardChange::Handover { to: first(1) }));
     assert!(!has(&out, |o| matches!(o, Output::Serve { .. })), "the last record is missing");
     assert_eq!(member.gate().phase, Phase::Pending);
-    member.give(Input::Records {
+    member.handle(Input::Records {
         stream,
         epoch: ShardEpoch(2),
         entry_epoch: ShardEpoch(1),
@@ -304,13 +304,13 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
         last: Seq(1),
         committed: Seq(0),
     });
-    let out = member.give(Input::Applied { last: at(1, 1) });
+    let out = member.handle(Input::Applied { last: at(1, 1) });
     let start = at(1, 1);
     assert!(has(&out, |o| matches!(o, Output::Serve { epoch: ShardEpoch(2), start: s } if *s == start)), "{out:?}");
     assert_eq!(proposed(&out), [], "its former primary first has to hear what was kept");
     let out = member.grant(&out);
     assert_eq!(proposed(&out), []);
-    member.give(Input::Subscribe {
+    member.handle(Input::Subscribe {
         stream: StreamId(1),
         from: first(0),
         epoch: ShardEpoch(2),
@@ -319,7 +319,7 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
         kept_after: Seq(0),
         log_end: Seq(1),
     });
-    let out = member.give(Input::Ack { stream: StreamId(1), from: first(0), epoch: ShardEpoch(2), seq: Seq(1) });
+    let out = member.handle(Input::Ack { stream: StreamId(1), from: first(0), epoch: ShardEpoch(2), seq: Seq(1) });
     assert_eq!(member.gate().committed, Seq(1));
     assert_eq!(proposed(&out), [ShardChange::HandoverDone { start: at(1, 1) }]);
 }
@@ -329,13 +329,13 @@ fn a_successor_serves_on_the_release_once_it_holds_the_last_record() {
 fn handed_over(records: u64) -> (Member, Arc<Ring>, StreamId) {
     let settings = Settings { copies: 2, ..Settings::default() };
     let before = ring(3, settings);
-    let mut member = Member::new(first(0), Held::default());
+    let mut member = Member::new(first(0), HeldLog::default());
     let out = member.learn(&before);
     member.grant(&out);
     member.subscribe(first(1), 1, at(0, 0), false);
     let handover = changed(&before, ShardChange::Handover { to: first(1) });
     member.learn(&handover);
-    let (stream, ..) = follow_of(&member.give(Input::Barrier { end: Seq(records) }));
+    let (stream, ..) = follow_of(&member.handle(Input::Barrier { end: Seq(records) }));
     (member, handover, stream)
 }
 
@@ -349,16 +349,16 @@ fn a_former_primary_that_is_retired_at_once_answers_what_the_handover_kept() {
     // The member never received the intermediate ring.
     let out = member.learn(&retired);
     assert!(has(&out, |o| matches!(o, Output::Discard)));
-    member.give(Input::Discarded);
+    member.handle(Input::Discarded);
     let GateState { phase, lineage, replica_mark, .. } = member.gate();
     assert_eq!((phase, lineage, replica_mark), (Phase::Retired, 0, Seq(3)));
 }
 
 #[test]
-fn a_former_primary_that_follows_already_learns_from_the_ring_what_was_kept() {
+fn a_former_primary_that_already_follows_learns_from_the_ring_which_writes_survived() {
     let (mut member, handover, stream) = handed_over(3);
     let start = StreamStart::After(Seq(3));
-    member.give(Input::Accepted { stream, epoch: ShardEpoch(2), start });
+    member.handle(Input::Accepted { stream, epoch: ShardEpoch(2), start });
     assert_eq!((member.gate().phase, member.gate().replica_mark), (Phase::Replica, Seq(0)));
     member.learn(&changed(&handover, ShardChange::HandoverDone { start: at(1, 3) }));
     assert_eq!(member.gate().replica_mark, Seq(3));
@@ -377,13 +377,13 @@ fn a_former_primary_answers_nothing_that_its_successor_does_not_hold() {
 }
 
 #[test]
-fn copies_that_come_before_the_successor_serves_are_accepted_when_it_does() {
+fn replicas_that_subscribe_before_the_successor_serves_are_accepted_when_it_does() {
     let before = ring(3, Settings::default());
-    let mut member = Member::new(first(1), Held::default());
+    let mut member = Member::new(first(1), HeldLog::default());
     let (stream, ..) = follow_of(&member.learn(&before));
-    member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
+    member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start: StreamStart::After(Seq(0)) });
     member.learn(&changed(&before, ShardChange::Handover { to: first(1) }));
-    let out = member.give(Input::Subscribe {
+    let out = member.handle(Input::Subscribe {
         stream: StreamId(7),
         from: first(2),
         epoch: ShardEpoch(2),
@@ -393,7 +393,7 @@ fn copies_that_come_before_the_successor_serves_are_accepted_when_it_does() {
         log_end: Seq(0),
     });
     assert!(!has(&out, |o| matches!(o, Output::OpenStream { .. } | Output::RefuseStream { .. })), "{out:?}");
-    let out = member.give(Input::Release { stream, epoch: ShardEpoch(2), last: at(0, 0) });
+    let out = member.handle(Input::Release { stream, epoch: ShardEpoch(2), last: at(0, 0) });
     assert!(has(&out, |o| matches!(o, Output::OpenStream { stream: StreamId(7), .. })), "{out:?}");
 }
 
@@ -417,8 +417,8 @@ fn a_retired_member_stops_and_then_drops_its_data() {
         out.as_slice(),
         [.., Output::Publish(GateState { phase: Phase::Retired, lineage: 0, .. }), Output::Discard]
     ));
-    assert!(member.give(Input::Discarded).is_empty());
-    assert!(member.live(1_000).is_empty(), "it asks for nothing any more");
+    assert!(member.handle(Input::Discarded).is_empty());
+    assert!(member.run_for(1_000).is_empty(), "it asks for nothing any more");
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn a_shard_that_starts_empty_drops_what_its_new_primary_still_held() {
         has(&out, |o| matches!(o, Output::Discard)) && !has(&out, |o| matches!(o, Output::Serve { .. })),
         "{out:?}"
     );
-    let out = member.give(Input::Discarded);
+    let out = member.handle(Input::Discarded);
     assert!(
         has(&out, |o| matches!(o, Output::Serve { epoch: ShardEpoch(2), start } if start.seq == Seq(0))),
         "{out:?}"
@@ -455,7 +455,7 @@ fn a_recovered_shard_serves_what_its_disk_held_and_nothing_else() {
 fn too_few_copies_refuse_writes() {
     let settings = Settings { min_in_sync: 2, ..Settings::default() };
     let ring = ring(2, settings);
-    let mut member = Member::new(first(0), Held::default());
+    let mut member = Member::new(first(0), HeldLog::default());
     member.learn(&ring);
     assert!(!member.gate().writes_refused);
     member.learn(&changed(&ring, ShardChange::Remove(first(1))));
@@ -463,15 +463,15 @@ fn too_few_copies_refuse_writes() {
 }
 
 #[test]
-fn a_process_that_was_asked_to_end_says_so_until_the_ring_knows() {
+fn a_terminating_process_proposes_leave_until_the_ring_shows_it() {
     let (mut member, ring) = primary(2);
     let wanted = Command::Leave(first(0));
-    assert!(has(&member.give(Input::Leave), |o| matches!(o, Output::Propose(command) if *command == wanted)));
-    assert!(has(&member.live(200), |o| matches!(o, Output::Propose(command) if *command == wanted)));
+    assert!(has(&member.handle(Input::Leave), |o| matches!(o, Output::Propose(command) if *command == wanted)));
+    assert!(has(&member.run_for(200), |o| matches!(o, Output::Propose(command) if *command == wanted)));
     member.learn(&after(&ring, &wanted));
-    assert!(!has(&member.live(500), |o| matches!(o, Output::Propose(_))));
+    assert!(!has(&member.run_for(500), |o| matches!(o, Output::Propose(_))));
     let withdrawn = Command::Stay(first(0));
-    assert!(has(&member.give(Input::Stay), |o| matches!(o, Output::Propose(command) if *command == withdrawn)));
+    assert!(has(&member.handle(Input::Stay), |o| matches!(o, Output::Propose(command) if *command == withdrawn)));
 }
 
 #[test]
@@ -495,21 +495,21 @@ fn a_spare_that_the_primary_does_not_know_yet_is_kept_waiting_and_not_refused() 
 }
 
 #[test]
-fn a_member_that_ends_holds_what_it_applied_or_executed_whether_it_was_told_or_not_and_no_part_of_a_walk() {
+fn the_final_log_includes_unreported_records_but_no_partial_full_sync() {
     let ring = ring(2, Settings::default());
-    let follow = |held: Held, ring: &Arc<Ring>, start: StreamStart| {
+    let follow = |held: HeldLog, ring: &Arc<Ring>, start: StreamStart| {
         let mut member = Member::new(first(1), held);
         let (stream, ..) = follow_of(&member.learn(ring));
-        member.give(Input::Accepted { stream, epoch: ShardEpoch(1), start });
+        member.handle(Input::Accepted { stream, epoch: ShardEpoch(1), start });
         (member, stream)
     };
     let (mut replica, stream) = follow(held(4), &ring, StreamStart::After(Seq(4)));
     let (epoch, committed) = (ShardEpoch(1), Seq(0));
-    replica.give(Input::Records { stream, epoch, entry_epoch: epoch, first: Seq(5), last: Seq(6), committed });
+    replica.handle(Input::Records { stream, epoch, entry_epoch: epoch, first: Seq(5), last: Seq(6), committed });
     assert_eq!(replica.core.into_held(Seq(6)), Some(held(6)));
     let (member, _) = primary(1);
     assert_eq!(member.core.into_held(Seq(3)), Some(held(3)));
     let outside = changed(&ring, ShardChange::Remove(first(1)));
-    let (syncing, _) = follow(Held::default(), &outside, StreamStart::Walk);
+    let (syncing, _) = follow(HeldLog::default(), &outside, StreamStart::Walk);
     assert_eq!(syncing.core.into_held(Seq(0)), None);
 }

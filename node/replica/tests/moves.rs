@@ -64,26 +64,26 @@ fn commands(out: &[Output]) -> Vec<Command> {
 
 /// A shard's primary, with a lease and a subscribed replica that is up to date.
 fn serving(shard: ShardId, ring: &Arc<Ring>) -> Member {
-    begun(shard, ring).0
+    start_serving(shard, ring).0
 }
 
 /// Like `serving`, but also returns the primary's first outputs.
-fn begun(shard: ShardId, ring: &Arc<Ring>) -> (Member, Vec<Output>) {
+fn start_serving(shard: ShardId, ring: &Arc<Ring>) -> (Member, Vec<Output>) {
     let primary = u32::from(shard.0) * 2;
-    let mut member = Member::of(shard, first(primary), Held::default());
+    let mut member = Member::of(shard, first(primary), HeldLog::default());
     let out = member.learn(ring);
     assert!(has(&out, |output| matches!(output, Output::Serve { .. })), "{out:?}");
     member.grant(&out);
     // The initial deletion of other shards' slots completes.
-    member.give(Input::Emptied { is_done: true });
+    member.handle(Input::Emptied { is_done: true });
     // Skip the pause that follows a deletion.
     member.ms += 10;
     member.subscribe(first(primary + 1), 1, at(0, 0), false);
     (member, out)
 }
 
-fn asked(member: &mut Member, ring: &Ring, at: Option<Position>) -> Vec<Output> {
-    member.give(Input::MoveAsked {
+fn request_slots(member: &mut Member, ring: &Ring, at: Option<Position>) -> Vec<Output> {
+    member.handle(Input::MoveAsked {
         stream: STREAM,
         from: first(2),
         to: TARGET,
@@ -96,8 +96,8 @@ fn asked(member: &mut Member, ring: &Ring, at: Option<Position>) -> Vec<Output> 
     })
 }
 
-fn close(member: &mut Member) -> Vec<Output> {
-    member.give(Input::MoveReached { stream: STREAM, from: first(2), is_close: true })
+fn report_caught_up(member: &mut Member) -> Vec<Output> {
+    member.handle(Input::MoveReached { stream: STREAM, from: first(2), is_close: true })
 }
 
 fn is_freeze(output: &Output) -> bool {
@@ -113,8 +113,8 @@ fn frozen() -> (Member, Arc<Ring>) {
     let ring = moving();
     let mut member = serving(SOURCE, &ring);
     member.ack(first(1), 1, 0);
-    asked(&mut member, &ring, None);
-    let out = close(&mut member);
+    request_slots(&mut member, &ring, None);
+    let out = report_caught_up(&mut member);
     assert!(has(&out, is_freeze), "{out:?}");
     (member, ring)
 }
@@ -123,13 +123,16 @@ fn frozen() -> (Member, Arc<Ring>) {
 fn a_source_parks_the_slots_before_it_waits_for_commands_that_run() {
     let ring = moving();
     let mut member = serving(SOURCE, &ring);
-    let out = asked(&mut member, &ring, None);
+    let out = request_slots(&mut member, &ring, None);
     assert!(has(&out, |output| matches!(output, Output::OpenMove { start: MoveStart::Walk, .. })), "{out:?}");
-    assert!(!has(&close(&mut member), is_freeze), "its replica has not answered yet: clients would wait for it");
+    assert!(
+        !has(&report_caught_up(&mut member), is_freeze),
+        "its replica has not answered yet: clients would wait for it"
+    );
     let out = member.ack(first(1), 1, 0);
     assert_eq!(shares(&out), Some((vec![slots(100, 8191)], vec![slots(0, 99)])));
-    let place = |wanted: fn(&Output) -> bool| out.iter().position(wanted).unwrap();
-    assert!(place(|output| matches!(output, Output::Slots(_))) < place(is_freeze));
+    let index_of = |predicate: fn(&Output) -> bool| out.iter().position(predicate).unwrap();
+    assert!(index_of(|output| matches!(output, Output::Slots(_))) < index_of(is_freeze));
 }
 
 /// A replica that has acknowledged nothing may hold diverged records, which would reappear if it were promoted.
@@ -138,15 +141,15 @@ fn no_acknowledgement_is_not_the_acknowledgement_of_an_empty_log() {
     let (mut member, _) = frozen();
     let refused = member.subscribe(first(1), 2, at(2, 1), false);
     assert!(has(&refused, |output| matches!(output, Output::RefuseStream { .. })), "it comes with such a tail");
-    assert!(!has(&member.give(Input::Frozen { end: Seq(0) }), is_release));
+    assert!(!has(&member.handle(Input::Frozen { end: Seq(0) }), is_release));
     let (mut member, _) = frozen();
-    assert!(has(&member.give(Input::Frozen { end: Seq(0) }), is_release));
+    assert!(has(&member.handle(Input::Frozen { end: Seq(0) }), is_release));
 }
 
 #[test]
 fn slots_are_released_once_every_replica_has_what_ran_there() {
     let (mut member, ring) = frozen();
-    assert!(!has(&member.give(Input::Frozen { end: Seq(5) }), is_release));
+    assert!(!has(&member.handle(Input::Frozen { end: Seq(5) }), is_release));
     assert!(!has(&member.ack(first(1), 1, 4), is_release));
     let out = member.ack(first(1), 1, 5);
     let release = out.iter().find(|output| is_release(output));
@@ -159,10 +162,10 @@ fn slots_are_released_once_every_replica_has_what_ran_there() {
 #[test]
 fn a_freeze_ends_with_a_higher_version_and_never_by_itself() {
     let (mut member, ring) = frozen();
-    member.give(Input::Frozen { end: Seq(0) });
-    let out = member.live(100);
+    member.handle(Input::Frozen { end: Seq(0) });
+    let out = member.run_for(100);
     let [end] = &commands(&out)[..] else { panic!("it asks for the end, and for nothing else: {out:?}") };
-    assert_eq!(shares(&member.live(1_000)), None, "nobody answers, and the slots stay frozen");
+    assert_eq!(shares(&member.run_for(1_000)), None, "nobody answers, and the slots stay frozen");
     let ended = after(&ring, end);
     assert_eq!(
         (&ended.moves, ended.shards[&SOURCE].in_sync.len()),
@@ -174,10 +177,10 @@ fn a_freeze_ends_with_a_higher_version_and_never_by_itself() {
 
 /// The operator may abort a move while the source waits for the end of its freeze.
 #[test]
-fn what_ends_a_freeze_does_not_bring_back_a_move_that_was_aborted() {
+fn a_late_proposal_to_end_a_freeze_does_not_revive_an_aborted_move() {
     let (mut member, ring) = frozen();
-    member.give(Input::Frozen { end: Seq(0) });
-    let out = member.live(100);
+    member.handle(Input::Frozen { end: Seq(0) });
+    let out = member.run_for(100);
     let aborted = after(&ring, &Command::AbortMove { slots: slots(0, 99) });
     for late in commands(&out) {
         assert!(aborted.apply(&late).is_err(), "{late:?}");
@@ -189,16 +192,16 @@ fn the_next_freeze_waits_for_the_barrier_of_the_one_before() {
     let (mut member, ring) = frozen();
     let again = after(&ring, &begin());
     member.learn(&again);
-    let out = member.live(500);
+    let out = member.run_for(500);
     assert!(!has(&out, is_freeze), "what answers the first says nothing of the second: {out:?}");
-    let out = member.give(Input::Frozen { end: Seq(0) });
+    let out = member.handle(Input::Frozen { end: Seq(0) });
     assert!(has(&out, is_freeze) && !has(&out, is_release), "{out:?}");
 }
 
 #[test]
-fn a_source_sends_clients_away_and_empties_the_slots_once_it_sees_that_they_are_taken() {
+fn a_source_redirects_clients_and_empties_the_slots_once_they_are_taken() {
     let (mut member, ring) = frozen();
-    member.give(Input::Frozen { end: Seq(0) });
+    member.handle(Input::Frozen { end: Seq(0) });
     let out = member.learn(&after(&ring, &take(&ring)));
     assert_eq!(shares(&out), Some((vec![slots(100, 8191)], vec![])));
     let left = |output: &Output| matches!(output, Output::Empty { slots: left, .. } if left == &[slots(0, 99)]);
@@ -207,14 +210,14 @@ fn a_source_sends_clients_away_and_empties_the_slots_once_it_sees_that_they_are_
 }
 
 #[test]
-fn a_target_goes_on_only_where_its_position_is_a_beginning_of_the_log() {
+fn a_target_resumes_only_if_its_position_is_a_prefix_of_the_log() {
     for (position, start) in
         [(at(1, 3), MoveStart::After(at(1, 3))), (at(2, 3), MoveStart::Walk), (at(1, 9), MoveStart::Walk)]
     {
         let ring = moving();
         let mut member = serving(SOURCE, &ring);
-        member.give(Input::LogEnd(Seq(5)));
-        let out = asked(&mut member, &ring, Some(position));
+        member.handle(Input::LogEnd(Seq(5)));
+        let out = request_slots(&mut member, &ring, Some(position));
         let opened =
             out.iter().find_map(|output| if let Output::OpenMove { start, .. } = output { Some(*start) } else { None });
         assert_eq!(opened, Some(start), "{position}");
@@ -224,12 +227,12 @@ fn a_target_goes_on_only_where_its_position_is_a_beginning_of_the_log() {
 /// A target that has imported all of the source's data, with its own record 4.
 fn imported() -> (Member, Arc<Ring>, StreamId) {
     let ring = moving();
-    let (mut member, out) = begun(TARGET, &ring);
+    let (mut member, out) = start_serving(TARGET, &ring);
     let stream = stream_of(&out);
-    let out = member.give(Input::ImportAccepted { stream, start: MoveStart::Walk });
+    let out = member.handle(Input::ImportAccepted { stream, start: MoveStart::Walk });
     assert!(has(&out, |output| matches!(output, Output::BeginImport { .. })), "{out:?}");
-    member.give(Input::LogEnd(Seq(4)));
-    member.give(Input::Imported { stream, position: at(1, 9), is_whole: true, own: Seq(4) });
+    member.handle(Input::LogEnd(Seq(4)));
+    member.handle(Input::Imported { stream, position: at(1, 9), is_whole: true, own: Seq(4) });
     (member, ring, stream)
 }
 
@@ -248,7 +251,7 @@ fn released(ring: &Ring, stream: StreamId, last: Position) -> Input {
 fn a_target_takes_the_slots_once_its_copies_hold_what_the_source_released() {
     let (mut member, ring, stream) = imported();
     member.ack(first(3), 1, 3);
-    assert_eq!(commands(&member.give(released(&ring, stream, at(1, 9)))), [], "its replica lacks the record");
+    assert_eq!(commands(&member.handle(released(&ring, stream, at(1, 9)))), [], "its replica lacks the record");
     let out = member.ack(first(3), 1, 4);
     assert_eq!(commands(&out), [take(&ring)]);
     assert_eq!(shares(&out), Some((vec![slots(8192, 16_383)], vec![slots(0, 99)])), "it does not serve them yet");
@@ -260,82 +263,82 @@ fn a_target_takes_the_slots_once_its_copies_hold_what_the_source_released() {
 fn a_target_that_lacks_the_end_of_the_log_takes_nothing() {
     let (mut member, ring, stream) = imported();
     member.ack(first(3), 1, 4);
-    assert_eq!(commands(&member.give(released(&ring, stream, at(1, 10)))), []);
+    assert_eq!(commands(&member.handle(released(&ring, stream, at(1, 10)))), []);
     let rest = Input::Imported { stream, position: at(1, 10), is_whole: true, own: Seq(4) };
-    assert_eq!(commands(&member.give(rest)), [take(&ring)]);
+    assert_eq!(commands(&member.handle(rest)), [take(&ring)]);
 }
 
 /// The stream may have ended because a chunk failed to apply, which invalidates the data imported before it.
 #[test]
-fn what_came_on_a_stream_that_ended_is_taken_only_once_the_next_stream_confirms_it() {
+fn data_from_an_ended_stream_counts_only_once_the_next_stream_confirms_it() {
     let (mut member, ring, stream) = imported();
     member.ack(first(3), 1, 3);
-    member.give(released(&ring, stream, at(1, 9)));
-    member.give(Input::ImportLost { stream });
+    member.handle(released(&ring, stream, at(1, 9)));
+    member.handle(Input::ImportLost { stream });
     assert_eq!(commands(&member.ack(first(3), 1, 5)), []);
-    let again = stream_of(&member.live(50));
-    member.give(Input::ImportAccepted { stream: again, start: MoveStart::After(at(1, 9)) });
-    member.give(Input::Imported { stream: again, position: at(1, 9), is_whole: true, own: Seq(5) });
-    assert_eq!(commands(&member.give(released(&ring, again, at(1, 9)))), [take(&ring)]);
+    let again = stream_of(&member.run_for(50));
+    member.handle(Input::ImportAccepted { stream: again, start: MoveStart::After(at(1, 9)) });
+    member.handle(Input::Imported { stream: again, position: at(1, 9), is_whole: true, own: Seq(5) });
+    assert_eq!(commands(&member.handle(released(&ring, again, at(1, 9)))), [take(&ring)]);
 }
 
 #[test]
 fn slots_are_parked_before_the_ring_is_asked_for_them() {
     let (mut member, ring, stream) = imported();
     member.ack(first(3), 1, 4);
-    let out = member.give(released(&ring, stream, at(1, 9)));
-    let place = |wanted: fn(&Output) -> bool| out.iter().position(wanted).unwrap();
+    let out = member.handle(released(&ring, stream, at(1, 9)));
+    let index_of = |predicate: fn(&Output) -> bool| out.iter().position(predicate).unwrap();
     let asks = |output: &Output| matches!(output, Output::Propose(Command::TakeSlots { .. }));
-    assert!(place(|output| matches!(output, Output::Slots(_))) < place(asks), "{out:?}");
+    assert!(index_of(|output| matches!(output, Output::Slots(_))) < index_of(asks), "{out:?}");
 }
 
 #[test]
-fn an_import_begins_anew_only_once_the_outcome_of_the_open_proposal_is_known() {
+fn an_import_restarts_only_once_the_outcome_of_the_pending_proposal_is_known() {
     let (mut member, ring, stream) = imported();
     member.ack(first(3), 1, 4);
-    member.give(released(&ring, stream, at(1, 9)));
-    member.give(Input::ImportLost { stream });
-    let again = stream_of(&member.live(50));
+    member.handle(released(&ring, stream, at(1, 9)));
+    member.handle(Input::ImportLost { stream });
+    let again = stream_of(&member.run_for(50));
     let begins = |output: &Output| matches!(output, Output::BeginImport { .. });
-    assert!(!has(&member.give(Input::ImportAccepted { stream: again, start: MoveStart::Walk }), begins));
-    assert!(!has(&member.live(500), begins), "a timeout is no outcome");
+    assert!(!has(&member.handle(Input::ImportAccepted { stream: again, start: MoveStart::Walk }), begins));
+    assert!(!has(&member.run_for(500), begins), "a timeout is no outcome");
     assert!(has(&member.learn(&after(&ring, &begin())), begins), "the versions are higher: it cannot pass any more");
 }
 
 #[test]
-fn nothing_is_taken_in_while_the_slots_are_emptied() {
+fn nothing_is_imported_while_the_slots_are_emptied() {
     let ring = moving();
-    let mut member = Member::of(TARGET, first(2), Held::default());
+    let mut member = Member::of(TARGET, first(2), HeldLog::default());
     let aborted = after(&ring, &Command::AbortMove { slots: slots(0, 99) });
     let out = member.learn(&aborted);
     let foreign = |output: &Output| matches!(output, Output::Empty { slots: all, .. } if all == &[slots(0, 8191)]);
     assert!(has(&out, foreign), "{out:?}");
     let asks = |output: &Output| matches!(output, Output::Import { .. });
     assert!(!has(&member.learn(&after(&aborted, &begin())), asks));
-    assert!(has(&member.give(Input::Emptied { is_done: true }), asks));
+    assert!(has(&member.handle(Input::Emptied { is_done: true }), asks));
 }
 
 #[test]
-fn an_import_that_is_given_up_right_after_other_slots_were_emptied_is_emptied_too() {
+fn an_import_that_is_aborted_right_after_other_slots_were_emptied_is_emptied_too() {
     let idle = after(&moving(), &Command::AbortMove { slots: slots(0, 99) });
-    let mut member = Member::of(TARGET, first(2), Held::default());
+    let mut member = Member::of(TARGET, first(2), HeldLog::default());
     member.learn(&idle);
-    member.give(Input::Emptied { is_done: true });
+    member.handle(Input::Emptied { is_done: true });
     let begun = after(&idle, &begin());
     assert!(has(&member.learn(&begun), |output| matches!(output, Output::Import { .. })));
     let mut out = member.learn(&after(&begun, &Command::AbortMove { slots: slots(0, 99) }));
     member.ms += 10;
-    out.extend(member.give(Input::Tick));
+    out.extend(member.handle(Input::Tick));
     let left = |output: &Output| matches!(output, Output::Empty { slots: left, .. } if left == &[slots(0, 99)]);
     assert!(has(&out, left), "{out:?}");
 }
 
 #[test]
-fn the_members_of_a_shard_that_ends_give_up_their_data_and_still_answer() {
+fn the_members_of_a_dissolved_shard_discard_their_data_and_still_reply() {
     let all = slots(0, 8191);
     let ring = moving();
     let mut member = serving(SOURCE, &ring);
-    member.give(Input::LogEnd(Seq(3)));
+    member.handle(Input::LogEnd(Seq(3)));
     member.ack(first(1), 1, 3);
     let aborted = after(&ring, &Command::AbortMove { slots: slots(0, 99) });
     let everything = after(&aborted, &Command::MoveSlots { slots: all, from: SOURCE, to: TARGET });
@@ -344,13 +347,13 @@ fn the_members_of_a_shard_that_ends_give_up_their_data_and_still_answer() {
     let ShardCondition { shard, epoch: if_epoch, version: if_version } = empty.condition(SOURCE).unwrap();
     let ended = after(&empty, &Command::DissolveShard { shard, if_epoch, if_version });
     member.learn(&ended);
-    let out = member.give(Input::Barrier { end: Seq(3) });
+    let out = member.handle(Input::Barrier { end: Seq(3) });
     assert!(has(&out, |output| matches!(output, Output::Discard)), "{out:?}");
     assert_eq!((member.gate().phase, member.gate().replica_mark), (Phase::Retired, Seq(3)));
 }
 
 #[test]
-fn a_member_of_a_shard_that_has_not_begun_says_when_it_is_to_end() {
+fn a_member_reports_its_termination_before_its_shard_exists() {
     let ring = moving();
     let third = ring.next_shard();
     let (if_next_serial, template) = (ring.next_serial, String::new());
@@ -360,18 +363,18 @@ fn a_member_of_a_shard_that_has_not_begun_says_when_it_is_to_end() {
         first(4),
         Feature::SlotMoves.level().0,
     );
-    let mut member = Member::of(third, first(4), Held::default());
+    let mut member = Member::of(third, first(4), HeldLog::default());
     assert_eq!(commands(&member.learn(&announced)), []);
-    assert_eq!(commands(&member.give(Input::Leave)), [Command::Leave(first(4))]);
+    assert_eq!(commands(&member.handle(Input::Leave)), [Command::Leave(first(4))]);
     let founded = after(&announced, &Command::FoundShard { shard: third, on: first(4) });
     assert!(has(&member.learn(&founded), |output| matches!(output, Output::Serve { .. })));
 }
 
 #[test]
-fn below_the_level_of_moves_nothing_is_said_of_slots() {
+fn there_are_no_slot_outputs_below_the_feature_level_of_moves() {
     let (mut member, ring) = crate::common::member::primary(2);
     assert!(!ring.has(Feature::SlotMoves));
-    let out = member.live(200);
+    let out = member.run_for(200);
     let of_slots = |output: &Output| matches!(output, Output::Slots(_) | Output::Empty { .. });
     assert!(!has(&out, of_slots), "{out:?}");
     let level = Feature::SlotMoves.level();

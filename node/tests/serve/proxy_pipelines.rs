@@ -115,9 +115,7 @@ fn a_write_that_meets_a_stopped_disk_does_not_block_other_clients() {
     writer.send("SET b 1");
     node.until_executed(1);
     reader.send("STRLEN b").expect_silence();
-    node.publish(|state| {
-        (state.disk_is_stopped, state.writes_refused, state.reads_wait_for_nobody) = (true, true, true)
-    });
+    node.publish(|state| (state.disk_is_stopped, state.writes_refused, state.reads_uncommitted) = (true, true, true));
     writer.expect_end();
     assert_eq!(reader.reply(), "1");
     assert!(reader.ask("SET b 2").starts_with("-MISCONF"));

@@ -14,7 +14,7 @@ use ringmaster_node::control::{Control, ControlHandle, MemberConfig, MemberParts
 use ringmaster_node::env::{RealDisk, RealEnv};
 use ringmaster_node::peer::{Identity, Proposed, Secrets};
 use ringmaster_node::serve::{self, OutsidePort, ProtocolPort, ServeConfig, ServeHandle, Shared};
-use ringmaster_replica::{Gate, Held, Lead, MemberCore, MemberCoreConfig};
+use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
@@ -117,9 +117,9 @@ impl Member {
                 boot,
                 shard,
                 drift_ppm: 1_000,
-                held: Held::default(),
+                held: HeldLog::default(),
             })),
-            lead: Lead::default(),
+            lead: LeaderCore::default(),
             wake: Box::new(move || wake.wake()),
             hold_writes: Box::new(move |span| hold.hold_writes(span)),
             graveyard: Box::new(drop),

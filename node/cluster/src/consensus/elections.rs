@@ -90,7 +90,7 @@ impl Heard {
     fn sign(&mut self, now: Mono) {
         self.gone = None;
         match &mut self.gaps {
-            Some(gaps) => gaps.saw(now.since(self.any_at), now),
+            Some(gaps) => gaps.record(now.since(self.any_at), now),
             None => self.gaps = Some(Gaps::default()),
         }
         self.any_at = now;
@@ -98,7 +98,7 @@ impl Heard {
 
     /// The election timeout, adapted to the observed gaps between messages.
     fn patience(&self, least: Duration, now: Mono) -> Duration {
-        self.gaps.map_or(least, |gaps| gaps.patience(least, now))
+        self.gaps.map_or(least, |gaps| gaps.timeout(least, now))
     }
 }
 

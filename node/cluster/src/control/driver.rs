@@ -20,7 +20,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringmaster_engine::{Engine, GarbageBatch, LaneBusy};
-use ringmaster_replica::{AskId, Gate, Held, History, Input, MemberCore, Mono, Output, StreamId, Suspicion, SyncState};
+use ringmaster_replica::{
+    AskId, Gate, HeldLog, History, Input, MemberCore, Mono, Output, StreamId, Suspicion, SyncState,
+};
 use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, ShardEpoch, ShardId, SyncProgress};
 use ringmaster_runtime::batch;
 use ringmaster_runtime::control_plane::Replication;
@@ -317,7 +319,7 @@ impl<E: Env> Driver<E> {
             Output::RefuseStream { stream, to, .. }
             | Output::CloseStream { stream, to }
             | Output::Release { stream, to, .. } => self.order(to, stream, output),
-            Output::Walk { stream } => {
+            Output::BeginScan { stream } => {
                 self.walking.send_replace(Some(stream));
             }
             Output::Apply { .. } => left.apply = true,
@@ -487,11 +489,11 @@ impl<E: Env> Driver<E> {
 
     /// Permanently stops this member from serving clients and applying records, and returns the log history of its
     /// data. Call this after the tasks that apply records have stopped. Waits for running commands.
-    pub fn end(&self) -> Held {
-        let Some(core) = self.fall_silent() else { return Held::default() };
+    pub fn end(&self) -> HeldLog {
+        let Some(core) = self.fall_silent() else { return HeldLog::default() };
         core.into_held(self.wait_for_commands()).unwrap_or_else(|| {
             (self.graveyard)(self.engine.clear());
-            Held::default()
+            HeldLog::default()
         })
     }
 
@@ -581,8 +583,13 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(10);
 
     fn primary(engine: &Arc<Engine>) -> Arc<Driver<RealEnv>> {
-        let config =
-            MemberCoreConfig { me: ME.member, boot: ME.boot, shard: ShardId(0), drift_ppm: 0, held: Held::default() };
+        let config = MemberCoreConfig {
+            me: ME.member,
+            boot: ME.boot,
+            shard: ShardId(0),
+            drift_ppm: 0,
+            held: HeldLog::default(),
+        };
         let driver = Driver::new(DriverParts {
             env: RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap()),
             holder: ME,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_replica::{AskId, Lead, LeadInput, LeadOutput, Probe, RouteId, Suspicion};
+use ringmaster_replica::{AskId, LeadInput, LeadOutput, LeaderCore, Probe, RouteId, Suspicion};
 use ringmaster_ring::{MemberId, Ring, VoteMove, VoterId, next_vote_move, wanted_voters};
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::oneshot;
@@ -32,7 +32,7 @@ const PROBERS: usize = 2;
 /// The leader core, and the lease requests that wait for its answer.
 #[derive(Debug)]
 pub(super) struct LeaderDuty {
-    core: Mutex<Lead>,
+    core: Mutex<LeaderCore>,
     /// The term in which the core was last notified that it leads.
     term: AtomicU64,
     waiting: Mutex<PendingAsks>,
@@ -45,7 +45,7 @@ struct PendingAsks {
 }
 
 impl LeaderDuty {
-    pub(super) fn new(core: Lead) -> Self {
+    pub(super) fn new(core: LeaderCore) -> Self {
         Self { core: Mutex::new(core), term: AtomicU64::new(0), waiting: Mutex::default() }
     }
 }

@@ -334,7 +334,7 @@ mod tests {
     use std::sync::Arc;
 
     use ringmaster_engine::{Ctx, Cursor, Engine, EngineConfig, Protocol, ReplyBuf, UnixMs, lookup};
-    use ringmaster_replica::{Gate, Held, MemberCore, MemberCoreConfig, MoveStart};
+    use ringmaster_replica::{Gate, HeldLog, MemberCore, MemberCoreConfig, MoveStart};
     use ringmaster_ring::{BootId, Command, Database, MemberId, Ring, Slot};
     use ringmaster_runtime::env::{RealDisk, RealEnv};
     use ringmaster_runtime::fixture::{ME, ring_that_moves};
@@ -356,7 +356,8 @@ mod tests {
 
     impl Primary {
         fn of(shard: ShardId) -> Self {
-            let config = MemberCoreConfig { me: ME.member, boot: ME.boot, shard, drift_ppm: 0, held: Held::default() };
+            let config =
+                MemberCoreConfig { me: ME.member, boot: ME.boot, shard, drift_ppm: 0, held: HeldLog::default() };
             let (errands, requests) = mpsc::unbounded_channel();
             let view = KnownRing::default();
             let driver = Driver::new(DriverParts {

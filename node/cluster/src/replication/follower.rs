@@ -161,7 +161,7 @@ impl<E: Env> Session<E> {
                 }
                 PrimaryFrame::WalkDone { epoch, end, history } => {
                     driver.while_walking(stream, |engine| engine.finish_scan(end)).ok_or(Broken::NotTaken)?;
-                    self.driver.handle(Input::WalkDone { stream, epoch, end, history });
+                    self.driver.handle(Input::ScanDone { stream, epoch, end, history });
                     self.driver.end_sync();
                     tracing::info!(primary = %primary.member, %end, "full sync is complete");
                     return Ok(());

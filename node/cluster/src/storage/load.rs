@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmaster_replica::{Held, Input};
+use ringmaster_replica::{HeldLog, Input};
 use ringmaster_ring::{DiskBoot, Seq, StorageCause, StorageProblem, StorageState};
 use ringmaster_runtime::lazy_free;
 use ringmaster_runtime::memory::defrag;
@@ -31,7 +31,7 @@ pub(super) fn load(
     host: Arc<dyn Host>,
     config: StoreConfig,
     report: Arc<StorageReport>,
-    in_memory: Option<Held>,
+    in_memory: Option<HeldLog>,
 ) -> Option<LogWriter> {
     let (volumes, began, duty) = (config.volumes.clone(), host.now(), host.duty()?);
     // The restart may have interrupted a load. If the engine holds no record, the disk may hold more, so load it.
@@ -64,7 +64,7 @@ pub(super) fn load(
 }
 
 /// Runs the member without its disk: reports to the core that the disk is empty and stopped.
-pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: StorageProblem, in_memory: Option<Held>) {
+pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: StorageProblem, in_memory: Option<HeldLog>) {
     tracing::error!(
         why = problem.message,
         "the files are left as they are: this member keeps its data in memory alone"

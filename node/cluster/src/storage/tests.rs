@@ -45,10 +45,10 @@ impl Host for TestHost {
         self.core.as_ref().map_or_else(|| Some(*self.duty.lock()), |core| core.lock().disk_duty())
     }
 
-    fn whole(&self) -> Option<(u64, Held)> {
+    fn whole(&self) -> Option<(u64, HeldLog)> {
         let (duty, mut history) = (*self.duty.lock(), History::new());
         history.begin(ShardEpoch(1), Seq(1));
-        duty.is_whole.then(|| (duty.lineage, Held { history, end: self.engine.log().end().seq }))
+        duty.is_whole.then(|| (duty.lineage, HeldLog { history, end: self.engine.log().end().seq }))
     }
 
     fn committed(&self) -> Seq {
@@ -445,7 +445,7 @@ fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed
     let ring = Arc::new(Ring { feature_level: FeatureLevel::SUPPORTED, ..ring_of_one() });
     let mut most = Seq(0);
     for call in 0..90 {
-        let (me, boot, held) = (ME.member, ME.boot, Held::default());
+        let (me, boot, held) = (ME.member, ME.boot, HeldLog::default());
         let core = MemberCore::new(MemberCoreConfig { me, boot, shard: ShardId(0), drift_ppm: 0, held });
         let mut process = Process::start_with(&MemoryDisk::new(call), 1, Some(core.with_disk(SyncMode::Always, true)));
         process.host.tell(Input::Ring(Arc::clone(&ring)));

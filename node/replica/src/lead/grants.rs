@@ -10,7 +10,7 @@ use crate::{AskId, Mono};
 
 /// A lease request that waits for a quorum to confirm the leader.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LeaseAsk {
+pub(super) struct LeaseRequest {
     pub(super) route: RouteId,
     pub(super) ask: AskId,
     pub(super) shard: ShardId,
@@ -23,23 +23,23 @@ pub(super) struct LeaseAsk {
 
 /// Pending lease requests. One quorum round runs at a time, and covers all requests that arrived before it started.
 #[derive(Debug, Default)]
-pub(super) struct Asks {
-    waiting: Vec<LeaseAsk>,
-    under_way: Option<(RoundId, Mono)>,
+pub(super) struct LeaseRequests {
+    waiting: Vec<LeaseRequest>,
+    in_progress: Option<(RoundId, Mono)>,
 }
 
-impl Asks {
-    pub(super) fn push(&mut self, route: RouteId, ask: AskId, wanted: (ShardId, ShardEpoch, Holder), now: Mono) {
-        let (shard, epoch, holder) = wanted;
-        self.waiting.push(LeaseAsk { route, ask, shard, epoch, holder, received_at: now, round: None });
+impl LeaseRequests {
+    pub(super) fn push(&mut self, route: RouteId, ask: AskId, lease: (ShardId, ShardEpoch, Holder), now: Mono) {
+        let (shard, epoch, holder) = lease;
+        self.waiting.push(LeaseRequest { route, ask, shard, epoch, holder, received_at: now, round: None });
     }
 
     /// Starts round `next` if requests are waiting and no round is in progress.
     pub(super) fn begin_round(&mut self, next: RoundId, now: Mono) -> Option<RoundId> {
-        if self.under_way.is_some() || self.waiting.is_empty() {
+        if self.in_progress.is_some() || self.waiting.is_empty() {
             return None;
         }
-        self.under_way = Some((next, now));
+        self.in_progress = Some((next, now));
         for ask in &mut self.waiting {
             ask.round = Some(next);
         }
@@ -47,11 +47,11 @@ impl Asks {
     }
 
     /// Ends `round`, successful or not, and returns the requests that it covered.
-    pub(super) fn end_round(&mut self, round: RoundId) -> Vec<LeaseAsk> {
-        if self.under_way.is_none_or(|(under_way, _)| under_way != round) {
+    pub(super) fn end_round(&mut self, round: RoundId) -> Vec<LeaseRequest> {
+        if self.in_progress.is_none_or(|(in_progress, _)| in_progress != round) {
             return Vec::new();
         }
-        self.under_way = None;
+        self.in_progress = None;
         let (done, waiting) = self.waiting.iter().partition(|ask| ask.round == Some(round));
         self.waiting = waiting;
         done
@@ -59,11 +59,11 @@ impl Asks {
 
     /// The current round, if it has taken longer than `max`.
     pub(super) fn overdue(&self, now: Mono, max: Duration) -> Option<RoundId> {
-        self.under_way.filter(|(_, since)| now.since(*since) > max).map(|(round, _)| round)
+        self.in_progress.filter(|(_, since)| now.since(*since) > max).map(|(round, _)| round)
     }
 
-    pub(super) fn take_all(&mut self) -> Vec<LeaseAsk> {
-        self.under_way = None;
+    pub(super) fn take_all(&mut self) -> Vec<LeaseRequest> {
+        self.in_progress = None;
         std::mem::take(&mut self.waiting)
     }
 }
@@ -80,7 +80,7 @@ impl Grants {
         *granted = (*granted).max(until);
     }
 
-    pub(super) fn forget_ended(&mut self, now: Mono) {
+    pub(super) fn remove_expired(&mut self, now: Mono) {
         self.until.retain(|_, grants| {
             grants.retain(|_, until| now < *until);
             !grants.is_empty()
@@ -93,7 +93,7 @@ impl Grants {
     }
 
     /// Whether every grant on the shard has expired, whatever its epoch or member. Ignores the grant to `except`.
-    pub(super) fn are_over(&self, shard: ShardId, except: Option<Holder>, now: Mono) -> bool {
+    pub(super) fn have_expired(&self, shard: ShardId, except: Option<Holder>, now: Mono) -> bool {
         self.until.get(&shard).into_iter().flatten().all(|(holder, until)| *until <= now || Some(*holder) == except)
     }
 }

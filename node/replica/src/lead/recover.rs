@@ -15,7 +15,7 @@ const COMPARISON_RESTART_WAIT: Duration = Duration::from_secs(5);
 
 /// How long this leader has observed each of these conditions on a shard.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Waited {
+pub(super) struct WaitTimes {
     /// No in-sync process is left.
     pub(super) without_copy: Duration,
     /// A complete disk is eligible.
@@ -24,7 +24,7 @@ pub(super) struct Waited {
 
 /// Whether a shard can recover from its disks.
 #[derive(Debug)]
-pub(super) enum ByDisks {
+pub(super) enum RecoveryPlan {
     Recover(ShardChange),
     /// A disk or a process with data may still appear.
     Wait,
@@ -33,37 +33,42 @@ pub(super) enum ByDisks {
 }
 
 /// Decides how a shard recovers. `is_alive` returns whether the process that loaded a disk answered a recent probe.
-pub(super) fn by_disks(ring: &Ring, id: ShardId, answers: impl Fn(&EligibleDisk) -> bool, waited: Waited) -> ByDisks {
-    let there = ring.eligible_disks(id).filter(&answers).max_by_key(EligibleDisk::rank);
+pub(super) fn plan_recovery(
+    ring: &Ring,
+    id: ShardId,
+    is_alive: impl Fn(&EligibleDisk) -> bool,
+    waited: WaitTimes,
+) -> RecoveryPlan {
+    let available = ring.eligible_disks(id).filter(&is_alive).max_by_key(EligibleDisk::rank);
     let recover =
-        |disk: EligibleDisk| ByDisks::Recover(ShardChange::Recover { on: disk.holder, position: disk.position });
+        |disk: EligibleDisk| RecoveryPlan::Recover(ShardChange::Recover { on: disk.holder, position: disk.position });
     let has_waited = match ring.shards.get(&id).is_some_and(|shard| ring.is_loading_disk(shard)) {
-        true => there.is_some() && waited.without_copy >= ring.settings.disk_wait().max(LOAD_WAIT),
+        true => available.is_some() && waited.without_copy >= ring.settings.disk_wait().max(LOAD_WAIT),
         false => waited.without_copy >= ring.settings.disk_wait(),
     };
-    match (ring.recovery_outlook(id), there) {
-        (_, Some(disk)) if disk.is_complete => match waited.with_complete_disk >= comparison_wait(ring, id, answers) {
+    match (ring.recovery_outlook(id), available) {
+        (_, Some(disk)) if disk.is_complete => match waited.with_complete_disk >= comparison_wait(ring, id, is_alive) {
             true => recover(disk),
-            false => ByDisks::Wait,
+            false => RecoveryPlan::Wait,
         },
         (Some(RecoveryOutlook::MayLive), Some(disk)) if !Rule::RecoveryWaitsForAll.holds() => recover(disk),
         (Some(RecoveryOutlook::Recovers(best)), Some(disk)) if disk == best || has_waited => recover(disk),
         (Some(RecoveryOutlook::AwaitsDisks { .. }), Some(disk)) if has_waited => recover(disk),
-        (Some(RecoveryOutlook::AwaitsDisks { best: None, .. }), None) if has_waited => ByDisks::Lost,
-        (Some(RecoveryOutlook::Lost), _) => ByDisks::Lost,
-        _ => ByDisks::Wait,
+        (Some(RecoveryOutlook::AwaitsDisks { best: None, .. }), None) if has_waited => RecoveryPlan::Lost,
+        (Some(RecoveryOutlook::Lost), _) => RecoveryPlan::Lost,
+        _ => RecoveryPlan::Wait,
     }
 }
 
 /// How long to wait for the disks of in-sync members that cannot be compared yet. Zero if there is no such disk.
-fn comparison_wait(ring: &Ring, id: ShardId, answers: impl Fn(&EligibleDisk) -> bool) -> Duration {
+fn comparison_wait(ring: &Ring, id: ShardId, is_alive: impl Fn(&EligibleDisk) -> bool) -> Duration {
     let Some(shard) = ring.shards.get(&id) else { return Duration::ZERO };
     if ring.is_loading_disk(shard) {
         return COMPARISON_LOAD_WAIT;
     }
-    let may_come = |(&member, &boot): (&MemberId, &BootId)| match ring.eligible_disk(member) {
-        Some(disk) => !answers(&disk),
+    let may_appear = |(&member, &boot): (&MemberId, &BootId)| match ring.eligible_disk(member) {
+        Some(disk) => !is_alive(&disk),
         None => !ring.is_superseded(Holder { member, boot }),
     };
-    if shard.in_sync.iter().any(may_come) { COMPARISON_RESTART_WAIT } else { Duration::ZERO }
+    if shard.in_sync.iter().any(may_appear) { COMPARISON_RESTART_WAIT } else { Duration::ZERO }
 }

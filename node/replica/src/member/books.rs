@@ -13,63 +13,63 @@ use crate::Mono;
 
 /// A replica whose stream broke must reconnect within the maximum lag divided by this. A live one does so within
 /// milliseconds.
-const LAG_PARTS_TO_RECONNECT: u32 = 4;
+const RECONNECT_LAG_DIVISOR: u32 = 4;
 /// The maximum lag divided by this is reserved for the commit that removes a late replica, because writes wait until
 /// the ring shows the removal.
-const LAG_PARTS_TO_LEAVE: u32 = 8;
+const REMOVAL_LAG_DIVISOR: u32 = 8;
 
 /// How far the disk of a replica may be behind when it joins the in-sync set: as far as `sync: everySecond` allows.
 const DISK_LAG_MAX: Duration = Duration::from_secs(2);
 /// A replica that syncs before it acknowledges may take this many times longer than others and still count as prompt.
-const SYNC_TIMES: u32 = 5;
+const SYNC_FACTOR: u32 = 5;
 
 /// The primary's view of a replica's disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DiskBook {
-    said: DiskAck,
+pub(super) struct ReplicaDisk {
+    report: DiskAck,
     /// A past value of the mark that the disk has not reached yet, and when the mark had that value.
     goal: (Seq, Mono),
     /// The disk has everything that was committed at this time.
     current_at: Option<Mono>,
 }
 
-impl DiskBook {
-    fn after(before: Option<Self>, said: DiskAck, mark: Seq, now: Mono) -> Self {
-        let book = Self { said, ..before.unwrap_or(Self { said, goal: (mark, now), current_at: None }) };
-        let (goal, since) = book.goal;
-        match said.synced {
-            Some(synced) if synced >= mark => Self { goal: (mark, now), current_at: Some(now), ..book },
-            Some(synced) if synced >= goal => Self { goal: (mark, now), current_at: Some(since), ..book },
-            Some(_) | None => book,
+impl ReplicaDisk {
+    fn after(before: Option<Self>, report: DiskAck, mark: Seq, now: Mono) -> Self {
+        let state = Self { report, ..before.unwrap_or(Self { report, goal: (mark, now), current_at: None }) };
+        let (goal, since) = state.goal;
+        match report.synced {
+            Some(synced) if synced >= mark => Self { goal: (mark, now), current_at: Some(now), ..state },
+            Some(synced) if synced >= goal => Self { goal: (mark, now), current_at: Some(since), ..state },
+            Some(_) | None => state,
         }
     }
 
-    fn has(&self, seq: Seq) -> bool {
-        self.said.synced.is_some_and(|synced| synced >= seq)
+    fn has_synced(&self, seq: Seq) -> bool {
+        self.report.synced.is_some_and(|synced| synced >= seq)
     }
 
     fn is_current(&self, now: Mono) -> bool {
-        !self.said.is_stopped && self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX)
+        !self.report.is_stopped && self.current_at.is_some_and(|at| now.since(at) <= DISK_LAG_MAX)
     }
 
     /// Whether the replica has stopped acknowledging, because it syncs first and its disk has stopped.
-    fn holds_up(&self) -> bool {
-        self.said.syncs_first && self.said.is_stopped
+    fn is_blocking(&self) -> bool {
+        self.report.syncs_first && self.report.is_stopped
     }
 
     /// Whether the disk is far enough for its replica to join the in-sync set (rule D7). A stopped disk is accepted,
     /// because a copy in memory is better than none, unless writes would wait for that disk.
     fn has_caught_up(&self, disk_mark: Seq, now: Mono) -> bool {
-        if self.said.is_stopped {
-            return !self.said.syncs_first;
+        if self.report.is_stopped {
+            return !self.report.syncs_first;
         }
-        (self.is_current(now) && self.has(disk_mark)) || !Rule::AdditionNeedsDisk.holds()
+        (self.is_current(now) && self.has_synced(disk_mark)) || !Rule::AdditionNeedsDisk.holds()
     }
 }
 
 /// The primary's view of one member that replicates from it, or should.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ReplicaBook {
+pub(super) struct ReplicaState {
     pub(super) boot: BootId,
     pub(super) stream: Option<StreamId>,
     /// The newest stream that the replica requested. Requests for older streams are stale.
@@ -77,9 +77,9 @@ pub(super) struct ReplicaBook {
     /// The highest sequence that the replica acknowledged in this epoch, under `boot`.
     pub(super) acked: Option<Seq>,
     /// The disk status sent with its acknowledgements. `None` if it has no disk.
-    pub(super) disk: Option<DiskBook>,
+    pub(super) disk: Option<ReplicaDisk>,
     /// When the replica last sent a message.
-    heard_at: Mono,
+    received_at: Mono,
     /// When its stream broke, unless it has reconnected since.
     pub(super) lost_at: Option<Mono>,
     /// A sequence that it has not acknowledged, and since when.
@@ -89,7 +89,7 @@ pub(super) struct ReplicaBook {
     pub(super) must_leave: bool,
 }
 
-impl ReplicaBook {
+impl ReplicaState {
     pub(super) fn new(boot: BootId, now: Mono) -> Self {
         Self {
             boot,
@@ -97,7 +97,7 @@ impl ReplicaBook {
             newest: StreamId(0),
             acked: None,
             disk: None,
-            heard_at: now,
+            received_at: now,
             lost_at: None,
             waiting: None,
             must_leave: false,
@@ -114,23 +114,23 @@ impl ReplicaBook {
         boot: BootId,
         stream: StreamId,
         acked: Option<Seq>,
-        disk: Option<DiskBook>,
+        disk: Option<ReplicaDisk>,
         now: Mono,
     ) -> Self {
         Self { stream: Some(stream), newest: stream, acked, disk, ..Self::new(boot, now) }
     }
 
     fn is_late(&self, now: Mono, lag_max: Duration) -> bool {
-        let patience = lag_max - lag_max / LAG_PARTS_TO_LEAVE;
-        now.since(self.heard_at) > patience
-            || self.waiting.is_some_and(|(_, since)| now.since(since) > patience)
-            || self.lost_at.is_some_and(|since| now.since(since) > lag_max / LAG_PARTS_TO_RECONNECT)
+        let timeout = lag_max - lag_max / REMOVAL_LAG_DIVISOR;
+        now.since(self.received_at) > timeout
+            || self.waiting.is_some_and(|(_, since)| now.since(since) > timeout)
+            || self.lost_at.is_some_and(|since| now.since(since) > lag_max / RECONNECT_LAG_DIVISOR)
     }
 }
 
 /// A proposed addition to the in-sync set whose outcome is not known yet (rule 5).
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Adding {
+pub(super) struct Addition {
     pub(super) replica: Holder,
     /// The shard version that the proposal is conditional on.
     version: Version,
@@ -143,7 +143,7 @@ pub(super) struct Adding {
 
 /// The progress of a primary's replicas within one epoch.
 #[derive(Debug)]
-pub(super) struct Books {
+pub(super) struct ReplicaProgress {
     pub(super) epoch: ShardEpoch,
     /// Where the log ended when this epoch began.
     start: Seq,
@@ -154,14 +154,14 @@ pub(super) struct Books {
     pub(super) disk_mark: Seq,
     /// The highest sequence that was ever counted as committed in this epoch.
     pub(super) committed: Seq,
-    pub(super) adding: Option<Adding>,
-    pub(super) replicas: BTreeMap<MemberId, ReplicaBook>,
+    pub(super) adding: Option<Addition>,
+    pub(super) replicas: BTreeMap<MemberId, ReplicaState>,
 }
 
-impl Books {
+impl ReplicaProgress {
     /// Starts tracking for a primary that begins `epoch` with a log that ends at `end`.
     pub(super) fn open(epoch: ShardEpoch, end: Seq, shard: &Shard, now: Mono) -> Self {
-        let replicas = shard.in_sync.iter().map(|(member, boot)| (*member, ReplicaBook::new(*boot, now))).collect();
+        let replicas = shard.in_sync.iter().map(|(member, boot)| (*member, ReplicaState::new(*boot, now))).collect();
         Self { epoch, start: end, mark: end, disk_mark: end, committed: Seq(0), adding: None, replicas }
     }
 
@@ -187,7 +187,7 @@ impl Books {
     /// Whether every in-sync replica has a stream, and no other replica has one.
     pub(super) fn is_steady(&self, me: Holder, shard: &Shard) -> bool {
         let mut others = self.replicas.iter().filter(|(member, _)| **member != me.member);
-        others.all(|(member, book)| book.stream.is_some() == shard.in_sync.contains_key(member))
+        others.all(|(member, state)| state.stream.is_some() == shard.in_sync.contains_key(member))
     }
 
     pub(super) fn is_needed(&self, me: Holder, shard: &Shard, replica: Holder) -> bool {
@@ -195,17 +195,17 @@ impl Books {
     }
 
     fn acked(&self, replica: Holder) -> Option<Seq> {
-        let book = self.replicas.get(&replica.member)?;
-        let same = book.boot == replica.boot || !Rule::AcksNameBoot.holds();
-        book.acked.filter(|_| same)
+        let state = self.replicas.get(&replica.member)?;
+        let same = state.boot == replica.boot || !Rule::AcksNameBoot.holds();
+        state.acked.filter(|_| same)
     }
 
     /// Commits the records that every needed replica has acknowledged, up to this member's own limit `ackable`. Call
     /// only under a valid lease.
-    pub(super) fn count(&mut self, me: Holder, shard: &Shard, end: Seq, vouches: Seq) {
+    pub(super) fn update_committed(&mut self, me: Holder, shard: &Shard, end: Seq, ackable: Seq) {
         let held = self.needed(me, shard).map(|replica| self.acked(replica).unwrap_or_default()).min();
         let held = held.map_or(end, |held| held.min(end));
-        self.committed = self.committed.max(held.min(vouches));
+        self.committed = self.committed.max(held.min(ackable));
         // The mark ignores `ackable`, because reads may return all of these records if the local disk stops.
         self.mark = self.mark.max(held);
     }
@@ -213,7 +213,7 @@ impl Books {
     /// Raises the marks before the shard takes slots that were imported with the records up to `own`. The source
     /// acknowledged their writes, so every replica added from now on must have them. `TakeSlots` needs no lease, and
     /// without a lease nothing else raises the mark.
-    pub(super) fn note_take(&mut self, own: Seq) {
+    pub(super) fn record_take(&mut self, own: Seq) {
         self.mark = self.mark.max(own);
         self.disk_mark = self.disk_mark.max(own);
     }
@@ -226,7 +226,7 @@ impl Books {
 
     /// Whether the disk of every needed replica that has one holds this log up to `seq`.
     pub(super) fn all_disks_hold(&self, me: Holder, shard: &Shard, seq: Seq) -> bool {
-        self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has(seq)))
+        self.needed(me, shard).all(|replica| self.disk(replica).is_none_or(|disk| disk.has_synced(seq)))
     }
 
     /// Whether the replica has a disk that lags no more than `everySecond` allows.
@@ -234,53 +234,54 @@ impl Books {
         self.disk(replica).is_some_and(|disk| disk.is_current(now))
     }
 
-    fn disk(&self, replica: Holder) -> Option<&DiskBook> {
+    fn disk(&self, replica: Holder) -> Option<&ReplicaDisk> {
         self.replicas.get(&replica.member)?.disk.as_ref()
     }
 
     fn syncs_first(&self, replica: Holder) -> bool {
-        self.disk(replica).is_some_and(|disk| disk.said.syncs_first)
+        self.disk(replica).is_some_and(|disk| disk.report.syncs_first)
     }
 
     /// Whether no needed replica has had an acknowledgement outstanding for longer than `limit`.
-    pub(super) fn all_answer_within(&self, me: Holder, shard: &Shard, now: Mono, span: Duration) -> bool {
+    pub(super) fn all_ack_within(&self, me: Holder, shard: &Shard, now: Mono, limit: Duration) -> bool {
         self.needed(me, shard).all(|replica| {
-            let waiting = self.replicas.get(&replica.member).and_then(|book| book.waiting);
-            let span = if self.syncs_first(replica) { span * SYNC_TIMES } else { span };
-            self.acked(replica).is_some() && waiting.is_none_or(|(_, since)| now.since(since) <= span)
+            let waiting = self.replicas.get(&replica.member).and_then(|state| state.waiting);
+            let limit = if self.syncs_first(replica) { limit * SYNC_FACTOR } else { limit };
+            self.acked(replica).is_some() && waiting.is_none_or(|(_, since)| now.since(since) <= limit)
         })
     }
 
     /// Records an acknowledgement of this epoch. Returns `false` if `stream` is not the replica's current stream, so
     /// nothing is being sent on it.
     pub(super) fn ack(&mut self, from: Holder, stream: StreamId, seq: Seq, disk: Option<DiskAck>, now: Mono) -> bool {
-        let Some(book) = self.replicas.get_mut(&from.member) else { return false };
-        if book.boot != from.boot || book.stream != Some(stream) {
+        let Some(state) = self.replicas.get_mut(&from.member) else { return false };
+        if state.boot != from.boot || state.stream != Some(stream) {
             return false;
         }
         // When a replica switches to syncing first, its earlier acknowledgements may exceed what its disk has.
-        let begins = disk.is_some_and(|said| said.syncs_first) && !book.disk.is_some_and(|disk| disk.said.syncs_first);
-        book.acked = book.acked.filter(|_| !begins).max(Some(seq));
-        book.disk = disk.map(|said| DiskBook::after(book.disk, said, self.mark, now));
-        book.heard_at = now;
-        if book.waiting.is_some_and(|(waiting, _)| seq >= waiting) {
-            book.waiting = None;
+        let begins =
+            disk.is_some_and(|report| report.syncs_first) && !state.disk.is_some_and(|disk| disk.report.syncs_first);
+        state.acked = state.acked.filter(|_| !begins).max(Some(seq));
+        state.disk = disk.map(|report| ReplicaDisk::after(state.disk, report, self.mark, now));
+        state.received_at = now;
+        if state.waiting.is_some_and(|(waiting, _)| seq >= waiting) {
+            state.waiting = None;
         }
         true
     }
 
     /// Restarts the timeout of a replica that is making progress on a long record.
-    pub(super) fn busy(&mut self, from: Holder, stream: StreamId, now: Mono) {
-        let book =
-            self.replicas.get_mut(&from.member).filter(|book| book.boot == from.boot && book.stream == Some(stream));
-        if let Some((_, since)) = book.and_then(|book| book.waiting.as_mut()) {
+    pub(super) fn on_busy(&mut self, from: Holder, stream: StreamId, now: Mono) {
+        let state =
+            self.replicas.get_mut(&from.member).filter(|state| state.boot == from.boot && state.stream == Some(stream));
+        if let Some((_, since)) = state.and_then(|state| state.waiting.as_mut()) {
             *since = now;
         }
     }
 
     /// Updates from a newer ring. A pending addition is decided once the shard's version exceeds the proposal's, or a
     /// newer process of the replica is announced (rule 5).
-    pub(super) fn see(&mut self, ring: &Ring, shard: &Shard, now: Mono) {
+    pub(super) fn on_ring(&mut self, ring: &Ring, shard: &Shard, now: Mono) {
         if self.adding.is_some_and(|adding| {
             let superseded =
                 ring.members.get(&adding.replica.member).is_none_or(|m| m.boot() != Some(adding.replica.boot));
@@ -289,26 +290,26 @@ impl Books {
             self.adding = None;
         }
         for (member, boot) in &shard.in_sync {
-            self.replicas.entry(*member).or_insert_with(|| ReplicaBook::new(*boot, now));
+            self.replicas.entry(*member).or_insert_with(|| ReplicaState::new(*boot, now));
         }
         self.replicas.retain(|member, _| ring.members.get(member).is_none_or(ringmaster_ring::Member::is_active));
     }
 
     /// Starts the timeout of each replica that has not acknowledged `end`, unless one is already running.
-    pub(super) fn watch(&mut self, end: Seq, now: Mono) {
-        for book in self.replicas.values_mut() {
-            if book.waiting.is_none() && book.acked.is_none_or(|acked| acked < end) {
-                book.waiting = Some((end, now));
+    pub(super) fn start_ack_timers(&mut self, end: Seq, now: Mono) {
+        for state in self.replicas.values_mut() {
+            if state.waiting.is_none() && state.acked.is_none_or(|acked| acked < end) {
+                state.waiting = Some((end, now));
             }
         }
     }
 
     /// Extends the replicas' deadlines by the time for which this process was paused.
-    pub(super) fn forgive(&mut self, gap: Duration) {
-        for book in self.replicas.values_mut() {
-            book.heard_at = book.heard_at.plus(gap);
-            book.lost_at = book.lost_at.map(|lost_at| lost_at.plus(gap));
-            if let Some((_, since)) = &mut book.waiting {
+    pub(super) fn extend_deadlines(&mut self, gap: Duration) {
+        for state in self.replicas.values_mut() {
+            state.received_at = state.received_at.plus(gap);
+            state.lost_at = state.lost_at.map(|lost_at| lost_at.plus(gap));
+            if let Some((_, since)) = &mut state.waiting {
                 *since = since.plus(gap);
             }
         }
@@ -327,22 +328,22 @@ impl Books {
         lag_max: Duration,
     ) -> Vec<Holder> {
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-        in_sync.filter(|replica| replica.member != me.member && !self.may_stay(*replica, ring, now, lag_max)).collect()
+        in_sync.filter(|replica| replica.member != me.member && !self.can_stay(*replica, ring, now, lag_max)).collect()
     }
 
     /// Whether a replica is connected and is not due for removal.
     pub(super) fn keeps_up(&self, replica: Holder, ring: &Ring, now: Mono, lag_max: Duration) -> bool {
-        let book = self.replicas.get(&replica.member).filter(|book| book.boot == replica.boot);
-        book.is_some_and(|book| book.stream.is_some()) && self.may_stay(replica, ring, now, lag_max)
+        let state = self.replicas.get(&replica.member).filter(|state| state.boot == replica.boot);
+        state.is_some_and(|state| state.stream.is_some()) && self.can_stay(replica, ring, now, lag_max)
     }
 
-    fn may_stay(&self, replica: Holder, ring: &Ring, now: Mono, lag_max: Duration) -> bool {
+    fn can_stay(&self, replica: Holder, ring: &Ring, now: Mono, lag_max: Duration) -> bool {
         if ring.is_superseded(replica) {
             return false;
         }
         match self.replicas.get(&replica.member) {
-            Some(book) if book.boot == replica.boot => {
-                !book.must_leave && !book.is_late(now, lag_max) && !book.disk.is_some_and(|disk| disk.holds_up())
+            Some(state) if state.boot == replica.boot => {
+                !state.must_leave && !state.is_late(now, lag_max) && !state.disk.is_some_and(|disk| disk.is_blocking())
             }
             // A newer process of this member has subscribed, so the one in the in-sync set is gone or soon will be.
             Some(_) => false,
@@ -354,8 +355,8 @@ impl Books {
     /// removal commits.
     pub(super) fn count_as_removed(&mut self, replicas: &[Holder]) {
         for replica in replicas {
-            if let Some(book) = self.replicas.get_mut(&replica.member) {
-                book.acked = Some(Seq(u64::MAX));
+            if let Some(state) = self.replicas.get_mut(&replica.member) {
+                state.acked = Some(Seq(u64::MAX));
             }
         }
     }
@@ -365,8 +366,8 @@ impl Books {
         let Some(adding) = self.adding else { return true };
         if !Rule::AdditionHasNoTimeout.holds() && now.since(adding.since) > timeout {
             self.adding = None;
-        } else if !self.may_stay(adding.replica, ring, now, lag_max) {
-            self.adding = Some(Adding { withdrawn: true, ..adding });
+        } else if !self.can_stay(adding.replica, ring, now, lag_max) {
+            self.adding = Some(Addition { withdrawn: true, ..adding });
         }
         false
     }
@@ -377,7 +378,7 @@ impl Books {
     /// memory. From then on writes wait for it and the mark stops. The addition is proposed once the replica has
     /// acknowledged the mark.
     pub(super) fn addition(&self) -> Option<ShardChange> {
-        let Adding { replica, withdrawn, is_early, .. } = self.adding?;
+        let Addition { replica, withdrawn, is_early, .. } = self.adding?;
         if withdrawn {
             return Some(ShardChange::Remove(replica));
         }
@@ -396,17 +397,17 @@ impl Books {
         lag_max: Duration,
     ) {
         let marked = |acked: Seq| acked >= self.mark || !Rule::AdditionNeedsMark.holds();
-        let next = self.replicas.iter().find_map(|(id, book)| {
+        let next = self.replicas.iter().find_map(|(id, state)| {
             let member = ring.members.get(id).filter(|m| m.is_active() && m.shard == Some(shard_id))?;
             let replica = Holder { member: *id, boot: member.boot()? };
-            let follows = book.stream.is_some() || !Rule::AcksNameBoot.holds();
+            let follows = state.stream.is_some() || !Rule::AcksNameBoot.holds();
             let outside = !shard.in_sync.contains_key(id) && member.gone != Some(replica.boot);
-            let good = follows && !book.must_leave && !book.is_late(now, lag_max);
-            let held = self.acked(replica)?.max(book.disk.map_or(Seq(0), |disk| disk.said.held));
-            let is_on_disk = book.disk.is_none_or(|disk| disk.has_caught_up(self.disk_mark, now));
+            let good = follows && !state.must_leave && !state.is_late(now, lag_max);
+            let held = self.acked(replica)?.max(state.disk.map_or(Seq(0), |disk| disk.report.held));
+            let is_on_disk = state.disk.is_none_or(|disk| disk.has_caught_up(self.disk_mark, now));
             (outside && good && marked(held) && is_on_disk).then_some(replica)
         });
-        self.adding = next.map(|replica| Adding {
+        self.adding = next.map(|replica| Addition {
             replica,
             version: shard.version,
             since: now,

@@ -8,9 +8,9 @@ use std::time::Duration;
 use ringmaster_ring::{Acks, DiskBoot, DiskClaim, Feature, Holder, Ring, Rule, Seq, Shard, ShardChange, SyncMode};
 use serde::{Deserialize, Serialize};
 
-use super::leave::End;
+use super::leave::Termination;
 use super::log::Data;
-use super::{Held, MemberCore, Output};
+use super::{HeldLog, MemberCore, Output};
 use crate::Mono;
 use crate::time::millis;
 
@@ -18,7 +18,7 @@ use crate::time::millis;
 const UNSYNCED_MAX: Duration = Duration::from_secs(3);
 /// A disk counts as stopped once writes have waited this many times `copyLagMs` for it. The storage thread cannot
 /// report that while it is blocked in a system call.
-const LAGS_TO_HANG: u32 = 5;
+const HANG_LAG_FACTOR: u32 = 5;
 
 /// Instructions for the storage thread, which writes the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,15 +71,15 @@ impl OwnDisk {
         self.syncs_first_from.is_some()
     }
 
-    fn has(&self, seq: Seq) -> bool {
+    fn has_synced(&self, seq: Seq) -> bool {
         self.synced.is_some_and(|synced| synced >= seq)
     }
 
-    fn has_waited(&self, now: Mono, span: Duration) -> bool {
-        self.waiting.is_some_and(|(_, since)| now.since(since) > span)
+    fn has_waited(&self, now: Mono, limit: Duration) -> bool {
+        self.waiting.is_some_and(|(_, since)| now.since(since) > limit)
     }
 
-    pub(super) fn forgive(&mut self, gap: Duration) {
+    pub(super) fn extend_deadlines(&mut self, gap: Duration) {
         if let Some((_, since)) = &mut self.waiting {
             *since = since.plus(gap);
         }
@@ -129,19 +129,20 @@ impl MemberCore {
             lineage: disk.lineage,
             is_whole: self.log.data == Data::Whole,
             is_urgent: disk.syncs_first() || imports,
-            is_complete: disk.syncs_first_from.is_some_and(|end| disk.has(end)),
+            is_complete: disk.syncs_first_from.is_some_and(|end| disk.has_synced(end)),
         })
     }
 
     /// The data's [lineage](DiskDuty::lineage) and log. `None` without a disk, during a full sync, or while the data is
     /// being discarded.
     #[must_use]
-    pub fn whole(&self) -> Option<(u64, Held)> {
+    pub fn whole(&self) -> Option<(u64, HeldLog)> {
         let lineage = self.disk.as_ref()?.lineage;
-        (self.log.data == Data::Whole).then(|| (lineage, Held { history: self.log.history.clone(), end: self.log.end }))
+        (self.log.data == Data::Whole)
+            .then(|| (lineage, HeldLog { history: self.log.history.clone(), end: self.log.end }))
     }
 
-    pub(super) fn on_loaded(&mut self, held: Held, boots: Vec<DiskBoot>, written_ms: u64) {
+    pub(super) fn on_loaded(&mut self, held: HeldLog, boots: Vec<DiskBoot>, written_ms: u64) {
         let Some(disk) = self.disk.as_mut().filter(|disk| disk.claim.is_none()) else { return };
         self.log.reset(held.history, held.end);
         let position = self.log.position();
@@ -175,7 +176,7 @@ impl MemberCore {
     }
 
     /// Updates the disk's state from the ring and the current time.
-    pub(super) fn mind_disk(&mut self, ring: &Ring, now: Mono) {
+    pub(super) fn update_disk(&mut self, ring: &Ring, now: Mono) {
         let Some(disk) = &mut self.disk else { return };
         let shard = ring.shards.get(&self.shard_id);
         // An earlier boot may still join the in-sync set until the current boot is announced.
@@ -189,16 +190,17 @@ impl MemberCore {
         // After a handover, clients still wait here for the writes that this member executed.
         let is_awaited = self.executing || (disk.syncs_first() && disk.waiting.is_some());
         disk.waiting = match disk.waiting {
-            _ if !is_awaited || disk.has(end) => None,
-            Some((seq, since)) if !disk.has(seq) => Some((seq, since)),
+            _ if !is_awaited || disk.has_synced(end) => None,
+            Some((seq, since)) if !disk.has_synced(seq) => Some((seq, since)),
             Some(_) | None => Some((end, now)),
         };
 
-        disk.is_hung = disk.has_waited(now, millis(ring.settings.copy_lag_ms_max) * LAGS_TO_HANG);
+        disk.is_hung = disk.has_waited(now, millis(ring.settings.copy_lag_ms_max) * HANG_LAG_FACTOR);
 
-        let is_asked = matches!(self.end, Some(End::Asked(_)));
-        let may_close = is_asked && disk.synced.is_some() && !disk.is_stopped && ring.settings.acks == Acks::InSync;
-        let closes = may_close && shard.is_some_and(|shard| all_end(ring, shard, self.me));
+        let is_terminating = matches!(self.termination, Some(Termination::Requested(_)));
+        let may_close =
+            is_terminating && disk.synced.is_some() && !disk.is_stopped && ring.settings.acks == Acks::InSync;
+        let closes = may_close && shard.is_some_and(|shard| all_terminating(ring, shard, self.me));
         // A primary of an older version would never add a replica that is always one sync behind.
         if ring.has(Feature::Storage) && (disk.sync == SyncMode::Always || closes) {
             disk.syncs_first_from.get_or_insert(end);
@@ -206,7 +208,7 @@ impl MemberCore {
     }
 
     /// Whether the data must stay as it was loaded, because the shard may still recover from it (rule D2).
-    pub(super) fn disk_stands(&self) -> bool {
+    pub(super) fn is_disk_pinned(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| !disk.may_change)
     }
 
@@ -216,7 +218,7 @@ impl MemberCore {
     }
 
     /// The highest sequence that this process may acknowledge, to its primary or to clients (rule D3).
-    pub(super) fn vouched(&self, rule: Rule) -> Seq {
+    pub(super) fn ackable(&self, rule: Rule) -> Seq {
         match &self.disk {
             Some(disk) if disk.syncs_first() && rule.holds() => self.log.end.min(disk.synced.unwrap_or_default()),
             Some(_) | None => self.log.end,
@@ -231,7 +233,7 @@ impl MemberCore {
 
     /// Whether the disk has the log up to `seq`. Always true without a disk.
     pub(super) fn is_on_disk(&self, seq: Seq) -> bool {
-        self.disk.as_ref().is_none_or(|disk| disk.has(seq))
+        self.disk.as_ref().is_none_or(|disk| disk.has_synced(seq))
     }
 
     /// Whether writes must be refused, because they would never be synced.
@@ -240,7 +242,7 @@ impl MemberCore {
     }
 
     /// Whether writes have waited too long for this disk.
-    pub(super) fn disk_hangs(&self) -> bool {
+    pub(super) fn is_disk_hung(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.syncs_first() && disk.is_hung)
     }
 
@@ -248,7 +250,7 @@ impl MemberCore {
     /// outdated disk might become the last one in the in-sync set.
     pub(super) fn hand_over_for_disk(&self, ring: &Ring, shard: &Shard, now: Mono) -> Option<ShardChange> {
         let disk = self.disk.as_ref()?;
-        let books = self.books.as_ref().filter(|_| self.is_primary(shard) && !ring.is_superseded(self.me))?;
+        let progress = self.progress.as_ref().filter(|_| self.is_primary(shard) && !ring.is_superseded(self.me))?;
         let lag_max = millis(ring.settings.copy_lag_ms_max);
         let is_late = match disk.syncs_first() {
             true => disk.is_stopped || disk.has_waited(now, lag_max),
@@ -258,19 +260,20 @@ impl MemberCore {
             return None;
         }
         let in_sync = shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot });
-        let able =
-            in_sync.filter(|replica| replica.member != self.me.member && books.keeps_up(*replica, ring, now, lag_max));
-        let able = able.filter(|replica| disk.syncs_first() || books.disk_keeps_up(*replica, now));
-        let able = able.filter(|replica| !ring.differs(replica.member));
+        let candidates = in_sync
+            .filter(|replica| replica.member != self.me.member && progress.keeps_up(*replica, ring, now, lag_max));
+        let candidates = candidates.filter(|replica| disk.syncs_first() || progress.disk_keeps_up(*replica, now));
+        let candidates = candidates.filter(|replica| !ring.differs(replica.member));
         let leaves = |replica: &Holder| ring.members.get(&replica.member).is_some_and(|member| member.leaving);
-        able.min_by_key(|replica| (leaves(replica), replica.member)).map(|to| ShardChange::Handover { to })
+        candidates.min_by_key(|replica| (leaves(replica), replica.member)).map(|to| ShardChange::Handover { to })
     }
 }
 
 /// Whether `me` is in sync, and every in-sync process is terminating or gone.
-fn all_end(ring: &Ring, shard: &Shard, me: Holder) -> bool {
-    let ends = |holder: Holder| {
+fn all_terminating(ring: &Ring, shard: &Shard, me: Holder) -> bool {
+    let is_terminating = |holder: Holder| {
         ring.is_superseded(holder) || ring.members.get(&holder.member).is_some_and(|member| member.leaving)
     };
-    shard.has_in_sync(me) && shard.in_sync.iter().all(|(member, boot)| ends(Holder { member: *member, boot: *boot }))
+    shard.has_in_sync(me)
+        && shard.in_sync.iter().all(|(member, boot)| is_terminating(Holder { member: *member, boot: *boot }))
 }

@@ -10,22 +10,22 @@ use super::StreamId;
 use crate::Mono;
 
 /// The first backoff after a stream fails. It is short so that it does not delay a handover.
-const PAUSE_FIRST: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_FIRST: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// How long to wait for the answer to a stream request. A member that is about to serve answers only once it serves.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stream may be silent. The primary's heartbeats are far more frequent.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The idle timeout during a full sync, whose next chunk may have to wait for free space.
-const SILENCE_IN_WALK_MAX: Duration = Duration::from_secs(10);
+const SCAN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The stage of a replication stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    Asked,
+    Requested,
     /// The primary chose a full sync, and the old data is still being discarded.
     Clearing,
-    Walking,
+    Scanning,
     Following,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Stream {
     pub(super) stage: Stage,
     /// When the primary's last message arrived, moved forward by any pauses of this process, which are not the
     /// primary's fault.
-    pub(super) heard_at: Mono,
+    pub(super) received_at: Mono,
     /// When the primary's last message really arrived. Pauses count here, because the data becomes stale during them.
     pub(super) fresh_at: Mono,
     /// The end of the primary's log, as last reported.
@@ -48,29 +48,29 @@ pub(super) struct Stream {
 impl Stream {
     /// Whether the primary may send under `epoch`. That is the stream's epoch, or the next one, under which a former
     /// primary sends its last records (rule 7).
-    pub(super) fn carries(&self, epoch: ShardEpoch) -> bool {
+    pub(super) fn allows_epoch(&self, epoch: ShardEpoch) -> bool {
         epoch == self.epoch || epoch == self.epoch.next()
     }
 }
 
 /// This replica's current stream, and its reconnect backoff.
 #[derive(Debug, Default)]
-pub(super) struct Follow {
+pub(super) struct Follower {
     pub(super) stream: Option<Stream>,
     last_id: u64,
-    again_at: Mono,
-    pause: Duration,
+    retry_at: Mono,
+    backoff: Duration,
 }
 
-impl Follow {
+impl Follower {
     /// Starts a new stream, unless the backoff is still running.
     pub(super) fn begin(&mut self, primary: Holder, epoch: ShardEpoch, now: Mono) -> Option<StreamId> {
-        if now < self.again_at {
+        if now < self.retry_at {
             return None;
         }
         let id = self.next_id();
-        let stage = Stage::Asked;
-        self.stream = Some(Stream { id, primary, epoch, stage, heard_at: now, fresh_at: now, primary_end: Seq(0) });
+        let stage = Stage::Requested;
+        self.stream = Some(Stream { id, primary, epoch, stage, received_at: now, fresh_at: now, primary_end: Seq(0) });
         Some(id)
     }
 
@@ -82,53 +82,53 @@ impl Follow {
 
     /// Records that a message arrived on stream `id`, which shows that the primary is alive. Returns the stream if it
     /// is the current one.
-    pub(super) fn heard(&mut self, id: StreamId, now: Mono) -> Option<&mut Stream> {
+    pub(super) fn on_message(&mut self, id: StreamId, now: Mono) -> Option<&mut Stream> {
         let stream = self.stream.as_mut().filter(|stream| stream.id == id)?;
-        (stream.heard_at, stream.fresh_at) = (now, now);
-        if stream.stage != Stage::Asked {
-            self.pause = Duration::ZERO;
+        (stream.received_at, stream.fresh_at) = (now, now);
+        if stream.stage != Stage::Requested {
+            self.backoff = Duration::ZERO;
         }
         Some(stream)
     }
 
     /// Drops the stream, whichever side closed it, and delays the next attempt with exponential backoff.
-    pub(super) fn over(&mut self, now: Mono) {
+    pub(super) fn back_off(&mut self, now: Mono) {
         self.stream = None;
-        self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
-        self.again_at = now.plus(self.pause);
+        self.backoff = (self.backoff * 2).clamp(BACKOFF_FIRST, BACKOFF_MAX);
+        self.retry_at = now.plus(self.backoff);
     }
 
     /// Lets the next attempt start at once, because the situation has changed.
-    pub(super) fn hurry(&mut self) {
-        self.again_at = Mono::ZERO;
+    pub(super) fn retry_now(&mut self) {
+        self.retry_at = Mono::ZERO;
     }
 
     /// Whether a message from `holder` arrived on the accepted stream within the last `window`.
-    pub(super) fn hears(&self, holder: Holder, now: Mono, span: Duration) -> bool {
-        self.accepted().is_some_and(|stream| stream.primary == holder && now.since(stream.heard_at) <= span)
+    pub(super) fn has_recent_message(&self, holder: Holder, now: Mono, window: Duration) -> bool {
+        self.accepted().is_some_and(|stream| stream.primary == holder && now.since(stream.received_at) <= window)
     }
 
     /// Whether the stream has been silent for too long.
     pub(super) fn is_silent(&self, now: Mono) -> bool {
         self.stream.is_some_and(|stream| {
             let max = match stream.stage {
-                Stage::Asked => ANSWER_WITHIN,
-                Stage::Following => SILENCE_MAX,
-                Stage::Clearing | Stage::Walking => SILENCE_IN_WALK_MAX,
+                Stage::Requested => REQUEST_TIMEOUT,
+                Stage::Following => IDLE_TIMEOUT,
+                Stage::Clearing | Stage::Scanning => SCAN_IDLE_TIMEOUT,
             };
-            now.since(stream.heard_at) > max
+            now.since(stream.received_at) > max
         })
     }
 
     /// Extends the primary's deadline by the time for which this process was paused.
-    pub(super) fn forgive(&mut self, gap: Duration) {
+    pub(super) fn extend_deadlines(&mut self, gap: Duration) {
         if let Some(stream) = &mut self.stream {
-            stream.heard_at = stream.heard_at.plus(gap);
+            stream.received_at = stream.received_at.plus(gap);
         }
     }
 
     /// The current stream, if the primary has accepted it.
     pub(super) fn accepted(&self) -> Option<&Stream> {
-        self.stream.as_ref().filter(|stream| stream.stage != Stage::Asked)
+        self.stream.as_ref().filter(|stream| stream.stage != Stage::Requested)
     }
 }

@@ -14,11 +14,11 @@ use crate::Mono;
 use crate::time::millis;
 
 /// A primary renews its long lease after the lease's length divided by this: every 10 s.
-const PARTS_TO_RENEW: u32 = 9;
+const RENEW_DIVISOR: u32 = 9;
 /// A failed renewal is retried every second.
-const PARTS_TO_RETRY: u32 = 90;
+const RETRY_DIVISOR: u32 = 90;
 /// In the last 5 s of its long lease, a primary that cannot reach the leader is replaced by one that can.
-const PARTS_IN_RESERVE: u32 = 18;
+const RESERVE_DIVISOR: u32 = 18;
 
 #[derive(Debug, Default)]
 pub(super) struct Grants {
@@ -74,32 +74,34 @@ impl MemberCore {
 
     /// A process that was ever asked to terminate has withdrawn from grants permanently (rule L10).
     fn has_withdrawn(&self, ring: &Ring) -> bool {
-        (self.end.is_some() && Rule::LeavingEndsGrants.holds()) || ring.is_superseded(self.me)
+        (self.termination.is_some() && Rule::LeavingEndsGrants.holds()) || ring.is_superseded(self.me)
     }
 
     /// The command that reports this process's withdrawal to the ring, so that the leader need not wait out the long
     /// lease once the process is gone.
-    pub(super) fn tell_withdrawal(&self, ring: &Ring, shard: &Shard) -> Option<Command> {
-        let matters = self.end.is_some() && ring.may_have_long_lease(shard) && shard.has_in_sync(self.me);
+    pub(super) fn withdrawal_command(&self, ring: &Ring, shard: &Shard) -> Option<Command> {
+        let matters = self.termination.is_some() && ring.may_have_long_lease(shard) && shard.has_in_sync(self.me);
         (matters && !shard.leases.withdrawn.contains(&self.me)).then_some(Command::EndGrants(self.me))
     }
 
     /// When the lease of the last epoch that this process served expires, whether it came from the leader or the
     /// replicas (rule L1).
     pub(super) fn lease_until(&self, shard: &Shard) -> Mono {
-        self.books.as_ref().map_or(Mono::ZERO, |books| self.lease.until(books.epoch).max(self.granted_until(shard)))
+        self.progress
+            .as_ref()
+            .map_or(Mono::ZERO, |progress| self.lease.until(progress.epoch).max(self.granted_until(shard)))
     }
 
     /// The end of the lease from the replicas.
     fn granted_until(&self, shard: &Shard) -> Mono {
         let serves = self.is_primary(shard) || self.is_frozen(shard);
-        let Some(books) = self.books.as_ref().filter(|_| serves) else { return Mono::ZERO };
-        let needed = books
+        let Some(progress) = self.progress.as_ref().filter(|_| serves) else { return Mono::ZERO };
+        let needed = progress
             .needed(self.me, shard)
             .filter(|replica| Rule::AdditionMustGrant.holds() || shard.has_in_sync(*replica));
-        let ends = needed.map(|replica| self.grants.held.get(&(books.epoch, replica)).copied().unwrap_or_default());
+        let ends = needed.map(|replica| self.grants.held.get(&(progress.epoch, replica)).copied().unwrap_or_default());
         let until = if Rule::AllReplicasGrant.holds() { ends.min() } else { ends.max() }.unwrap_or_default();
-        if Rule::GrantsNeedLongLease.holds() { until.min(self.lease.long_until(books.epoch)) } else { until }
+        if Rule::GrantsNeedLongLease.holds() { until.min(self.lease.long_until(progress.epoch)) } else { until }
     }
 
     pub(super) fn on_granted(&mut self, from: Holder, epoch: ShardEpoch, asked_at: Mono, now: Mono) {
@@ -113,35 +115,35 @@ impl MemberCore {
     /// Whether the primary needs short leases from the leader: its replicas' grants may soon expire, or the shard is
     /// about to need a ring commit.
     fn needs_leader(&self, ring: &Ring, shard: &Shard, now: Mono) -> bool {
-        let is_steady = self.books.as_ref().is_some_and(|books| books.is_steady(self.me, shard));
+        let is_steady = self.progress.as_ref().is_some_and(|progress| progress.is_steady(self.me, shard));
         let is_healthy = self.grants.is_self_sufficient && self.is_primary(shard) && is_steady;
         !is_healthy
             || !self.proposals.is_empty()
-            || self.source.is_giving()
+            || self.source.is_exporting()
             || self.granted_until(shard).since(now) <= millis(ring.settings.lease_ms) / 2
-            || self.lease.long_until(shard.epoch).since(now) < self.long_lease / PARTS_IN_RESERVE
+            || self.lease.long_until(shard.epoch).since(now) < self.long_lease / RESERVE_DIVISOR
     }
 
-    pub(super) fn ask_for_lease(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
+    pub(super) fn request_lease(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         if !self.is_mine(shard) || ring.is_superseded(self.me) {
             return;
         }
         let lease = millis(ring.settings.lease_ms);
-        let every = if self.needs_leader(ring, shard, now) {
+        let interval = if self.needs_leader(ring, shard, now) {
             if self.is_primary(shard) && now < self.lease_until(shard) { lease / 8 } else { lease / 16 }
-        } else if self.lease.long_until(shard.epoch).since(now) + self.long_lease / PARTS_TO_RENEW < self.long_lease {
-            self.long_lease / PARTS_TO_RETRY
+        } else if self.lease.long_until(shard.epoch).since(now) + self.long_lease / RENEW_DIVISOR < self.long_lease {
+            self.long_lease / RETRY_DIVISOR
         } else {
             return;
         };
-        if let Some(ask) = self.lease.ask(shard.epoch, now, every) {
+        if let Some(ask) = self.lease.request(shard.epoch, now, interval) {
             out.push(Output::AskLease { ask, shard: self.shard_id, epoch: shard.epoch, holder: shard.primary });
         }
     }
 
     /// Grants only to the primary of the newest epoch that this process knows (rule L4).
     pub(super) fn on_grant_asked(&mut self, id: StreamId, request: GrantRequest, now: Mono, out: &mut Vec<Output>) {
-        let Some(stream) = self.follow.heard(id, now).copied() else { return };
+        let Some(stream) = self.follow.on_message(id, now).copied() else { return };
         let Some((ring, shard)) = self.own_shard() else { return };
         let (to, epoch) = (stream.primary, stream.epoch);
         if stream.stage != Stage::Following || (to, epoch) != (shard.primary, shard.epoch) {

@@ -16,15 +16,15 @@ use super::{AfterPublish, MemberCore, MoveStart, Output, StreamId};
 use crate::Mono;
 
 /// The first backoff after a stream fails. It is short because the source's slots may be frozen.
-const PAUSE_FIRST: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_FIRST: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How long to wait for the answer to a stream request. A source that is about to serve answers only once it serves.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The stream was requested at this time.
-    Asked(Mono),
+    Requested(Mono),
     /// The source starts with a scan, and the slots have not been emptied for it yet.
     ToEmpty,
     Open,
@@ -40,7 +40,7 @@ struct Stream {
 
 /// How much of the source's log has been imported into this shard's log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Imported {
+pub(super) struct ImportProgress {
     pub(super) position: Position,
     pub(super) is_whole: bool,
     /// The sequence of the local record that imported `position`.
@@ -50,7 +50,7 @@ pub(super) struct Imported {
 /// The source's release: it stopped serving the slots after record `last`. Valid while its shard has this epoch and
 /// version.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Released {
+pub(super) struct SlotRelease {
     pub(super) epoch: ShardEpoch,
     pub(super) version: Version,
     pub(super) last: Position,
@@ -64,13 +64,13 @@ struct Import {
     stream: Option<Stream>,
     /// Progress on the current stream only. Progress from earlier streams is read from the import state stored with the
     /// data, because a chunk that failed to apply invalidates it.
-    imported: Option<Imported>,
-    released: Option<Released>,
+    imported: Option<ImportProgress>,
+    released: Option<SlotRelease>,
     /// The local record that had completed the import when the release arrived. Later records only track the source's
     /// log position, and never stop arriving.
     released_with: Option<Seq>,
-    again_at: Mono,
-    pause: Duration,
+    retry_at: Mono,
+    backoff: Duration,
 }
 
 /// A `TakeSlots` proposal whose outcome is not known yet (rule M6).
@@ -121,8 +121,8 @@ impl Target {
 
 impl Import {
     fn new(begun: RingEpoch, from: ShardId) -> Self {
-        let (again_at, pause) = (Mono::ZERO, Duration::ZERO);
-        Self { begun, from, stream: None, imported: None, released: None, released_with: None, again_at, pause }
+        let (retry_at, backoff) = (Mono::ZERO, Duration::ZERO);
+        Self { begun, from, stream: None, imported: None, released: None, released_with: None, retry_at, backoff }
     }
 
     fn stop(&mut self, after: &mut AfterPublish) {
@@ -138,16 +138,16 @@ impl Import {
     }
 
     /// Delays the next attempt with exponential backoff.
-    fn wait(&mut self, now: Mono) {
-        self.pause = (self.pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
-        self.again_at = now.plus(self.pause);
+    fn back_off(&mut self, now: Mono) {
+        self.backoff = (self.backoff * 2).clamp(BACKOFF_FIRST, BACKOFF_MAX);
+        self.retry_at = now.plus(self.backoff);
     }
 }
 
 impl MemberCore {
     pub(super) fn on_import_accepted(&mut self, id: StreamId, start: MoveStart) {
         if let Some((import, stream)) = self.target.by_stream(id)
-            && let Stage::Asked(_) = stream.stage
+            && let Stage::Requested(_) = stream.stage
         {
             let stage = match start {
                 MoveStart::After(_) => Stage::Open,
@@ -157,14 +157,14 @@ impl MemberCore {
         }
     }
 
-    pub(super) fn on_imported(&mut self, id: StreamId, imported: Imported) {
+    pub(super) fn on_imported(&mut self, id: StreamId, imported: ImportProgress) {
         if let Some(import) = self.target.open(id) {
             import.imported = Some(imported);
-            import.pause = Duration::ZERO;
+            import.backoff = Duration::ZERO;
         }
     }
 
-    pub(super) fn on_move_released(&mut self, id: StreamId, released: Released) {
+    pub(super) fn on_move_released(&mut self, id: StreamId, released: SlotRelease) {
         if let Some(import) = self.target.open(id) {
             import.released = Some(released);
             let whole =
@@ -176,68 +176,68 @@ impl MemberCore {
     pub(super) fn on_import_lost(&mut self, id: StreamId, now: Mono) {
         if let Some((import, _)) = self.target.by_stream(id) {
             import.end_stream();
-            import.wait(now);
+            import.back_off(now);
         }
     }
 
     /// Advances all incoming slot migrations.
-    pub(super) fn take_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
+    pub(super) fn advance_imports(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         if !self.is_primary(shard) {
-            return self.import_no_more(after);
+            return self.stop_imports(after);
         }
         self.target.take = self.target.take.filter(|take| !take.is_decided(ring));
         self.target.imports.retain(|slots, import| {
-            let wanted = SlotMove { slots: *slots, from: import.from, to: self.shard_id, begun: import.begun };
-            let stands = ring.moves.contains(&wanted);
-            if !stands {
+            let migration = SlotMove { slots: *slots, from: import.from, to: self.shard_id, begun: import.begun };
+            let is_active = ring.moves.contains(&migration);
+            if !is_active {
                 import.stop(after);
             }
-            stands
+            is_active
         });
         let here = self.shard_id;
-        for wanted in ring.moves.iter().filter(|wanted| wanted.to == here) {
-            self.import(wanted, ring, now, after);
+        for migration in ring.moves.iter().filter(|migration| migration.to == here) {
+            self.import(migration, ring, now, after);
         }
         if self.target.take.is_none() && !self.target.imports.is_empty() {
             self.target.take = self.next_take(ring, shard);
-            if let (Some(take), Some(books)) = (self.target.take, &mut self.books) {
-                books.note_take(take.own);
+            if let (Some(take), Some(progress)) = (self.target.take, &mut self.progress) {
+                progress.record_take(take.own);
             }
         }
     }
 
     /// Opens, restarts or advances the stream of one incoming migration.
-    fn import(&mut self, wanted: &SlotMove, ring: &Ring, now: Mono, after: &mut AfterPublish) {
-        let SlotMove { slots, from, begun, .. } = *wanted;
+    fn import(&mut self, migration: &SlotMove, ring: &Ring, now: Mono, after: &mut AfterPublish) {
+        let SlotMove { slots, from, begun, .. } = *migration;
         let Some(source) = ring.shards.get(&from) else { return };
         let import = self.target.imports.entry(slots).or_insert_with(|| Import::new(begun, from));
         // A release is void once the source's version has risen, because that ends the freeze.
         import.released =
             import.released.filter(|released| released.version >= source.version || !Rule::TakeNamesSource.holds());
-        if let Some(Stream { source: of, epoch, stage, .. }) = import.stream {
-            if (of, epoch) != (source.primary, source.epoch) {
+        if let Some(Stream { source: peer, epoch, stage, .. }) = import.stream {
+            if (peer, epoch) != (source.primary, source.epoch) {
                 import.stop(after);
-                import.again_at = Mono::ZERO;
-            } else if matches!(stage, Stage::Asked(since) if now.since(since) > ANSWER_WITHIN) {
+                import.retry_at = Mono::ZERO;
+            } else if matches!(stage, Stage::Requested(since) if now.since(since) > REQUEST_TIMEOUT) {
                 import.stop(after);
-                import.wait(now);
+                import.back_off(now);
             }
         }
-        let may_pass = self.target.take.is_some_and(|take| take.slots == slots);
+        let may_commit = self.target.take.is_some_and(|take| take.slots == slots);
         match &mut import.stream {
             // The imported data must not be emptied while `TakeSlots` may still commit (rule M6).
             Some(stream) if stream.stage == Stage::ToEmpty => {
-                if !may_pass || !Rule::ImportStandsWhileTaking.holds() {
+                if !may_commit || !Rule::ImportStandsWhileTaking.holds() {
                     stream.stage = Stage::Open;
                     after.moves.push(Output::BeginImport { stream: stream.id });
                     (import.imported, import.released) = (None, None);
                 }
             }
             Some(_) => {}
-            None if now < import.again_at || self.leftovers.is_emptying(slots) => {}
+            None if now < import.retry_at || self.leftovers.is_emptying(slots) => {}
             None => {
                 let (id, source, epoch) = (self.follow.next_id(), source.primary, source.epoch);
-                import.stream = Some(Stream { id, source, epoch, stage: Stage::Asked(now) });
+                import.stream = Some(Stream { id, source, epoch, stage: Stage::Requested(now) });
                 after.moves.push(Output::Import { stream: id, slots, begun, from, source, epoch });
             }
         }
@@ -267,19 +267,19 @@ impl MemberCore {
     }
 
     fn all_hold(&self, shard: &Shard, own: Seq) -> bool {
-        let Some(books) = &self.books else { return false };
-        let is_held = books.all_hold(self.me, shard, own) || !Rule::TakeNeedsCopies.holds();
-        let is_on_disks = self.is_on_disk(own) && books.all_disks_hold(self.me, shard, own);
+        let Some(progress) = &self.progress else { return false };
+        let is_held = progress.all_hold(self.me, shard, own) || !Rule::TakeNeedsCopies.holds();
+        let is_on_disks = self.is_on_disk(own) && progress.all_disks_hold(self.me, shard, own);
         is_held && (is_on_disks || !Rule::TakeNeedsDisks.holds())
     }
 
     /// The pending `TakeSlots` proposal. It is repeated until the ring shows its outcome.
-    pub(super) fn open_take(&self) -> Option<Command> {
+    pub(super) fn pending_take(&self) -> Option<Command> {
         self.target.take.map(|Take { slots, from, to, own: _ }| Command::TakeSlots { slots, from, to })
     }
 
     /// Stops all imports. The imported data stays in the log, for the next primary.
-    pub(super) fn import_no_more(&mut self, after: &mut AfterPublish) {
+    pub(super) fn stop_imports(&mut self, after: &mut AfterPublish) {
         let Target { imports, take: _ } = std::mem::take(&mut self.target);
         for (_, mut import) in imports {
             import.stop(after);

@@ -7,7 +7,7 @@ use ringmaster_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{DiskAck, Held};
+use super::{DiskAck, HeldLog};
 use crate::{GateState, History, Mono};
 
 /// Identifies a lease request. Unique within the process.
@@ -111,7 +111,7 @@ pub enum Input {
     /// boot on the disk, unless that fails. The boot is recorded as complete only with `sync: always` and if an earlier
     /// boot is complete, which proves that the ring supports disks.
     Loaded {
-        held: Held,
+        held: HeldLog,
         /// As in [`DiskClaim`](ringmaster_ring::DiskClaim).
         boots: Vec<DiskBoot>,
         written_ms: u64,
@@ -174,7 +174,7 @@ pub enum Input {
     /// The records up to `last` are applied, as [`Output::Apply`] allowed.
     Applied { last: Position },
     /// The full sync is complete: this member's data matches a log with this history, up to `end`.
-    WalkDone { stream: StreamId, epoch: ShardEpoch, end: Position, history: History },
+    ScanDone { stream: StreamId, epoch: ShardEpoch, end: Position, history: History },
     /// Answers [`Output::Discard`]: the data has been dropped.
     Discarded,
     /// The former primary has sent its last record and no longer serves (rule 7).
@@ -305,7 +305,7 @@ pub enum Output {
     },
     /// Start applying this stream's full sync: the scan's chunks and the filtered records between them. The I/O driver
     /// handles them on its own until [`Input::ScanDone`]. The data is empty at this point.
-    Walk {
+    BeginScan {
         stream: StreamId,
     },
     /// Apply these records, which the last [`Input::Records`] described, then report [`Input::Applied`].

@@ -9,11 +9,11 @@ use super::AskId;
 use crate::Mono;
 
 /// How many pending requests are remembered. Grants of older ones are useless, because newer ones expire later.
-const ASKS_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 
 /// A pending lease request.
 #[derive(Clone, Copy, Debug)]
-struct Ask {
+struct Request {
     id: AskId,
     epoch: ShardEpoch,
     sent_at: Mono,
@@ -25,7 +25,7 @@ pub(super) struct Lease {
     epoch: ShardEpoch,
     until: Mono,
     long_until: Mono,
-    asks: VecDeque<Ask>,
+    requests: VecDeque<Request>,
     last_ask: u64,
     /// None if the next request is due at once.
     asked_at: Option<Mono>,
@@ -53,30 +53,30 @@ impl Lease {
     }
 
     /// Makes the next request due immediately.
-    pub(super) fn ask_at_once(&mut self) {
+    pub(super) fn request_now(&mut self) {
         self.asked_at = None;
     }
 
     /// Starts a request for a lease in `epoch`, unless the last request is less than `interval` old.
-    pub(super) fn ask(&mut self, epoch: ShardEpoch, now: Mono, every: Duration) -> Option<AskId> {
-        if self.asked_at.is_some_and(|at| now.since(at) < every) {
+    pub(super) fn request(&mut self, epoch: ShardEpoch, now: Mono, interval: Duration) -> Option<AskId> {
+        if self.asked_at.is_some_and(|at| now.since(at) < interval) {
             return None;
         }
         self.asked_at = Some(now);
         self.last_ask = self.last_ask.saturating_add(1);
         let id = AskId(self.last_ask);
-        if self.asks.len() >= ASKS_MAX {
-            self.asks.pop_front();
+        if self.requests.len() >= REQUESTS_MAX {
+            self.requests.pop_front();
         }
-        self.asks.push_back(Ask { id, epoch, sent_at: now });
+        self.requests.push_back(Request { id, epoch, sent_at: now });
         Some(id)
     }
 
     /// Records that request `id` was granted. The lease applies to the requested epoch, and starts when the request was
     /// sent.
-    pub(super) fn granted(&mut self, id: AskId, prev_over: bool, is_long: bool, now: Mono, terms: LeaseTerms) {
-        let Some(index) = self.asks.iter().position(|ask| ask.id == id) else { return };
-        let Some(ask) = self.asks.remove(index) else { return };
+    pub(super) fn on_granted(&mut self, id: AskId, prev_over: bool, is_long: bool, now: Mono, terms: LeaseTerms) {
+        let Some(index) = self.requests.iter().position(|ask| ask.id == id) else { return };
+        let Some(ask) = self.requests.remove(index) else { return };
         if ask.epoch < self.epoch {
             return;
         }
@@ -129,21 +129,21 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_runs_from_when_it_was_asked_for_less_the_drift() {
+    fn a_lease_starts_at_its_request_and_is_shortened_by_the_drift() {
         let mut lease = Lease::default();
-        let ask = lease.ask(ShardEpoch(1), at_ms(1_000), Duration::ZERO).unwrap();
-        lease.granted(ask, false, false, at_ms(1_350), TERMS);
+        let ask = lease.request(ShardEpoch(1), at_ms(1_000), Duration::ZERO).unwrap();
+        lease.on_granted(ask, false, false, at_ms(1_350), TERMS);
         assert!(lease.is_valid(ShardEpoch(1), Mono(1_399_599_999)));
         assert!(!lease.is_valid(ShardEpoch(1), Mono(1_399_600_000)));
     }
 
     #[test]
-    fn a_lease_counts_in_the_epoch_that_was_asked_for_alone() {
+    fn a_lease_is_valid_only_in_the_requested_epoch() {
         let mut lease = Lease::default();
-        let ask = lease.ask(ShardEpoch(1), at_ms(0), Duration::ZERO).unwrap();
-        let next = lease.ask(ShardEpoch(2), at_ms(1), Duration::ZERO).unwrap();
-        lease.granted(next, true, false, at_ms(2), TERMS);
-        lease.granted(ask, true, false, at_ms(3), TERMS);
+        let ask = lease.request(ShardEpoch(1), at_ms(0), Duration::ZERO).unwrap();
+        let next = lease.request(ShardEpoch(2), at_ms(1), Duration::ZERO).unwrap();
+        lease.on_granted(next, true, false, at_ms(2), TERMS);
+        lease.on_granted(ask, true, false, at_ms(3), TERMS);
         assert!(!lease.is_valid(ShardEpoch(1), at_ms(3)));
         assert!(lease.is_valid(ShardEpoch(2), at_ms(3)));
         assert!(lease.previous_is_over(ShardEpoch(2)) && !lease.previous_is_over(ShardEpoch(1)));
@@ -152,11 +152,11 @@ mod tests {
     #[test]
     fn an_answer_counts_once_and_an_unknown_one_never() {
         let mut lease = Lease::default();
-        lease.granted(AskId(7), true, false, at_ms(0), TERMS);
+        lease.on_granted(AskId(7), true, false, at_ms(0), TERMS);
         assert_eq!(lease.until, Mono::ZERO);
-        let ask = lease.ask(ShardEpoch(1), at_ms(0), Duration::ZERO).unwrap();
-        lease.granted(ask, false, false, at_ms(0), TERMS);
-        lease.granted(ask, true, false, at_ms(9), TERMS);
+        let ask = lease.request(ShardEpoch(1), at_ms(0), Duration::ZERO).unwrap();
+        lease.on_granted(ask, false, false, at_ms(0), TERMS);
+        lease.on_granted(ask, true, false, at_ms(9), TERMS);
         assert!(!lease.previous_is_over(ShardEpoch(1)));
     }
 }

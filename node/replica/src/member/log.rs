@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use ringmaster_ring::{Position, Seq, ShardEpoch};
 
-use super::Held;
+use super::HeldLog;
 use crate::History;
 
 /// Whether the member's data matches a log.
@@ -20,7 +20,7 @@ pub(super) enum Data {
 
 /// Records that may be applied and are not yet reported as applied.
 #[derive(Clone, Copy, Debug)]
-struct Arriving {
+struct PendingRecords {
     epoch: ShardEpoch,
     first: Seq,
     last: Seq,
@@ -32,12 +32,12 @@ pub(super) struct Log {
     pub(super) history: History,
     /// The last record that is applied.
     pub(super) end: Seq,
-    arriving: VecDeque<Arriving>,
+    arriving: VecDeque<PendingRecords>,
 }
 
 impl Log {
-    pub(super) fn new(held: Held) -> Self {
-        let Held { history, end } = held;
+    pub(super) fn new(held: HeldLog) -> Self {
+        let HeldLog { history, end } = held;
         Self { data: Data::Whole, history, end, arriving: VecDeque::new() }
     }
 
@@ -51,7 +51,7 @@ impl Log {
     }
 
     /// Whether every allowed record has been applied.
-    pub(super) fn is_quiet(&self) -> bool {
+    pub(super) fn is_applied(&self) -> bool {
         self.arriving.is_empty()
     }
 
@@ -66,11 +66,11 @@ impl Log {
     }
 
     pub(super) fn allow(&mut self, epoch: ShardEpoch, first: Seq, last: Seq) {
-        self.arriving.push_back(Arriving { epoch, first, last });
+        self.arriving.push_back(PendingRecords { epoch, first, last });
     }
 
     /// Marks the records up to `last` as applied.
-    pub(super) fn applied(&mut self, last: Seq) {
+    pub(super) fn mark_applied(&mut self, last: Seq) {
         while let Some(arriving) = self.arriving.front().copied().filter(|arriving| arriving.first <= last) {
             self.history.begin(arriving.epoch, arriving.first);
             self.end = self.end.max(arriving.last.min(last));
@@ -95,20 +95,20 @@ mod tests {
 
     #[test]
     fn a_member_that_served_an_epoch_without_a_record_follows_an_older_log_that_is_longer() {
-        let mut log = Log::new(Held::default());
+        let mut log = Log::new(HeldLog::default());
         log.allow(ShardEpoch(5), Seq(1), Seq(50));
-        log.applied(Seq(50));
+        log.mark_applied(Seq(50));
         log.history.begin(ShardEpoch(7), Seq(51));
         assert!(log.continues_with(ShardEpoch(6), Seq(51), Seq(53)));
         log.allow(ShardEpoch(6), Seq(51), Seq(53));
-        log.applied(Seq(53));
+        log.mark_applied(Seq(53));
         assert_eq!(log.position(), Position { epoch: ShardEpoch(6), seq: Seq(53) });
         assert_eq!(log.history.last_epoch(), ShardEpoch(6));
     }
 
     #[test]
     fn records_that_leave_a_gap_or_go_back_do_not_continue_a_log() {
-        let mut log = Log::new(Held::default());
+        let mut log = Log::new(HeldLog::default());
         log.allow(ShardEpoch(3), Seq(1), Seq(4));
         assert!(log.continues_with(ShardEpoch(3), Seq(5), Seq(5)));
         assert!(!log.continues_with(ShardEpoch(3), Seq(6), Seq(6)), "a gap");

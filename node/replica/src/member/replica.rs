@@ -18,20 +18,20 @@ impl MemberCore {
         after: &mut AfterPublish,
         out: &mut Vec<Output>,
     ) {
-        let target = self.whom_to_follow(ring, shard);
+        let target = self.upstream(ring, shard);
         if let Some(stream) = self.follow.stream {
-            let of_target = target == Some(stream.primary) && stream.epoch == shard.epoch;
+            let is_current = target == Some(stream.primary) && stream.epoch == shard.epoch;
             // The former primary's stream brings its last records and the release.
             let tail = target == Some(stream.primary) && self.is_mine(shard) && stream.stage == Stage::Following;
-            if !of_target && !tail {
+            if !is_current && !tail {
                 self.unfollow(out);
-                self.follow.hurry();
+                self.follow.retry_now();
             } else if self.follow.is_silent(now) {
                 self.unfollow(out);
-                self.follow.over(now);
+                self.follow.back_off(now);
             }
         }
-        if self.follow.stream.is_some() || !self.log.is_quiet() || self.is_primary(shard) {
+        if self.follow.stream.is_some() || !self.log.is_applied() || self.is_primary(shard) {
             return;
         }
         if self.log.data == Data::Partial {
@@ -46,11 +46,11 @@ impl MemberCore {
         }
     }
 
-    fn whom_to_follow(&self, ring: &Ring, shard: &Shard) -> Option<Holder> {
+    fn upstream(&self, ring: &Ring, shard: &Shard) -> Option<Holder> {
         let announced = |holder: &Holder| ring.members.get(&holder.member).and_then(Member::boot) == Some(holder.boot);
-        let whom = if self.is_mine(shard) { shard.pending_from? } else { shard.primary };
-        (announced(&self.me) && announced(&whom) && whom.member != self.me.member && !self.disk_stands())
-            .then_some(whom)
+        let source = if self.is_mine(shard) { shard.pending_from? } else { shard.primary };
+        (announced(&self.me) && announced(&source) && source.member != self.me.member && !self.is_disk_pinned())
+            .then_some(source)
     }
 
     /// Whether this replica may discard its data: it has seen itself outside the in-sync set in this epoch, or has no
@@ -67,9 +67,9 @@ impl MemberCore {
     }
 
     /// Closes a stream that delivered an unexpected message.
-    fn give_up_stream(&mut self, now: Mono, out: &mut Vec<Output>) {
+    fn abort_stream(&mut self, now: Mono, out: &mut Vec<Output>) {
         self.unfollow(out);
-        self.follow.over(now);
+        self.follow.back_off(now);
     }
 
     pub(super) fn on_accepted(
@@ -83,10 +83,10 @@ impl MemberCore {
     ) {
         let may_discard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
         let may_discard = may_discard.is_some_and(|shard| self.may_discard(shard, epoch));
-        let whole = self.log.data == Data::Whole && self.log.is_quiet();
-        let Some(stream) = self.follow.heard(id, now) else { return };
-        if stream.stage != Stage::Asked || stream.epoch != epoch || epoch < self.accepted || !whole {
-            return self.give_up_stream(now, out);
+        let whole = self.log.data == Data::Whole && self.log.is_applied();
+        let Some(stream) = self.follow.on_message(id, now) else { return };
+        if stream.stage != Stage::Requested || stream.epoch != epoch || epoch < self.accepted || !whole {
+            return self.abort_stream(now, out);
         }
         match start {
             StreamStart::After(seq) if seq == self.log.end => {
@@ -95,16 +95,16 @@ impl MemberCore {
                 self.acknowledge(out);
             }
             StreamStart::Walk if may_discard && self.log.is_empty() => {
-                stream.stage = Stage::Walking;
+                stream.stage = Stage::Scanning;
                 self.accept_epoch(epoch, out);
-                self.begin_walk(id, out);
+                self.begin_scan(id, out);
             }
             StreamStart::Walk if may_discard => {
                 stream.stage = Stage::Clearing;
                 self.accept_epoch(epoch, out);
                 self.discard(after, out);
             }
-            StreamStart::After(_) | StreamStart::Walk => self.give_up_stream(now, out),
+            StreamStart::After(_) | StreamStart::Walk => self.abort_stream(now, out),
         }
     }
 
@@ -112,18 +112,20 @@ impl MemberCore {
     fn accept_epoch(&mut self, epoch: ShardEpoch, out: &mut Vec<Output>) {
         if epoch > self.accepted {
             self.accepted = epoch;
-            self.kept = self.kept.max(self.replica_mark());
+            self.survived = self.survived.max(self.replica_mark());
             self.primary_mark = Seq(0);
-            self.close_books(out);
+            self.close_progress(out);
         }
     }
 
     pub(super) fn on_refused(&mut self, id: StreamId, reason: RefuseReason, now: Mono) {
-        if self.follow.heard(id, now).is_some() {
+        if self.follow.on_message(id, now).is_some() {
             match reason {
                 // A newer ring cancels the backoff: it may name another primary, or remove this member from the in-sync
                 // set.
-                RefuseReason::NotPrimary | RefuseReason::MustLeave | RefuseReason::NotWanted => self.follow.over(now),
+                RefuseReason::NotPrimary | RefuseReason::MustLeave | RefuseReason::NotWanted => {
+                    self.follow.back_off(now)
+                }
             }
         }
     }
@@ -141,9 +143,9 @@ impl MemberCore {
     ) {
         let whole = self.log.data == Data::Whole;
         let fits = whole && entry_epoch <= epoch && self.log.continues_with(entry_epoch, first, last);
-        let Some(stream) = self.follow.heard(id, now) else { return };
-        if stream.stage != Stage::Following || !stream.carries(epoch) || !fits {
-            return self.give_up_stream(now, out);
+        let Some(stream) = self.follow.on_message(id, now) else { return };
+        if stream.stage != Stage::Following || !stream.allows_epoch(epoch) || !fits {
+            return self.abort_stream(now, out);
         }
         stream.primary_end = stream.primary_end.max(last);
         self.primary_mark = self.primary_mark.max(committed);
@@ -160,9 +162,9 @@ impl MemberCore {
         now: Mono,
         out: &mut Vec<Output>,
     ) {
-        let Some(stream) = self.follow.heard(id, now) else { return };
-        if !stream.carries(epoch) {
-            return self.give_up_stream(now, out);
+        let Some(stream) = self.follow.on_message(id, now) else { return };
+        if !stream.allows_epoch(epoch) {
+            return self.abort_stream(now, out);
         }
         stream.primary_end = stream.primary_end.max(end);
         if stream.stage == Stage::Following {
@@ -173,7 +175,7 @@ impl MemberCore {
 
     pub(super) fn on_applied(&mut self, last: Position, out: &mut Vec<Output>) {
         if self.log.data == Data::Whole {
-            self.log.applied(last.seq);
+            self.log.mark_applied(last.seq);
             self.acknowledge(out);
         }
     }
@@ -181,13 +183,13 @@ impl MemberCore {
     /// Sends the primary an acknowledgement of this member's progress, under the stream's epoch.
     pub(super) fn acknowledge(&self, out: &mut Vec<Output>) {
         if let Some(stream) = self.follow.stream.filter(|stream| stream.stage == Stage::Following) {
-            let (to, epoch, seq) = (stream.primary, stream.epoch, self.vouched(Rule::AcksFollowSync));
+            let (to, epoch, seq) = (stream.primary, stream.epoch, self.ackable(Rule::AcksFollowSync));
             let disk = self.disk_ack().filter(|_| self.view.as_ref().is_some_and(|ring| ring.has(Feature::Storage)));
             out.push(Output::SendAck { stream: stream.id, to, epoch, seq, disk });
         }
     }
 
-    pub(super) fn on_walk_done(
+    pub(super) fn on_scan_done(
         &mut self,
         id: StreamId,
         epoch: ShardEpoch,
@@ -197,9 +199,9 @@ impl MemberCore {
         out: &mut Vec<Output>,
     ) {
         let consistent = history.epoch_at(end.seq) == Some(end.epoch);
-        let Some(stream) = self.follow.heard(id, now) else { return };
-        if stream.stage != Stage::Walking || stream.epoch != epoch || !consistent {
-            return self.give_up_stream(now, out);
+        let Some(stream) = self.follow.on_message(id, now) else { return };
+        if stream.stage != Stage::Scanning || stream.epoch != epoch || !consistent {
+            return self.abort_stream(now, out);
         }
         stream.stage = Stage::Following;
         self.log.reset(history, end.seq);
@@ -212,23 +214,23 @@ impl MemberCore {
         }
         self.log.reset(History::new(), Seq(0));
         if let Some(stream) = self.follow.stream.as_mut().filter(|stream| stream.stage == Stage::Clearing) {
-            stream.stage = Stage::Walking;
+            stream.stage = Stage::Scanning;
             let id = stream.id;
-            self.begin_walk(id, out);
+            self.begin_scan(id, out);
         }
     }
 
-    fn begin_walk(&mut self, stream: StreamId, out: &mut Vec<Output>) {
+    fn begin_scan(&mut self, stream: StreamId, out: &mut Vec<Output>) {
         self.log.data = Data::Partial;
         self.begin_lineage();
-        out.push(Output::Walk { stream });
+        out.push(Output::BeginScan { stream });
     }
 
     /// Records a former primary's release. It may arrive before this member sees the handover in the ring, and takes
     /// effect only then.
     pub(super) fn on_release(&mut self, id: StreamId, epoch: ShardEpoch, last: Position, now: Mono) {
-        if let Some(stream) = self.follow.heard(id, now)
-            && stream.carries(epoch)
+        if let Some(stream) = self.follow.on_message(id, now)
+            && stream.allows_epoch(epoch)
         {
             self.release = Some((stream.primary, epoch, last));
         }

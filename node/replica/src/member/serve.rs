@@ -2,7 +2,7 @@
 
 use ringmaster_ring::{Feature, Holder, Position, Ring, Rule, Seq, Shard, ShardEpoch};
 
-use super::books::ReplicaBook;
+use super::books::ReplicaState;
 use super::{DiskAck, MemberCore, Output, RefuseReason, StreamId, StreamStart};
 use crate::Mono;
 
@@ -21,7 +21,7 @@ pub(super) struct Subscription {
 /// What to do with a request for a stream.
 enum Decision {
     /// The request cannot be answered yet.
-    Keep,
+    Defer,
     Refuse(RefuseReason),
     Open(StreamStart),
 }
@@ -29,18 +29,18 @@ enum Decision {
 impl MemberCore {
     /// Answers the queued stream requests that can be decided, and sends the handover release once running commands
     /// have finished.
-    pub(super) fn tend_streams(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
+    pub(super) fn advance_streams(&mut self, ring: &Ring, shard: &Shard, now: Mono, out: &mut Vec<Output>) {
         self.close_streams_of_frozen(shard, out);
         for subscription in self.subscriptions.values().copied().collect::<Vec<_>>() {
             let decision = self.decide(&subscription, ring, shard);
             let Subscription { stream, from: to, .. } = subscription;
             match decision {
-                Decision::Keep => continue,
+                Decision::Defer => continue,
                 Decision::Refuse(reason) => {
                     if reason == RefuseReason::MustLeave
-                        && let Some(books) = &mut self.books
+                        && let Some(progress) = &mut self.progress
                     {
-                        books.replicas.insert(to.member, ReplicaBook::refused(to.boot, stream, now));
+                        progress.replicas.insert(to.member, ReplicaState::refused(to.boot, stream, now));
                     }
                     out.push(Output::RefuseStream { stream, to, reason });
                 }
@@ -55,20 +55,20 @@ impl MemberCore {
     }
 
     /// Queues a replica's request, unless the same process has sent a newer one.
-    pub(super) fn subscribe(&mut self, wanted: Subscription, out: &mut Vec<Output>) {
-        let Subscription { stream, from, .. } = wanted;
+    pub(super) fn subscribe(&mut self, request: Subscription, out: &mut Vec<Output>) {
+        let Subscription { stream, from, .. } = request;
         let waiting = self.subscriptions.get(&from.member).filter(|s| s.from == from).map(|s| s.stream);
-        let book = self.books.as_ref().and_then(|books| books.replicas.get(&from.member));
-        let newest = book.filter(|book| book.boot == from.boot).map(|book| book.newest);
+        let state = self.progress.as_ref().and_then(|progress| progress.replicas.get(&from.member));
+        let newest = state.filter(|state| state.boot == from.boot).map(|state| state.newest);
         if waiting.max(newest) >= Some(stream) {
             out.push(Output::RefuseStream { stream, to: from, reason: RefuseReason::NotPrimary });
         } else {
-            self.subscriptions.insert(from.member, wanted);
+            self.subscriptions.insert(from.member, request);
         }
     }
 
-    fn decide(&self, wanted: &Subscription, ring: &Ring, shard: &Shard) -> Decision {
-        let Subscription { from, epoch, .. } = *wanted;
+    fn decide(&self, request: &Subscription, ring: &Ring, shard: &Shard) -> Decision {
+        let Subscription { from, epoch, .. } = *request;
         if epoch < shard.epoch {
             return Decision::Refuse(RefuseReason::NotPrimary);
         }
@@ -76,31 +76,31 @@ impl MemberCore {
             Some(member) if member.is_active() && member.shard == Some(self.shard_id) => {
                 // The local ring may be older than the replica's.
                 if epoch > shard.epoch || member.boot() != Some(from.boot) {
-                    return Decision::Keep;
+                    return Decision::Defer;
                 }
             }
-            None if from.member >= ring.next_serial => return Decision::Keep,
+            None if from.member >= ring.next_serial => return Decision::Defer,
             _ => return Decision::Refuse(RefuseReason::NotWanted),
         }
         if self.is_frozen(shard) && from == shard.primary {
-            return self.decide_tail(wanted);
+            return self.decide_tail(request);
         }
         if !self.is_mine(shard) {
             return Decision::Refuse(RefuseReason::NotPrimary);
         }
-        match &self.books {
-            Some(books) if self.is_primary(shard) => {
-                let needed = books.is_needed(self.me, shard, from);
-                self.decide_start(wanted, needed, ring.has(Feature::UsageHints))
+        match &self.progress {
+            Some(progress) if self.is_primary(shard) => {
+                let needed = progress.is_needed(self.me, shard, from);
+                self.decide_start(request, needed, ring.has(Feature::UsageHints))
             }
-            _ => Decision::Keep,
+            _ => Decision::Defer,
         }
     }
 
     /// Answers a successor that lost its stream before it held the last records.
-    fn decide_tail(&self, wanted: &Subscription) -> Decision {
-        if self.fits(wanted) {
-            Decision::Open(StreamStart::After(wanted.last.seq))
+    fn decide_tail(&self, request: &Subscription) -> Decision {
+        if self.can_resume(request) {
+            Decision::Open(StreamStart::After(request.last.seq))
         } else {
             Decision::Refuse(RefuseReason::NotPrimary)
         }
@@ -108,14 +108,14 @@ impl MemberCore {
 
     /// Decides where a replica's stream starts. A replica whose acknowledgements are needed must leave the in-sync set
     /// before a full sync (rule 2).
-    fn decide_start(&self, wanted: &Subscription, needed: bool, has_usage: bool) -> Decision {
-        let may_walk = wanted.may_discard && !needed;
+    fn decide_start(&self, request: &Subscription, needed: bool, has_usage: bool) -> Decision {
+        let may_scan = request.may_discard && !needed;
         // Replaying the whole log would give an empty replica the same keys, but only a full sync carries their usage
         // hints.
-        let prefers_walk = has_usage && may_walk && wanted.last.seq == Seq(0) && self.log.end > Seq(0);
-        if self.fits(wanted) && !prefers_walk {
-            Decision::Open(StreamStart::After(wanted.last.seq))
-        } else if !may_walk && Rule::NoDiscardInSet.holds() {
+        let prefers_scan = has_usage && may_scan && request.last.seq == Seq(0) && self.log.end > Seq(0);
+        if self.can_resume(request) && !prefers_scan {
+            Decision::Open(StreamStart::After(request.last.seq))
+        } else if !may_scan && Rule::NoDiscardInSet.holds() {
             Decision::Refuse(RefuseReason::MustLeave)
         } else {
             Decision::Open(StreamStart::Walk)
@@ -123,23 +123,23 @@ impl MemberCore {
     }
 
     /// Whether the replica's log is a prefix of the local one, and the records after it are still readable.
-    fn fits(&self, wanted: &Subscription) -> bool {
-        let Subscription { last, kept_after, .. } = *wanted;
+    fn can_resume(&self, request: &Subscription) -> bool {
+        let Subscription { last, kept_after, .. } = *request;
         last.seq >= kept_after && self.log.history.is_prefix(last, self.log.end)
     }
 
-    fn open(&mut self, wanted: &Subscription, start: StreamStart, now: Mono) {
-        let Some(books) = &mut self.books else { return };
-        let Subscription { stream, from, last, .. } = *wanted;
-        let before = books.replicas.get(&from.member).filter(|book| book.boot == from.boot);
+    fn open(&mut self, request: &Subscription, start: StreamStart, now: Mono) {
+        let Some(progress) = &mut self.progress else { return };
+        let Subscription { stream, from, last, .. } = *request;
+        let before = progress.replicas.get(&from.member).filter(|state| state.boot == from.boot);
         // Earlier acknowledgements of this epoch still count, unless the replica starts a full sync or holds less than
         // it acknowledged.
-        let acked = before.and_then(|book| book.acked).filter(|acked| match start {
+        let acked = before.and_then(|state| state.acked).filter(|acked| match start {
             StreamStart::After(_) => *acked <= last.seq,
             StreamStart::Walk => false,
         });
-        let disk = before.and_then(|book| book.disk).filter(|_| acked.is_some());
-        books.replicas.insert(from.member, ReplicaBook::opened(from.boot, stream, acked, disk, now));
+        let disk = before.and_then(|state| state.disk).filter(|_| acked.is_some());
+        progress.replicas.insert(from.member, ReplicaState::opened(from.boot, stream, acked, disk, now));
     }
 
     pub(super) fn on_ack(
@@ -151,8 +151,8 @@ impl MemberCore {
         now: Mono,
         out: &mut Vec<Output>,
     ) {
-        if let Some(books) = self.books.as_mut().filter(|books| books.epoch == epoch)
-            && !books.ack(from, stream, seq, disk, now)
+        if let Some(progress) = self.progress.as_mut().filter(|progress| progress.epoch == epoch)
+            && !progress.ack(from, stream, seq, disk, now)
         {
             out.push(Output::CloseStream { stream, to: from });
         }
@@ -162,10 +162,10 @@ impl MemberCore {
         if self.subscriptions.get(&from.member).is_some_and(|s| s.stream == stream && s.from == from) {
             self.subscriptions.remove(&from.member);
         }
-        let book = self.books.as_mut().and_then(|books| books.replicas.get_mut(&from.member));
-        if let Some(book) = book.filter(|book| book.boot == from.boot && book.stream == Some(stream)) {
-            book.stream = None;
-            book.lost_at = Some(now);
+        let state = self.progress.as_mut().and_then(|progress| progress.replicas.get_mut(&from.member));
+        if let Some(state) = state.filter(|state| state.boot == from.boot && state.stream == Some(stream)) {
+            state.stream = None;
+            state.lost_at = Some(now);
         }
         if self.released_on == Some(stream) {
             self.released_on = None;
@@ -176,11 +176,11 @@ impl MemberCore {
     /// serves.
     fn close_streams_of_frozen(&mut self, shard: &Shard, out: &mut Vec<Output>) {
         let keep = self.is_frozen(shard).then_some(shard.primary);
-        let Some(books) = self.books.as_mut().filter(|books| books.epoch < shard.epoch) else { return };
-        for (member, book) in &mut books.replicas {
-            let to = Holder { member: *member, boot: book.boot };
+        let Some(progress) = self.progress.as_mut().filter(|progress| progress.epoch < shard.epoch) else { return };
+        for (member, state) in &mut progress.replicas {
+            let to = Holder { member: *member, boot: state.boot };
             if keep != Some(to)
-                && let Some(stream) = book.stream.take()
+                && let Some(stream) = state.stream.take()
             {
                 out.push(Output::CloseStream { stream, to });
             }
@@ -195,8 +195,8 @@ impl MemberCore {
             return;
         }
         let to = shard.primary;
-        let book = self.books.as_ref().and_then(|books| books.replicas.get(&to.member));
-        let stream = book.filter(|book| book.boot == to.boot).and_then(|book| book.stream);
+        let state = self.progress.as_ref().and_then(|progress| progress.replicas.get(&to.member));
+        let stream = state.filter(|state| state.boot == to.boot).and_then(|state| state.stream);
         if let Some(stream) = stream.filter(|stream| self.released_on != Some(*stream)) {
             self.released_on = Some(stream);
             out.push(Output::Release { stream, to, epoch: shard.epoch, last: self.log.position() });
@@ -204,11 +204,11 @@ impl MemberCore {
     }
 
     /// Drops the [`ReplicaProgress`](super::ReplicaProgress) of an epoch that has ended, and closes its streams.
-    pub(super) fn close_books(&mut self, out: &mut Vec<Output>) {
-        let Some(books) = self.books.take() else { return };
-        for (member, book) in books.replicas {
-            if let Some(stream) = book.stream {
-                out.push(Output::CloseStream { stream, to: Holder { member, boot: book.boot } });
+    pub(super) fn close_progress(&mut self, out: &mut Vec<Output>) {
+        let Some(progress) = self.progress.take() else { return };
+        for (member, state) in progress.replicas {
+            if let Some(stream) = state.stream {
+                out.push(Output::CloseStream { stream, to: Holder { member, boot: state.boot } });
             }
         }
         self.released_on = None;

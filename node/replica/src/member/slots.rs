@@ -8,20 +8,20 @@ use super::{AfterPublish, MemberCore, Output, SlotShares};
 use crate::Mono;
 
 /// How long to wait before retrying a deletion that the gate did not permit.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long departed slots are remembered: the time that a client may take to flush all primaries one after another.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const DEPARTED_TTL: Duration = Duration::from_secs(60);
 
 /// The pause between emptying one set of slots and the next.
 const PAUSE_AFTER_EMPTYING: Duration = Duration::from_millis(2);
 
 /// The inputs that determine [`SlotShares`]: the ring's epoch, the frozen slots, and the slots of a pending
 /// `TakeSlots`.
-pub(super) type SharesOf = (RingEpoch, Option<SlotRange>, Option<SlotRange>);
+pub(super) type SharesKey = (RingEpoch, Option<SlotRange>, Option<SlotRange>);
 
 /// Tracks the deletion of stale data, which migrations leave in slots that the shard neither owns nor imports.
 #[derive(Debug, Default)]
-pub(super) struct Leftovers {
+pub(super) struct StaleSlots {
     /// The epoch that this member serves. It does not know which slots earlier primaries emptied.
     epoch: ShardEpoch,
     /// The slots that were emptied in this epoch.
@@ -30,10 +30,10 @@ pub(super) struct Leftovers {
     emptying: Option<(ShardEpoch, Vec<SlotRange>)>,
     /// The last ring epoch in which nothing was left to empty, with the result of `Source::emptied_early` at that time.
     settled: Option<(RingEpoch, Option<SlotRange>)>,
-    again_at: Mono,
+    retry_at: Mono,
 }
 
-impl Leftovers {
+impl StaleSlots {
     /// Whether any of these slots are being emptied. No import into them may start until that is done.
     pub(super) fn is_emptying(&self, slots: SlotRange) -> bool {
         self.emptying.iter().flat_map(|(_, emptying)| emptying).any(|emptying| emptying.overlaps(&slots))
@@ -42,11 +42,11 @@ impl Leftovers {
 
 /// Slots that have left this shard, each with the time at which this member saw it leave.
 #[derive(Debug, Default)]
-pub(super) struct Departed(Vec<(SlotRange, Mono)>);
+pub(super) struct DepartedSlots(Vec<(SlotRange, Mono)>);
 
-impl Departed {
-    pub(super) fn note(&mut self, before: &[SlotRange], after: &[SlotRange], now: Mono) {
-        self.0.retain(|(_, left_at)| now.since(*left_at) < REMEMBERED);
+impl DepartedSlots {
+    pub(super) fn record(&mut self, before: &[SlotRange], after: &[SlotRange], now: Mono) {
+        self.0.retain(|(_, left_at)| now.since(*left_at) < DEPARTED_TTL);
         self.0.extend(SlotRange::difference(before, after).into_iter().map(|slots| (slots, now)));
     }
 }
@@ -56,8 +56,8 @@ impl MemberCore {
     /// them to be flushed too.
     #[must_use]
     pub fn slots_that_left(&self, now: Mono) -> Vec<SlotRange> {
-        let lately = self.departed.0.iter().filter(|(_, left_at)| now.since(*left_at) < REMEMBERED);
-        let left = lately.fold(Vec::new(), |left, (slots, _)| SlotRange::union(&left, &[*slots]));
+        let recent = self.departed.0.iter().filter(|(_, left_at)| now.since(*left_at) < DEPARTED_TTL);
+        let left = recent.fold(Vec::new(), |left, (slots, _)| SlotRange::union(&left, &[*slots]));
         let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
         SlotRange::difference(&left, shard.map(|shard| shard.slots.as_slice()).unwrap_or_default())
     }
@@ -65,12 +65,12 @@ impl MemberCore {
     /// Publishes slot ownership to the serving threads, if it has changed. The slots of a pending `TakeSlots` are
     /// parked, and are served only once this member sees the commit (rule M7).
     pub(super) fn share_slots(&mut self, ring: &Ring, now: Mono, out: &mut Vec<Output>) {
-        let of = (ring.epoch, self.source.frozen(now), self.target.taking());
-        if !ring.has(Feature::SlotMoves) || self.shares_of == Some(of) {
+        let key = (ring.epoch, self.source.frozen(now), self.target.taking());
+        if !ring.has(Feature::SlotMoves) || self.shares_key == Some(key) {
             return;
         }
-        self.shares_of = Some(of);
-        let (_, frozen, taking) = of;
+        self.shares_key = Some(key);
+        let (_, frozen, taking) = key;
         let (taking, served_early) = if Rule::ServeAfterTake.holds() { (taking, None) } else { (None, taking) };
         let own = ring.shards.get(&self.shard_id).map(|shard| shard.slots.as_slice()).unwrap_or_default();
         let own = SlotRange::union(own, served_early.as_slice());
@@ -80,13 +80,13 @@ impl MemberCore {
 
     /// Empties the slots that belong to other shards and are not being imported. This goes through log records, so that
     /// no replica acts on its own view of the ring (rule M9).
-    pub(super) fn empty_leftovers(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
+    pub(super) fn empty_stale_slots(&mut self, ring: &Ring, shard: &Shard, now: Mono, after: &mut AfterPublish) {
         let early = self.source.emptied_early();
         let settled = Some((ring.epoch, early));
         let empties = self.is_primary(shard) || !Rule::EmptyByLog.holds();
-        let may = empties && ring.has(Feature::SlotMoves) && Rule::LeftoversAreEmptied.holds();
-        let Leftovers { epoch, clean, emptying, settled: before, again_at } = &mut self.leftovers;
-        if !may || *before == settled {
+        let is_enabled = empties && ring.has(Feature::SlotMoves) && Rule::LeftoversAreEmptied.holds();
+        let StaleSlots { epoch, clean, emptying, settled: before, retry_at } = &mut self.leftovers;
+        if !is_enabled || *before == settled {
             return;
         }
         if *epoch != shard.epoch {
@@ -99,7 +99,7 @@ impl MemberCore {
         // Do this before the early return below: an import may start and be aborted while other slots are being
         // emptied.
         *clean = SlotRange::difference(clean, &used);
-        if emptying.is_some() || now < *again_at {
+        if emptying.is_some() || now < *retry_at {
             return;
         }
         let kept = if Rule::ImportsAreNoLeftovers.holds() { used } else { shard.slots.clone() };
@@ -114,14 +114,14 @@ impl MemberCore {
     }
 
     pub(super) fn on_emptied(&mut self, is_done: bool, now: Mono) {
-        let Leftovers { epoch, clean, emptying, settled: _, again_at } = &mut self.leftovers;
+        let StaleSlots { epoch, clean, emptying, settled: _, retry_at } = &mut self.leftovers;
         match emptying.take() {
-            Some((of, slots)) if is_done && of == *epoch => {
+            Some((emptied_in, slots)) if is_done && emptied_in == *epoch => {
                 *clean = SlotRange::union(clean, &slots);
                 // When a test disables certain rules, there is always something to empty, so pause between rounds.
-                *again_at = now.plus(PAUSE_AFTER_EMPTYING);
+                *retry_at = now.plus(PAUSE_AFTER_EMPTYING);
             }
-            Some(_) => *again_at = now.plus(PAUSE),
+            Some(_) => *retry_at = now.plus(RETRY_DELAY),
             None => {}
         }
     }

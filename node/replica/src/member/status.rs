@@ -53,8 +53,8 @@ impl MemberCore {
     pub fn sync_state(&self) -> SyncState {
         match self.follow.stream.map(|stream| stream.stage) {
             None => SyncState::None,
-            Some(Stage::Asked) => SyncState::Asked,
-            Some(Stage::Clearing | Stage::Walking) => SyncState::Walking,
+            Some(Stage::Requested) => SyncState::Requested,
+            Some(Stage::Clearing | Stage::Scanning) => SyncState::Scanning,
             Some(Stage::Following) => SyncState::Following,
         }
     }
@@ -74,19 +74,19 @@ impl MemberCore {
     /// On a primary, the status of each replica that follows it or should.
     #[must_use]
     pub fn replicas(&self) -> Vec<ReplicaStatus> {
-        let Some(books) = &self.books else { return Vec::new() };
+        let Some(progress) = &self.progress else { return Vec::new() };
         let shard = self.view.as_ref().and_then(|ring| ring.shards.get(&self.shard_id));
-        let others = books.replicas.iter().filter(|(member, _)| **member != self.me.member);
+        let others = progress.replicas.iter().filter(|(member, _)| **member != self.me.member);
         others
-            .map(|(member, book)| {
-                let replica = Holder { member: *member, boot: book.boot };
-                let seq = book.acked.unwrap_or_default();
+            .map(|(member, state)| {
+                let replica = Holder { member: *member, boot: state.boot };
+                let seq = state.acked.unwrap_or_default();
                 ReplicaStatus {
                     copy: replica,
                     acknowledged: Position { epoch: self.log.history.epoch_at(seq).unwrap_or_default(), seq },
                     lag_records: self.log.end.0.saturating_sub(seq.0),
                     in_sync: shard.is_some_and(|shard| shard.has_in_sync(replica)),
-                    follows: book.stream.is_some(),
+                    follows: state.stream.is_some(),
                 }
             })
             .collect()

@@ -8,10 +8,10 @@ use ringmaster_ring::SyncMode::{Always, EverySecond};
 use ringmaster_ring::*;
 
 use crate::protocol::moves::{clients, move_some};
-use crate::protocol::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
+use crate::protocol::random::{SLICE_MS, SLICES, check_run, fault, operate, pick_fault_profile, seeds};
 use crate::protocol::rng::Rng;
-use crate::protocol::scripted::{run_until_serves, told};
-use crate::protocol::world::{Envelope, Fate, MS, Packet, Setup, World, slots_of};
+use crate::protocol::scripted::{run_until_serves, trace_of};
+use crate::protocol::world::{Envelope, FilterAction, MS, Packet, Setup, World, slots_of};
 
 // --- random schedules ---
 
@@ -55,13 +55,13 @@ fn faulty(seed: u64, modes: &[SyncMode]) -> World {
         Setup { shards, data, copies: copies as u16, witnesses: 2, drift_ppm: 20_000, failover_after_ms: 150, seed };
     let mut world = World::of_seed(&setup, modes);
     world.sync_ms_max = choice.between(1, 30);
-    let (rough, crashes) = weather(&mut world, &mut choice);
+    let (fault_rate, crashes) = pick_fault_profile(&mut world, &mut choice);
     let (cuts, disk_faults) = (choice.between(3, 15), choice.below(2) * choice.between(2, 20));
     for _ in 0..2 * SLICES {
         if world.violation.is_some() {
             return world;
         }
-        fault(&mut world, rough / 3, crashes / 2);
+        fault(&mut world, fault_rate / 3, crashes / 2);
         disk_fault(&mut world, disk_faults);
         if world.rng.per_mille(cuts) {
             cut_power(&mut world, 400);
@@ -84,7 +84,7 @@ fn run_seeds(modes: &[SyncMode], test: &str) -> (usize, usize) {
     let (mut acknowledged, mut recoveries, mut inexact) = (0, 0, 0);
     for seed in seeds(SEEDS) {
         let mut world = faulty(seed, modes);
-        judge(seed, &mut world, test);
+        check_run(seed, &mut world, test);
         acknowledged += world.ledger.acknowledged;
         recoveries += world.recoveries;
         inexact += world.ring().shards.values().map(|shard| shard.disks.tails_lost as usize).sum::<usize>();
@@ -133,7 +133,7 @@ const SCRIPTS: &[Script] = &[
         rule: Rule::SyncNamesLineage,
         sync: EverySecond,
         fails_by: LOST,
-        run: sync_of_a_dropped_tail_is_told_late,
+        run: sync_of_a_dropped_tail_is_reported_late,
     },
     Script { rule: Rule::RecoveryWaitsForAll, sync: EverySecond, fails_by: LOST, run: primary_is_only_cut_off },
     Script { rule: Rule::RecoveryTakesGreatest, sync: EverySecond, fails_by: LOST, run: disk_of_primary_is_behind },
@@ -148,20 +148,20 @@ fn each_dropped_rule_of_disks_fails_and_no_schedule_fails_with_all_rules() {
         let script = SCRIPTS.iter().find(|script| script.rule == rule);
         let script = script.unwrap_or_else(|| panic!("{rule:?} has no schedule"));
         let play = || {
-            let mut world = begun(if rule == Rule::TakeNeedsDisks { 2 } else { 1 }, script.sync);
+            let mut world = settled_world(if rule == Rule::TakeNeedsDisks { 2 } else { 1 }, script.sync);
             (script.run)(&mut world);
             world
         };
         let with = play();
-        assert_eq!(with.violation, None, "{rule:?} holds, and yet:\n{}", told(&with));
+        assert_eq!(with.violation, None, "{rule:?} holds, and yet:\n{}", trace_of(&with));
         let without = Mutations::only(rule).during(play);
         let failure = without.violation.clone().unwrap_or_default();
-        assert!(failure.starts_with(script.fails_by), "without {rule:?}: {failure:?}\n{}", told(&without));
+        assert!(failure.starts_with(script.fails_by), "without {rule:?}: {failure:?}\n{}", trace_of(&without));
     }
 }
 
 /// Shards of two members that wait one second for disks. They acknowledged one write several seconds ago.
-fn begun(shards: u16, sync: SyncMode) -> World {
+fn settled_world(shards: u16, sync: SyncMode) -> World {
     let setup = Setup { shards, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::with_disks(&setup, &[sync]);
     configure(&mut world, |settings| settings.disk_wait_s = Some(1));
@@ -185,14 +185,14 @@ fn acknowledged_write_within(world: &mut World, at: usize, ms: u64) {
     let before = world.ledger.acknowledged;
     world.write(at);
     world.run_ms(ms);
-    assert_eq!(world.ledger.acknowledged, before + 1, "{}", told(world));
+    assert_eq!(world.ledger.acknowledged, before + 1, "{}", trace_of(world));
 }
 
 fn stores(index: usize) -> impl Fn(&Envelope) -> bool + 'static {
     move |e| e.to == index && matches!(e.packet, Packet::Stored(_))
 }
 
-fn new_beginnings(e: &Envelope) -> bool {
+fn recovery_proposals(e: &Envelope) -> bool {
     let Packet::Propose { command: Command::Shard { change, .. }, .. } = &e.packet else { return false };
     matches!(change, ShardChange::Recover { .. } | ShardChange::StartEmpty { .. })
 }
@@ -205,7 +205,7 @@ fn cut(world: &mut World, members: &[usize], lost: usize) {
     world.run_ms(3_000);
 }
 
-fn go_for_good(world: &mut World, index: usize) {
+fn remove_permanently(world: &mut World, index: usize) {
     world.crash(index, false, None);
     assert!(world.commit(&Command::Gone(world.holder(index))));
 }
@@ -220,14 +220,14 @@ fn removed_replica_is_back_first(world: &mut World) {
 }
 
 fn power_is_cut_in_mid_recovery(world: &mut World) {
-    world.filter(Fate::Hold, new_beginnings);
+    world.filter(FilterAction::Hold, recovery_proposals);
     [0, 1].into_iter().for_each(|index| world.power_off(index, 100 * MS));
     world.run_ms(1_000);
     cut(world, &[0, 1], 0);
 }
 
 fn slow_disk_is_left(world: &mut World, slow: usize, other: usize) {
-    world.filter(Fate::Hold, stores(slow));
+    world.filter(FilterAction::Hold, stores(slow));
     // The sync of the first write is in progress, and may survive the power cut.
     world.write(0);
     world.run_ms(20);
@@ -239,18 +239,22 @@ fn slow_disk_is_left(world: &mut World, slow: usize, other: usize) {
 fn spare_has_no_snapshot(world: &mut World) {
     world.trim(0, 0);
     let spare = world.reserve().unwrap();
-    world.filter(Fate::Hold, move |e| e.to == spare && matches!(&e.packet, Packet::Stored(step) if !step.deletes()));
+    world.filter(FilterAction::Hold, move |e| {
+        e.to == spare && matches!(&e.packet, Packet::Stored(step) if !step.deletes())
+    });
     world.run_ms(1_000);
     cut(world, &[0, 1, spare], 2);
 }
 
-fn sync_of_a_dropped_tail_is_told_late(world: &mut World) {
+fn sync_of_a_dropped_tail_is_reported_late(world: &mut World) {
     world.isolate(0);
     world.write(0);
-    world.filter(Fate::Hold, |e| e.to == 0 && matches!(e.packet, Packet::Synced { .. }));
+    world.filter(FilterAction::Hold, |e| e.to == 0 && matches!(e.packet, Packet::Synced { .. }));
     run_until_serves(world, 1);
     world.run_ms(1_500);
-    world.filter(Fate::Hold, |e| e.to == 0 && matches!(&e.packet, Packet::Stored(step) if step.is_after_a_walk()));
+    world.filter(FilterAction::Hold, |e| {
+        e.to == 0 && matches!(&e.packet, Packet::Stored(step) if step.is_after_full_sync())
+    });
     world.heal();
     world.gossip();
     world.run_ms(500);
@@ -261,7 +265,7 @@ fn sync_of_a_dropped_tail_is_told_late(world: &mut World) {
 
 /// Makes a member's disk hang, so that it lacks a write that is several seconds old.
 fn leave_behind(world: &mut World, index: usize) {
-    world.filter(Fate::Hold, stores(index));
+    world.filter(FilterAction::Hold, stores(index));
     world.run_ms(1_200);
     acknowledged_write(world, 0);
     world.run_ms(3_500);
@@ -279,7 +283,7 @@ fn disk_of_primary_is_behind(world: &mut World) {
 }
 
 fn disk_comes_as_the_shard_is_given_up(world: &mut World) {
-    world.filter(Fate::Hold, new_beginnings);
+    world.filter(FilterAction::Hold, recovery_proposals);
     world.power_off(0, 100 * MS);
     world.lose_disk(0);
     world.power_off(1, 3_000 * MS);
@@ -292,18 +296,18 @@ fn disk_comes_as_the_shard_is_given_up(world: &mut World) {
 fn cut_after_empty_start(world: &mut World) {
     world.power_off(1, 2_500 * MS);
     world.run_ms(2_000);
-    go_for_good(world, 0);
-    world.filter(Fate::Hold, |e| matches!(&e.packet, Packet::Stored(step) if step.deletes()));
+    remove_permanently(world, 0);
+    world.filter(FilterAction::Hold, |e| matches!(&e.packet, Packet::Stored(step) if step.deletes()));
     world.run_ms(3_000);
-    assert_eq!((world.serving(), world.shard().losses), (vec![1], 1), "{}", told(world));
+    assert_eq!((world.serving(), world.shard().losses), (vec![1], 1), "{}", trace_of(world));
     cut(world, &[1], 0);
 }
 
 fn power_is_cut_after_a_take(world: &mut World) {
     world.write_to(0, 1);
     world.run_ms(3_500);
-    world.filter(Fate::Hold, stores(2));
-    world.filter(Fate::Hold, stores(3));
+    world.filter(FilterAction::Hold, stores(2));
+    world.filter(FilterAction::Hold, stores(3));
     world.run_ms(1_100);
     assert!(world.commit(&Command::MoveSlots { slots: slots_of(1), from: ShardId(0), to: ShardId(1) }));
     world.run_ms(500);
@@ -313,23 +317,23 @@ fn power_is_cut_after_a_take(world: &mut World) {
 // --- other guarantees to users ---
 
 fn recovery(world: &World) -> (Option<bool>, u32, u32) {
-    assert_eq!(world.violation, None, "{}", told(world));
+    assert_eq!(world.violation, None, "{}", trace_of(world));
     let shard = world.shard();
     (shard.disks.recovery.map(|recovery| recovery.is_complete), shard.disks.tails_lost, shard.losses)
 }
 
 #[test]
 fn the_ring_says_whether_a_recovery_may_have_lost_writes() {
-    for (sync, told) in [(Always, (Some(true), 0, 0)), (EverySecond, (Some(false), 1, 0))] {
-        let mut world = begun(1, sync);
+    for (sync, expected) in [(Always, (Some(true), 0, 0)), (EverySecond, (Some(false), 1, 0))] {
+        let mut world = settled_world(1, sync);
         cut(&mut world, &[0, 1], 0);
-        assert_eq!((recovery(&world), world.shard().in_sync.len()), (told, 2));
+        assert_eq!((recovery(&world), world.shard().in_sync.len()), (expected, 2));
     }
 }
 
 #[test]
 fn one_complete_disk_is_enough_although_the_other_member_is_not_proven_gone() {
-    let mut world = begun(1, Always);
+    let mut world = settled_world(1, Always);
     world.power_off(0, 60_000 * MS);
     cut(&mut world, &[1], 0);
     assert_eq!(recovery(&world), (None, 0, 0), "the other disk may go further, and gets some seconds to appear");
@@ -338,10 +342,10 @@ fn one_complete_disk_is_enough_although_the_other_member_is_not_proven_gone() {
 }
 
 #[test]
-fn a_shard_waits_for_a_disk_that_may_come_back_and_no_longer_than_it_was_told_to() {
-    let mut world = begun(1, EverySecond);
+fn a_shard_waits_for_a_disk_that_may_return_but_no_longer_than_configured() {
+    let mut world = settled_world(1, EverySecond);
     configure(&mut world, |settings| settings.disk_wait_s = Some(5));
-    go_for_good(&mut world, 0);
+    remove_permanently(&mut world, 0);
     cut(&mut world, &[1], 0);
     let prospect = world.ring().recovery_outlook(ShardId(0));
     assert!(matches!(prospect, Some(RecoveryOutlook::AwaitsDisks { best: Some(_), .. })), "{prospect:?}");
@@ -351,7 +355,7 @@ fn a_shard_waits_for_a_disk_that_may_come_back_and_no_longer_than_it_was_told_to
 
 #[test]
 fn a_disk_that_is_full_outlasts_two_power_cuts() {
-    let mut world = begun(1, EverySecond);
+    let mut world = settled_world(1, EverySecond);
     [0, 1].into_iter().for_each(|index| world.stop_disk(index, true));
     cut(&mut world, &[0, 1], 0);
     cut(&mut world, &[0, 1], 0);
@@ -360,8 +364,8 @@ fn a_disk_that_is_full_outlasts_two_power_cuts() {
 }
 
 #[test]
-fn copies_that_were_all_asked_to_end_lose_nothing_when_they_are_killed() {
-    let mut world = begun(1, EverySecond);
+fn copies_that_are_all_terminating_lose_nothing_when_they_are_killed() {
+    let mut world = settled_world(1, EverySecond);
     [0, 1].into_iter().for_each(|index| world.input(index, Input::Leave));
     world.run_ms(200);
     acknowledged_write(&mut world, 0);
@@ -370,17 +374,17 @@ fn copies_that_were_all_asked_to_end_lose_nothing_when_they_are_killed() {
 }
 
 #[test]
-fn with_sync_always_a_copy_whose_disk_is_slow_or_stopped_gives_way() {
+fn with_sync_always_a_copy_whose_disk_is_slow_or_stopped_leaves_the_set() {
     for (index, is_slow) in [(0, false), (0, true), (1, false), (1, true)] {
-        let mut world = begun(1, Always);
+        let mut world = settled_world(1, Always);
         match is_slow {
-            true => world.filter(Fate::Hold, stores(index)),
+            true => world.filter(FilterAction::Hold, stores(index)),
             false => world.stop_disk(index, true),
         }
         world.write(0);
         world.run_ms(3_000);
         let other = 1 - index;
-        assert_eq!((world.serving(), world.shard().in_sync.len()), (vec![other], 1), "{}", told(&world));
+        assert_eq!((world.serving(), world.shard().in_sync.len()), (vec![other], 1), "{}", trace_of(&world));
         assert_eq!((world.unanswered(), world.ledger.acknowledged), (0, 2));
         world.release_held();
         world.stop_disk(index, false);
@@ -390,9 +394,9 @@ fn with_sync_always_a_copy_whose_disk_is_slow_or_stopped_gives_way() {
 }
 
 #[test]
-fn with_no_room_anywhere_sync_always_refuses_writes_and_serves_reads_and_every_second_serves_on() {
+fn with_all_disks_full_sync_always_serves_only_reads_and_every_second_serves_both() {
     for (sync, admission, copies) in [(Always, Admission::Refused, 1), (EverySecond, Admission::Yes, 2)] {
-        let mut world = begun(1, sync);
+        let mut world = settled_world(1, sync);
         [0, 1].into_iter().for_each(|index| world.stop_disk(index, true));
         world.write(0);
         world.run_ms(3_000);
@@ -410,22 +414,22 @@ fn with_no_room_anywhere_sync_always_refuses_writes_and_serves_reads_and_every_s
 
 #[test]
 fn with_sync_always_a_spare_joins_while_clients_write_without_a_pause() {
-    let mut world = begun(1, Always);
+    let mut world = settled_world(1, Always);
     world.sync_ms_max = 30;
-    go_for_good(&mut world, 1);
+    remove_permanently(&mut world, 1);
     world.run_ms(500);
     let spare = world.reserve().unwrap();
     for _ in 0..300 {
         world.write(0);
         world.run_ms(3);
     }
-    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", told(&world));
+    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", trace_of(&world));
 }
 
 #[test]
 fn a_disk_that_takes_long_to_load_is_not_given_up() {
-    let mut world = begun(1, Always);
-    world.filter(Fate::Hold, |e| e.to == 0 && matches!(e.packet, Packet::Loaded));
+    let mut world = settled_world(1, Always);
+    world.filter(FilterAction::Hold, |e| e.to == 0 && matches!(e.packet, Packet::Loaded));
     [0, 1].into_iter().for_each(|index| world.power_off(index, 300 * MS));
     world.lose_disk(1);
     assert!(world.commit(&Command::Gone(world.holder(0))));
@@ -448,7 +452,7 @@ fn with_sync_always_a_spare_joins_a_ring_that_knows_of_no_disks_yet_and_is_compl
         world.write(0);
         world.run_ms(3);
     }
-    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", told(&world));
+    assert!(world.shard().has_in_sync(world.holder(spare)), "{}", trace_of(&world));
     world.level = Feature::Storage.level();
     world.run_ms(1_000);
     acknowledged_write_within(&mut world, 0, 200);
@@ -458,7 +462,7 @@ fn with_sync_always_a_spare_joins_a_ring_that_knows_of_no_disks_yet_and_is_compl
 
 #[test]
 fn with_sync_every_second_a_primary_whose_disk_has_stopped_hands_over_to_a_disk_that_works() {
-    let mut world = begun(1, EverySecond);
+    let mut world = settled_world(1, EverySecond);
     world.stop_disk(0, true);
     acknowledged_write(&mut world, 0);
     world.run_ms(4_000);
@@ -467,8 +471,8 @@ fn with_sync_every_second_a_primary_whose_disk_has_stopped_hands_over_to_a_disk_
 
 #[test]
 fn with_sync_always_reads_are_served_while_every_disk_hangs() {
-    let mut world = begun(1, Always);
-    [0, 1].into_iter().for_each(|index| world.filter(Fate::Hold, stores(index)));
+    let mut world = settled_world(1, Always);
+    [0, 1].into_iter().for_each(|index| world.filter(FilterAction::Hold, stores(index)));
     world.write(0);
     world.run_ms(8_000);
     let primary = world.shard().primary.member.0 as usize;
@@ -482,16 +486,16 @@ fn with_sync_always_reads_are_served_while_every_disk_hangs() {
 #[test]
 fn with_sync_always_a_write_that_no_disk_takes_closes_its_connection() {
     for hands_over in [false, true] {
-        let mut world = begun(1, Always);
+        let mut world = settled_world(1, Always);
         world.stop_disk(0, true);
         match hands_over {
-            true => world.filter(Fate::Hold, stores(1)),
+            true => world.filter(FilterAction::Hold, stores(1)),
             false => world.stop_disk(1, true),
         }
         world.write(0);
         world.run_ms(8_000);
-        assert!(!hands_over || world.shard().primary == world.holder(1), "{}", told(&world));
+        assert!(!hands_over || world.shard().primary == world.holder(1), "{}", trace_of(&world));
         let outcome = (world.unanswered(), world.ledger.closed, world.violation.clone());
-        assert_eq!(outcome, (0, 1, None), "{}", told(&world));
+        assert_eq!(outcome, (0, 1, None), "{}", trace_of(&world));
     }
 }

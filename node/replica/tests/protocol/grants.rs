@@ -4,8 +4,8 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use crate::protocol::scripted::{addition, hand_over_to, learn, told};
-use crate::protocol::world::{Envelope, Fate, MS, Packet, Setup, World};
+use crate::protocol::scripted::{addition, hand_over_to, learn, trace_of};
+use crate::protocol::world::{Envelope, FilterAction, MS, Packet, Setup, World};
 
 const LEASE_MS: u64 = 400;
 
@@ -39,11 +39,11 @@ fn each_dropped_rule_gives_two_primaries() {
             world
         };
         let with = play();
-        assert_eq!(with.violation, None, "script {number}, with {rule:?}:\n{}", told(&with));
+        assert_eq!(with.violation, None, "script {number}, with {rule:?}:\n{}", trace_of(&with));
         assert!(
             matches!(with.serving()[..], [serving] if serving > 0),
             "script {number}: no successor serves:\n{}",
-            told(&with)
+            trace_of(&with)
         );
         let failure = Mutations::only(*rule).during(play).violation.unwrap_or_default();
         assert!(failure.starts_with("two primaries"), "script {number}, without {rule:?}: {failure:?}");
@@ -79,7 +79,9 @@ fn without_a_leader_a_shard_stops_one_lease_after_its_replica() {
 #[test]
 fn the_leader_neither_probes_nor_hears_from_a_healthy_shard_between_renewals() {
     let mut world = serving_by_grants(3);
-    world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Probe | Packet::LeaseAsk { .. } | Packet::Suspect(_)));
+    world.filter(FilterAction::Hold, |e| {
+        matches!(e.packet, Packet::Probe | Packet::LeaseAsk { .. } | Packet::Suspect(_))
+    });
     world.run_ms(8_000);
     assert_eq!((world.held(), world.serving()), (0, vec![0]));
     world.run_ms(2_000);
@@ -115,7 +117,7 @@ fn a_crashed_primary_is_replaced_in_about_one_lease() {
 #[test]
 fn a_primary_that_cannot_renew_its_long_lease_is_replaced_before_that_ends() {
     let mut world = serving_by_grants(2);
-    world.filter(Fate::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. }));
+    world.filter(FilterAction::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. }));
     world.run_ms(80_000);
     assert_eq!(world.serving(), [0]);
     world.run_ms(8_000);
@@ -141,7 +143,7 @@ fn serving_by_grants(data: usize) -> World {
 
 /// Partitions the network, so that the members in `island` reach only each other.
 fn cut_off(world: &mut World, island: &'static [usize]) {
-    world.filter(Fate::Lose, |e: &Envelope| island.contains(&e.from) != island.contains(&e.to));
+    world.filter(FilterAction::Lose, |e: &Envelope| island.contains(&e.from) != island.contains(&e.to));
 }
 
 fn replace_pair(world: &mut World) {
@@ -157,7 +159,7 @@ fn one_replica_stays_with_the_primary(world: &mut World) {
 }
 
 fn primary_misses_an_addition(world: &mut World) {
-    world.filter(Fate::Hold, addition);
+    world.filter(FilterAction::Hold, addition);
     world.reserve().unwrap();
     world.run_ms(300);
     cut_off(world, &[0, 1]);
@@ -172,7 +174,7 @@ fn primary_is_declared_gone(world: &mut World) {
 }
 
 fn handover_without_release(world: &mut World) {
-    world.filter(Fate::Lose, learn(0));
+    world.filter(FilterAction::Lose, learn(0));
     hand_over_to(world, 1);
     world.isolate(0);
     world.run_ms(1_000);
@@ -207,7 +209,7 @@ fn terminating_pair_is_declared_gone(world: &mut World, terminating: usize) {
 
 fn grant_comes_late(world: &mut World) {
     let grant = |e: &Envelope| matches!(e.packet, Packet::Grant { .. });
-    world.filter(Fate::Hold, grant);
+    world.filter(FilterAction::Hold, grant);
     world.run_ms(60);
     primary_is_declared_gone(world);
     world.release_where(grant);

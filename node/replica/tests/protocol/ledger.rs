@@ -43,7 +43,7 @@ impl Writes {
     }
 
     /// The intersection of both sets.
-    pub fn only(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         let mut common = *self;
         for (mine, theirs) in common.0.iter_mut().zip(other.0) {
             *mine &= theirs;

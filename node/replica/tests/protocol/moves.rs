@@ -7,9 +7,11 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use crate::protocol::random::{SLICE_MS, SLICES, fault, judge, operate, seeds, weather};
-use crate::protocol::scripted::{frames, learn, removal, run_until_serves, told};
-use crate::protocol::world::{Envelope, Fate, Frame, Given, Network, Packet, REGIONS, Region, Setup, World, slots_of};
+use crate::protocol::random::{SLICE_MS, SLICES, check_run, fault, operate, pick_fault_profile, seeds};
+use crate::protocol::scripted::{frames, learn, removal, run_until_serves, trace_of};
+use crate::protocol::world::{
+    Envelope, FilterAction, Frame, MoveFrame, Network, Packet, REGIONS, Region, Setup, World, slots_of,
+};
 
 const FIRST: ShardId = ShardId(0);
 const SECOND: ShardId = ShardId(1);
@@ -66,12 +68,12 @@ fn two_shards(seed: u64, choice: &mut crate::protocol::rng::Rng) -> World {
 fn faulty(seed: u64) -> World {
     let mut choice = crate::protocol::rng::Rng::new(seed ^ 0x30FA);
     let mut world = two_shards(seed, &mut choice);
-    let (rough, crashes) = weather(&mut world, &mut choice);
+    let (fault_rate, crashes) = pick_fault_profile(&mut world, &mut choice);
     for _ in 0..SLICES {
         if world.violation.is_some() {
             return world;
         }
-        fault(&mut world, rough, crashes);
+        fault(&mut world, fault_rate, crashes);
         move_some(&mut world, 60);
         for shard in [FIRST, SECOND] {
             operate(&mut world, shard, 15);
@@ -83,7 +85,7 @@ fn faulty(seed: u64) -> World {
 }
 
 /// Counts the migrations that changed a region's owner.
-fn taken(world: &World) -> usize {
+fn completed_moves(world: &World) -> usize {
     let owners = |ring: &Ring| [1, 2].map(|region| ring.shard_of_slot(slots_of(region).first).map(|(id, _)| id));
     world.rings.windows(2).filter(|pair| owners(&pair[0]) != owners(&pair[1])).count()
 }
@@ -93,9 +95,9 @@ fn no_fault_in_mid_move_loses_a_write_or_leaves_a_slot_to_nobody() {
     let (mut acknowledged, mut moved, mut commits) = (0, 0, 0);
     for seed in seeds(400) {
         let mut world = faulty(seed);
-        judge(seed, &mut world, "in_mid_move");
+        check_run(seed, &mut world, "in_mid_move");
         acknowledged += world.ledger.acknowledged;
-        moved += taken(&world);
+        moved += completed_moves(&world);
         commits = commits.max(world.rings.len());
     }
     println!("{acknowledged} writes, {moved} moves, at most {commits} commits in a run");
@@ -123,11 +125,11 @@ fn moves_without_faults_end_soon_and_close_no_connection() {
                 clients(&mut world);
                 world.run_ms(10);
             }
-            assert_eq!(world.violation, None, "seed {seed}: {}", told(&world));
-            assert_eq!(world.owner(region), to, "seed {seed}: not moved after 300 ms: {}", told(&world));
+            assert_eq!(world.violation, None, "seed {seed}: {}", trace_of(&world));
+            assert_eq!(world.owner(region), to, "seed {seed}: not moved after 300 ms: {}", trace_of(&world));
             moved += 1;
         }
-        judge(seed, &mut world, "moves_without_faults");
+        check_run(seed, &mut world, "moves_without_faults");
         assert_eq!(world.ledger.closed, 0, "seed {seed}");
     }
     assert!(moved > 500 || seeds(40).count() < 40, "{moved} moves");
@@ -155,10 +157,10 @@ const SCRIPTS: &[Script] = &[
         run: target_dies_before_its_replica_has_it,
     },
     Script { rule: Rule::ReleaseNeedsCopies, copies: 2, fails_by: "lost write", run: former_source_answers },
-    Script { rule: Rule::TakeNamesSource, copies: 2, fails_by: "two primaries", run: source_goes_on_before_the_take },
+    Script { rule: Rule::TakeNamesSource, copies: 2, fails_by: "two primaries", run: source_resumes_before_the_take },
     Script { rule: Rule::TakeNamesTarget, copies: 1, fails_by: "lost write", run: target_fails_over_before_the_take },
     Script { rule: Rule::MovesRaiseVersions, copies: 2, fails_by: "lost write", run: move_is_aborted_and_begun_again },
-    Script { rule: Rule::ImportStandsWhileTaking, copies: 2, fails_by: "lost write", run: import_begins_anew },
+    Script { rule: Rule::ImportStandsWhileTaking, copies: 2, fails_by: "lost write", run: import_restarts },
     Script { rule: Rule::ServeAfterTake, copies: 2, fails_by: "lost write", run: target_is_written_before_the_take },
     Script {
         rule: Rule::ImportMatchesByEpoch,
@@ -166,12 +168,12 @@ const SCRIPTS: &[Script] = &[
         fails_by: "lost write",
         run: sources_with_tails_of_equal_length,
     },
-    Script { rule: Rule::ImportInLog, copies: 1, fails_by: "lost write", run: replica_of_target_goes_on },
+    Script { rule: Rule::ImportInLog, copies: 1, fails_by: "lost write", run: replica_of_target_resumes },
     Script {
         rule: Rule::ImportEmptiesFirst,
         copies: 2,
         fails_by: "deleted key back",
-        run: key_is_deleted_between_walks,
+        run: key_is_deleted_between_scans,
     },
     Script { rule: Rule::EmptyAfterTake, copies: 2, fails_by: "lost write", run: take_waits },
     Script { rule: Rule::ImportsAreNoLeftovers, copies: 2, fails_by: "lost write", run: nothing_goes_wrong },
@@ -182,7 +184,7 @@ const SCRIPTS: &[Script] = &[
 
 #[test]
 fn each_dropped_rule_of_moves_fails_and_no_schedule_fails_with_all_rules() {
-    let wrong: Vec<String> = Rule::OF_MOVES.into_iter().filter_map(|rule| what_is_wrong(rule).err()).collect();
+    let wrong: Vec<String> = Rule::OF_MOVES.into_iter().filter_map(|rule| check_rule(rule).err()).collect();
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
 }
 
@@ -193,34 +195,34 @@ fn nobody_is_added_without_the_slots_that_were_taken() {
         Setup { shards: 2, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::new(&setup);
     world.run_ms(500);
-    write_and_see(&mut world);
-    world.filter(Fate::Lose, removal);
-    world.filter(Fate::Lose, |e| e.to == 2 && matches!(e.packet, Packet::LeaseAnswer { .. }));
-    world.filter(Fate::Hold, frames(2, 3));
+    write_and_wait(&mut world);
+    world.filter(FilterAction::Lose, removal);
+    world.filter(FilterAction::Lose, |e| e.to == 2 && matches!(e.packet, Packet::LeaseAnswer { .. }));
+    world.filter(FilterAction::Hold, frames(2, 3));
     begin(&mut world);
     world.run_ms(450);
     world.release_where(frames(2, 3));
     world.run_ms(30);
-    assert_eq!(world.owner(MOVED), SECOND, "{}", told(&world));
+    assert_eq!(world.owner(MOVED), SECOND, "{}", trace_of(&world));
 
     let spare = world.reserve_for(SECOND).unwrap();
-    world.filter(Fate::Hold, move |e| {
-        e.to == spare && matches!(e.packet, Packet::Stream { what: Frame::Records { .. } | Frame::Walk { .. }, .. })
+    world.filter(FilterAction::Hold, move |e| {
+        e.to == spare && matches!(e.packet, Packet::Stream { what: Frame::Records { .. } | Frame::Scan { .. }, .. })
     });
     world.run_ms(200);
-    assert!(world.held() > 0 && !world.ring().shards[&SECOND].has_in_sync(world.holder(spare)), "{}", told(&world));
+    assert!(world.held() > 0 && !world.ring().shards[&SECOND].has_in_sync(world.holder(spare)), "{}", trace_of(&world));
 }
 
-fn what_is_wrong(rule: Rule) -> Result<(), String> {
+fn check_rule(rule: Rule) -> Result<(), String> {
     let script = SCRIPTS.iter().find(|script| script.rule == rule).ok_or(format!("{rule:?} has no schedule"))?;
     let with = play(script);
     if let Some(violation) = &with.violation {
-        return Err(format!("{rule:?} holds, and yet {violation}:\n{}", told(&with)));
+        return Err(format!("{rule:?} holds, and yet {violation}:\n{}", trace_of(&with)));
     }
     let without = Mutations::only(rule).during(|| play(script));
     let failure = without.violation.clone().unwrap_or_default();
     let fails = failure.starts_with(script.fails_by);
-    if fails { Ok(()) } else { Err(format!("without {rule:?}: {failure:?}\n{}", told(&without))) }
+    if fails { Ok(()) } else { Err(format!("without {rule:?}: {failure:?}\n{}", trace_of(&without))) }
 }
 
 fn play(script: &Script) -> World {
@@ -228,7 +230,7 @@ fn play(script: &Script) -> World {
     let setup = Setup { shards: 2, data: 2, copies, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::new(&setup);
     world.run_ms(500);
-    assert_eq!(world.serving(), [0, 2], "at the start of {:?}: {}", script.rule, told(&world));
+    assert_eq!(world.serving(), [0, 2], "at the start of {:?}: {}", script.rule, trace_of(&world));
     (script.run)(&mut world);
     world
 }
@@ -245,8 +247,8 @@ fn end_of_freeze(e: &Envelope) -> bool {
     matches!(&e.packet, Packet::Propose { command: Command::Shard { shard: FIRST, change: ShardChange::Remove(replica), .. }, .. } if of_other_shard(replica))
 }
 
-fn given(what: fn(&Given) -> bool) -> impl Fn(&Envelope) -> bool + 'static {
-    move |e| matches!(&e.packet, Packet::Given { what: given, .. } if what(given))
+fn move_frames(what: fn(&MoveFrame) -> bool) -> impl Fn(&Envelope) -> bool + 'static {
+    move |e| matches!(&e.packet, Packet::MoveStream { what: given, .. } if what(given))
 }
 
 fn progress(e: &Envelope) -> bool {
@@ -259,7 +261,7 @@ fn begin(world: &mut World) {
     assert!(world.commit(&Command::MoveSlots { slots: slots_of(MOVED), from: FIRST, to: SECOND }));
 }
 
-fn write_and_see(world: &mut World) {
+fn write_and_wait(world: &mut World) {
     let before = world.ledger.acknowledged;
     assert!(world.write_to(0, MOVED).is_some());
     world.run_ms(20);
@@ -269,7 +271,7 @@ fn write_and_see(world: &mut World) {
 /// Starts the migration, and runs until the target's `TakeSlots` proposal is held back. The source is still frozen
 /// then.
 fn begin_and_hold_the_take(world: &mut World) {
-    world.filter(Fate::Hold, take);
+    world.filter(FilterAction::Hold, take);
     begin(world);
     for _ in 0..500 {
         if world.held() > 0 || world.violation.is_some() {
@@ -277,12 +279,12 @@ fn begin_and_hold_the_take(world: &mut World) {
         }
         world.run_ms(1);
     }
-    panic!("nobody asks to take the slots: {}", told(world));
+    panic!("nobody asks to take the slots: {}", trace_of(world));
 }
 
 /// Trims the source's log, so that it cannot resume from any position that the target may have.
-fn forget_the_log(world: &mut World) {
-    world.filter(Fate::Lose, given(|what| matches!(what, Given::Log { .. })));
+fn trim_source_log(world: &mut World) {
+    world.filter(FilterAction::Lose, move_frames(|what| matches!(what, MoveFrame::Log { .. })));
     world.write_to(0, 0).unwrap();
     world.run_ms(5);
     world.trim(0, 0);
@@ -291,7 +293,7 @@ fn forget_the_log(world: &mut World) {
 // --- the schedules ---
 
 fn nothing_goes_wrong(world: &mut World) {
-    write_and_see(world);
+    write_and_wait(world);
     begin(world);
     world.run_ms(500);
     if let (None, Some(left)) = (&world.violation, world.unfinished()) {
@@ -301,7 +303,7 @@ fn nothing_goes_wrong(world: &mut World) {
 
 fn source_learns_late(world: &mut World) {
     begin_and_hold_the_take(world);
-    world.filter(Fate::Hold, learn(0));
+    world.filter(FilterAction::Hold, learn(0));
     world.release_where(take);
     world.run_ms(30);
     assert!(world.violation.is_some() || world.serving_region(MOVED) == [2]);
@@ -310,14 +312,14 @@ fn source_learns_late(world: &mut World) {
 fn take_is_slow(world: &mut World) {
     begin_and_hold_the_take(world);
     world.run_ms(70);
-    world.filter(Fate::Hold, learn(0));
+    world.filter(FilterAction::Hold, learn(0));
     world.release_where(take);
     world.run_ms(30);
 }
 
 fn source_is_read_after_the_take(world: &mut World) {
     begin_and_hold_the_take(world);
-    world.filter(Fate::Hold, learn(0));
+    world.filter(FilterAction::Hold, learn(0));
     world.release_where(take);
     world.run_ms(30);
     assert!(world.write_to(2, MOVED).is_some());
@@ -328,18 +330,18 @@ fn source_is_read_after_the_take(world: &mut World) {
 }
 
 fn last_record_is_lost(world: &mut World) {
-    world.filter(Fate::Hold, progress);
+    world.filter(FilterAction::Hold, progress);
     begin(world);
     world.run_ms(30);
-    world.filter(Fate::Lose, given(|what| matches!(what, Given::Log { .. })));
-    write_and_see(world);
+    world.filter(FilterAction::Lose, move_frames(|what| matches!(what, MoveFrame::Log { .. })));
+    write_and_wait(world);
     world.release_where(progress);
     world.run_ms(200);
 }
 
 fn target_dies_before_its_replica_has_it(world: &mut World) {
-    write_and_see(world);
-    world.filter(Fate::Hold, frames(2, 3));
+    write_and_wait(world);
+    world.filter(FilterAction::Hold, frames(2, 3));
     begin(world);
     world.run_ms(100);
     world.crash(2, false, None);
@@ -349,9 +351,11 @@ fn target_dies_before_its_replica_has_it(world: &mut World) {
 fn former_source_answers(world: &mut World) {
     // Only member 0 gets this write. Member 1 is then promoted although member 0 is alive, because member 0 gets no
     // lease.
-    world.filter(Fate::Hold, frames(0, 1));
-    world.filter(Fate::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. }));
-    world.filter(Fate::Lose, removal);
+    world.filter(FilterAction::Hold, frames(0, 1));
+    world.filter(FilterAction::Lose, |e| {
+        e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. })
+    });
+    world.filter(FilterAction::Lose, removal);
     world.write_to(0, MOVED).unwrap();
     run_until_serves(world, 1);
     begin(world);
@@ -362,23 +366,23 @@ fn former_source_answers(world: &mut World) {
     world.run_ms(1_500);
 }
 
-fn source_goes_on_before_the_take(world: &mut World) {
+fn source_resumes_before_the_take(world: &mut World) {
     begin_and_hold_the_take(world);
     // Raises only the source's version.
     let nobody = world.holder(5);
     assert!(world.change(ShardChange::Remove(nobody)));
     world.run_ms(3);
-    world.filter(Fate::Hold, learn(0));
+    world.filter(FilterAction::Hold, learn(0));
     world.release_where(take);
     world.run_ms(5);
 }
 
 fn target_fails_over_before_the_take(world: &mut World) {
-    write_and_see(world);
-    world.filter(Fate::Hold, end_of_freeze);
+    write_and_wait(world);
+    world.filter(FilterAction::Hold, end_of_freeze);
     begin_and_hold_the_take(world);
-    forget_the_log(world);
-    world.filter(Fate::Hold, given(|what| matches!(what, Given::Walk { .. })));
+    trim_source_log(world);
+    world.filter(FilterAction::Hold, move_frames(|what| matches!(what, MoveFrame::Scan { .. })));
     world.crash(2, false, None);
     run_until_serves(world, 3);
     world.run_ms(100);
@@ -387,7 +391,7 @@ fn target_fails_over_before_the_take(world: &mut World) {
 }
 
 fn move_is_aborted_and_begun_again(world: &mut World) {
-    write_and_see(world);
+    write_and_wait(world);
     begin_and_hold_the_take(world);
     assert!(world.commit(&Command::AbortMove { slots: slots_of(MOVED) }));
     world.run_ms(20);
@@ -396,12 +400,12 @@ fn move_is_aborted_and_begun_again(world: &mut World) {
     world.run_ms(5);
 }
 
-fn import_begins_anew(world: &mut World) {
-    write_and_see(world);
-    world.filter(Fate::Hold, end_of_freeze);
+fn import_restarts(world: &mut World) {
+    write_and_wait(world);
+    world.filter(FilterAction::Hold, end_of_freeze);
     begin_and_hold_the_take(world);
-    forget_the_log(world);
-    world.filter(Fate::Hold, given(|what| matches!(what, Given::Walk { .. })));
+    trim_source_log(world);
+    world.filter(FilterAction::Hold, move_frames(|what| matches!(what, MoveFrame::Scan { .. })));
     world.break_moves_from(0);
     world.run_ms(300);
     world.release_where(take);
@@ -417,13 +421,15 @@ fn target_is_written_before_the_take(world: &mut World) {
 fn sources_with_tails_of_equal_length(world: &mut World) {
     // The target imports a write that only member 0 has. Member 1 is promoted and executes a different write with the
     // same sequence.
-    world.filter(Fate::Hold, frames(0, 1));
+    world.filter(FilterAction::Hold, frames(0, 1));
     world.write_to(0, MOVED).unwrap();
     begin(world);
     world.run_ms(30);
-    world.filter(Fate::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. }));
+    world.filter(FilterAction::Lose, |e| {
+        e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. })
+    });
     let asks = |e: &Envelope| matches!(e.packet, Packet::MoveAsk { .. });
-    world.filter(Fate::Hold, asks);
+    world.filter(FilterAction::Hold, asks);
     run_until_serves(world, 1);
     assert!(world.write_to(1, MOVED).is_some());
     world.run_ms(1);
@@ -431,9 +437,9 @@ fn sources_with_tails_of_equal_length(world: &mut World) {
     world.run_ms(1_500);
 }
 
-fn replica_of_target_goes_on(world: &mut World) {
-    write_and_see(world);
-    world.filter(Fate::Hold, frames(2, 3));
+fn replica_of_target_resumes(world: &mut World) {
+    write_and_wait(world);
+    world.filter(FilterAction::Hold, frames(2, 3));
     begin(world);
     world.run_ms(30);
     world.crash(2, false, None);
@@ -441,31 +447,31 @@ fn replica_of_target_goes_on(world: &mut World) {
     world.run_ms(1_500);
 }
 
-fn key_is_deleted_between_walks(world: &mut World) {
-    write_and_see(world);
-    world.filter(Fate::Lose, progress);
+fn key_is_deleted_between_scans(world: &mut World) {
+    write_and_wait(world);
+    world.filter(FilterAction::Lose, progress);
     begin(world);
     world.run_ms(30);
     world.break_moves_from(0);
-    write_and_see(world);
-    forget_the_log(world);
+    write_and_wait(world);
+    trim_source_log(world);
     world.lose_held();
     world.run_ms(500);
 }
 
 fn take_waits(world: &mut World) {
-    write_and_see(world);
+    write_and_wait(world);
     begin_and_hold_the_take(world);
     world.run_ms(30);
 }
 
 fn replica_of_target_knows_an_older_ring(world: &mut World) {
-    write_and_see(world);
+    write_and_wait(world);
     let nobody = world.holder(5);
-    world.filter(Fate::Hold, learn(3));
+    world.filter(FilterAction::Hold, learn(3));
     assert!(world.change(ShardChange::Remove(nobody)));
     let before = world.rings.len() - 1;
-    world.filter(Fate::Hold, take);
+    world.filter(FilterAction::Hold, take);
     begin(world);
     world.run_ms(30);
     world.release_where(move |e| e.to == 3 && matches!(e.packet, Packet::Learn { index } if index == before));
@@ -478,8 +484,8 @@ fn replica_of_target_knows_an_older_ring(world: &mut World) {
 }
 
 fn replica_is_read(world: &mut World) {
-    write_and_see(world);
-    world.filter(Fate::Hold, learn(1));
+    write_and_wait(world);
+    world.filter(FilterAction::Hold, learn(1));
     begin(world);
     world.run_ms(200);
     let now = world.clock(1);

@@ -27,12 +27,12 @@ fn faulty(seed: u64) -> World {
         seed,
     };
     let mut world = World::of_seed(&setup, &[]);
-    let (rough, crashes) = weather(&mut world, &mut choice);
+    let (fault_rate, crashes) = pick_fault_profile(&mut world, &mut choice);
     for _ in 0..SLICES {
         if world.violation.is_some() {
             return world;
         }
-        fault(&mut world, rough, crashes);
+        fault(&mut world, fault_rate, crashes);
         operate(&mut world, ShardId(0), 30);
         clients(&mut world);
         world.run_ms(SLICE_MS);
@@ -41,7 +41,7 @@ fn faulty(seed: u64) -> World {
 }
 
 /// Picks random clock drift and network quality. Returns the per-mille rates of other faults and of crashes.
-pub fn weather(world: &mut World, choice: &mut crate::protocol::rng::Rng) -> (u64, u64) {
+pub fn pick_fault_profile(world: &mut World, choice: &mut crate::protocol::rng::Rng) -> (u64, u64) {
     for index in 0..world.nodes.len() {
         let rate = world.rng.between(0, 18_000) as i64 - 9_000;
         world.set_clock_rate_ppm(index, rate);
@@ -55,7 +55,7 @@ pub fn weather(world: &mut World, choice: &mut crate::protocol::rng::Rng) -> (u6
     (choice.between(2, 25), choice.between(0, 15))
 }
 
-pub fn fault(world: &mut World, rough: u64, crashes: u64) {
+pub fn fault(world: &mut World, fault_rate: u64, crashes: u64) {
     let count = world.nodes.len() as u64;
     let victim = world.rng.below(count) as usize;
     if world.rng.per_mille(crashes) {
@@ -68,10 +68,10 @@ pub fn fault(world: &mut World, rough: u64, crashes: u64) {
         let back_ms = world.rng.between(1, 3_000);
         world.power_off(victim, back_ms * MS);
     }
-    if world.rng.per_mille(rough) {
+    if world.rng.per_mille(fault_rate) {
         world.isolate(victim);
     }
-    if world.rng.per_mille(rough) {
+    if world.rng.per_mille(fault_rate) {
         let other = world.rng.below(count) as usize;
         world.cut.insert((victim, other));
     }
@@ -79,11 +79,11 @@ pub fn fault(world: &mut World, rough: u64, crashes: u64) {
         world.heal();
         world.gossip();
     }
-    if world.rng.per_mille(rough) {
+    if world.rng.per_mille(fault_rate) {
         let ms = world.rng.between(20, 900);
         world.pause(victim, ms);
     }
-    if world.rng.per_mille(rough) {
+    if world.rng.per_mille(fault_rate) {
         world.no_leader();
     }
     if world.leader.is_none() && world.rng.per_mille(250) && world.nodes[victim].alive {
@@ -125,9 +125,9 @@ fn clients(world: &mut World) {
         if world.rng.per_mille(500) {
             world.write(at);
         } else {
-            let looked_at = Mono(world.clock(at).0 - world.rng.below(2) * world.rng.below(MS));
+            let clock_read_at = Mono(world.clock(at).0 - world.rng.below(2) * world.rng.below(MS));
             let access = if world.rng.per_mille(500) { Access::Read } else { Access::ReplicaRead };
-            world.read(at, access, looked_at);
+            world.read(at, access, clock_read_at);
         }
     }
 }
@@ -221,7 +221,7 @@ fn report(world: &World) {
     }
 }
 
-pub fn judge(seed: u64, world: &mut World, test: &str) {
+pub fn check_run(seed: u64, world: &mut World, test: &str) {
     let outcome = match world.violation.clone() {
         Some(violation) => Err(violation),
         None => recovers(world),
@@ -240,7 +240,7 @@ fn no_fault_loses_a_write_or_makes_two_primaries_and_every_shard_recovers() {
     let mut commits = 0;
     for seed in seeds(400) {
         let mut world = faulty(seed);
-        judge(seed, &mut world, "no_fault");
+        check_run(seed, &mut world, "no_fault");
         acknowledged += world.ledger.acknowledged;
         reads += world.ledger.reads;
         epochs += world.shard().epoch.0;
@@ -260,7 +260,7 @@ fn planned_work_keeps_every_copy_and_answers_every_write() {
     let (mut acknowledged, mut handovers) = (0, 0);
     for seed in seeds(PLANNED_SEEDS) {
         let mut world = planned(seed);
-        judge(seed, &mut world, "planned_work");
+        check_run(seed, &mut world, "planned_work");
         assert_eq!(world.ledger.closed, 0, "seed {seed}");
         acknowledged += world.ledger.acknowledged;
         handovers += world.shard().epoch.0 - 1;

@@ -6,7 +6,7 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use crate::protocol::world::{Envelope, Fate, Frame, MS, Packet, Setup, World};
+use crate::protocol::world::{Envelope, FilterAction, Frame, MS, Packet, Setup, World};
 
 /// One scripted scenario.
 struct Script {
@@ -57,10 +57,10 @@ fn each_dropped_rule_fails_and_no_schedule_fails_with_all_rules() {
         let script = SCRIPTS.iter().find(|script| script.rule == rule);
         let script = script.unwrap_or_else(|| panic!("{rule:?} has no schedule"));
         let with = play(script);
-        assert_eq!(with.violation, None, "{rule:?} holds, and yet:\n{}", told(&with));
+        assert_eq!(with.violation, None, "{rule:?} holds, and yet:\n{}", trace_of(&with));
         let without = Mutations::only(rule).during(|| play(script));
         let failure = without.violation.clone().unwrap_or_default();
-        assert!(failure.starts_with(script.fails_by), "without {rule:?}: {failure:?}\n{}", told(&without));
+        assert!(failure.starts_with(script.fails_by), "without {rule:?}: {failure:?}\n{}", trace_of(&without));
     }
 }
 
@@ -74,20 +74,20 @@ fn a_decision_of_an_earlier_leadership_changes_nothing_in_a_later_one() {
     // Member 3 leads and loses contact with member 0. Then member 2 becomes leader without 3 noticing, and grants 0 its
     // leases.
     world.cut.extend([(0, 3), (3, 0)]);
-    world.deposed_hears = false;
+    world.notifies_deposed = false;
     world.set_leader(2);
     world.run_ms(600);
     assert_eq!(world.serving(), [0]);
     // Member 3 is re-elected, and learns of it only later.
-    world.leading_heard_after = 300 * MS;
+    world.leading_delay = 300 * MS;
     world.set_leader(3);
     for _ in 0..1_500 {
         world.run_ms(1);
-        assert_eq!(world.violation, None, "{}", told(&world));
+        assert_eq!(world.violation, None, "{}", trace_of(&world));
         let epoch = world.shard().epoch;
         assert!(world.serving() != [0] || epoch == ShardEpoch(1), "promoted while the primary had its lease");
     }
-    assert_eq!(world.serving(), [1], "the new leadership fails over by itself: {}", told(&world));
+    assert_eq!(world.serving(), [1], "the new leadership fails over by itself: {}", trace_of(&world));
 }
 
 fn play(script: &Script) -> World {
@@ -96,12 +96,12 @@ fn play(script: &Script) -> World {
         Setup { shards: 1, data: script.data, copies: 2, witnesses: 2, drift_ppm, failover_after_ms: 150, seed: 1 };
     let mut world = World::new(&setup);
     world.run_ms(500);
-    assert_eq!(world.serving(), [0], "at the start of {:?}: {}", script.rule, told(&world));
+    assert_eq!(world.serving(), [0], "at the start of {:?}: {}", script.rule, trace_of(&world));
     (script.run)(&mut world);
     world
 }
 
-pub fn told(world: &World) -> String {
+pub fn trace_of(world: &World) -> String {
     world.trace.iter().flatten().map(|line| format!("{line}\n")).collect()
 }
 
@@ -148,7 +148,7 @@ pub fn hand_over_to(world: &mut World, index: usize) {
 /// Crashes the primary permanently and drops the probes to `hidden`, so that the other in-sync copy is promoted.
 fn promote_other_than(world: &mut World, primary: usize, hidden: usize) {
     world.crash(primary, false, None);
-    world.filter(Fate::Lose, probe(hidden));
+    world.filter(FilterAction::Lose, probe(hidden));
     world.run_ms(2_000);
 }
 
@@ -160,7 +160,7 @@ fn primary_is_cut_off(world: &mut World) {
 }
 
 fn answer_comes_late(world: &mut World) {
-    world.filter(Fate::Hold, |e| e.to == 0 && matches!(e.packet, Packet::LeaseAnswer { .. }));
+    world.filter(FilterAction::Hold, |e| e.to == 0 && matches!(e.packet, Packet::LeaseAnswer { .. }));
     world.run_ms(101);
     world.isolate(0);
     run_until_serves(world, 1);
@@ -176,10 +176,10 @@ fn clock_of_primary_is_slow(world: &mut World) {
 }
 
 fn primary_back_in_failover(world: &mut World) {
-    world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Propose { leadership: Some(_), .. }));
-    world.filter(Fate::Hold, learn(0));
+    world.filter(FilterAction::Hold, |e| matches!(e.packet, Packet::Propose { leadership: Some(_), .. }));
+    world.filter(FilterAction::Hold, learn(0));
     // The primary's reaction to the broken streams, a removal, would change the shard's version.
-    world.filter(Fate::Lose, removal);
+    world.filter(FilterAction::Lose, removal);
     world.isolate(0);
     while world.held() == 0 {
         world.run_ms(1);
@@ -197,7 +197,7 @@ fn leader_changes_and_primary_is_cut_off(world: &mut World) {
 }
 
 fn deposed_leader_is_asked(world: &mut World) {
-    world.deposed_hears = false;
+    world.notifies_deposed = false;
     world.set_leader(2);
     world.believed_leader[0] = Some(3);
     world.isolate(0);
@@ -206,8 +206,8 @@ fn deposed_leader_is_asked(world: &mut World) {
 }
 
 fn removal_never_arrives(world: &mut World) {
-    world.filter(Fate::Lose, removal);
-    world.filter(Fate::Lose, frames(0, 1));
+    world.filter(FilterAction::Lose, removal);
+    world.filter(FilterAction::Lose, frames(0, 1));
     world.write(0);
     world.run_ms(1_500);
     world.crash(0, false, None);
@@ -215,10 +215,10 @@ fn removal_never_arrives(world: &mut World) {
 }
 
 fn addition_commits_after_a_write(world: &mut World) {
-    world.filter(Fate::Hold, addition);
+    world.filter(FilterAction::Hold, addition);
     let spare = world.reserve().unwrap();
     world.run_ms(300);
-    world.filter(Fate::Hold, frames(0, spare));
+    world.filter(FilterAction::Hold, frames(0, spare));
     world.write(0);
     world.run_ms(300);
     world.release_where(addition);
@@ -230,20 +230,20 @@ fn spare_lags_behind(world: &mut World) {
     world.write(0);
     world.run_ms(100);
     let spare = world.nodes.len();
-    world.filter(Fate::Hold, records(0, spare));
+    world.filter(FilterAction::Hold, records(0, spare));
     world.reserve().unwrap();
     world.run_ms(500);
     promote_other_than(world, 0, 1);
 }
 
 fn spare_restarts_before_its_addition(world: &mut World) {
-    world.filter(Fate::Hold, addition);
+    world.filter(FilterAction::Hold, addition);
     let spare = world.reserve().unwrap();
     world.run_ms(300);
     world.write(0);
     world.run_ms(100);
-    world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Subscribe { .. }));
-    world.filter(Fate::Lose, removal);
+    world.filter(FilterAction::Hold, |e| matches!(e.packet, Packet::Subscribe { .. }));
+    world.filter(FilterAction::Lose, removal);
     world.crash(spare, false, Some(MS));
     world.run_ms(200);
     world.release_where(addition);
@@ -252,7 +252,7 @@ fn spare_restarts_before_its_addition(world: &mut World) {
 }
 
 fn primary_restarts_at_once(world: &mut World) {
-    world.filter(Fate::Lose, |e| matches!(e.packet, Packet::Propose { command: Command::Announce { .. }, .. }));
+    world.filter(FilterAction::Lose, |e| matches!(e.packet, Packet::Propose { command: Command::Announce { .. }, .. }));
     world.write(0);
     world.run_ms(100);
     world.crash(0, false, Some(MS));
@@ -260,27 +260,27 @@ fn primary_restarts_at_once(world: &mut World) {
 }
 
 fn spare_restarts_after_its_acknowledgement(world: &mut World) {
-    world.filter(Fate::Lose, addition);
+    world.filter(FilterAction::Lose, addition);
     let spare = world.reserve().unwrap();
     world.run_ms(300);
     world.write(0);
     world.run_ms(100);
     world.lose_held();
-    world.filter(Fate::Lose, removal);
-    world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Subscribe { .. }));
+    world.filter(FilterAction::Lose, removal);
+    world.filter(FilterAction::Hold, |e| matches!(e.packet, Packet::Subscribe { .. }));
     world.crash(spare, false, Some(MS));
     world.run_ms(500);
     promote_other_than(world, 0, 1);
 }
 
 fn removal_overtakes_addition(world: &mut World) {
-    world.filter(Fate::Hold, |e| addition(e) || removal(e));
+    world.filter(FilterAction::Hold, |e| addition(e) || removal(e));
     let spare = world.reserve().unwrap();
     world.run_ms(300);
-    world.filter(Fate::Lose, |e| e.from == 1 && matches!(e.packet, Packet::Ack { .. }));
+    world.filter(FilterAction::Lose, |e| e.from == 1 && matches!(e.packet, Packet::Ack { .. }));
     world.write(0);
     world.run_ms(1_300);
-    world.filter(Fate::Hold, frames(0, spare));
+    world.filter(FilterAction::Hold, frames(0, spare));
     world.write(0);
     world.run_ms(50);
     world.release_where(removal);
@@ -296,11 +296,13 @@ fn longer_tail_of_former_primary(world: &mut World) {
     world.run_ms(100);
     // Another write reaches member 2 but not member 1. Member 1 is promoted although member 0 is alive, because member
     // 0 gets no lease.
-    world.filter(Fate::Hold, frames(0, 1));
-    world.filter(Fate::Lose, |e| e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. }));
-    world.filter(Fate::Lose, probe(2));
+    world.filter(FilterAction::Hold, frames(0, 1));
+    world.filter(FilterAction::Lose, |e| {
+        e.from == 0 && matches!(e.packet, Packet::LeaseAsk { .. } | Packet::Propose { .. })
+    });
+    world.filter(FilterAction::Lose, probe(2));
     world.write(0);
-    world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Stream { what: Frame::Walk { .. }, .. }));
+    world.filter(FilterAction::Hold, |e| matches!(e.packet, Packet::Stream { what: Frame::Scan { .. }, .. }));
     run_until_serves(world, 1);
     world.run_ms(300);
     world.crash(1, false, None);
@@ -308,7 +310,7 @@ fn longer_tail_of_former_primary(world: &mut World) {
 }
 
 fn release_comes_late(world: &mut World) {
-    world.filter(Fate::Hold, |e| matches!(e.packet, Packet::Stream { what: Frame::Release { .. }, .. }));
+    world.filter(FilterAction::Hold, |e| matches!(e.packet, Packet::Stream { what: Frame::Release { .. }, .. }));
     hand_over_to(world, 1);
     world.run_ms(180);
     world.release_held();
@@ -316,7 +318,7 @@ fn release_comes_late(world: &mut World) {
 }
 
 fn former_learns_late(world: &mut World) {
-    world.filter(Fate::Hold, learn(0));
+    world.filter(FilterAction::Hold, learn(0));
     hand_over_to(world, 1);
     world.run_ms(100);
     world.release_held();
@@ -325,8 +327,8 @@ fn former_learns_late(world: &mut World) {
 }
 
 fn handovers_in_a_row(world: &mut World) {
-    world.filter(Fate::Hold, learn(0));
-    world.filter(Fate::Hold, learn(1));
+    world.filter(FilterAction::Hold, learn(0));
+    world.filter(FilterAction::Hold, learn(1));
     hand_over_to(world, 1);
     hand_over_to(world, 2);
     world.release_where(learn(1));
@@ -334,7 +336,7 @@ fn handovers_in_a_row(world: &mut World) {
 }
 
 fn former_is_cut_off(world: &mut World) {
-    world.filter(Fate::Lose, learn(0));
+    world.filter(FilterAction::Lose, learn(0));
     hand_over_to(world, 1);
     world.isolate(0);
     world.run_ms(1_000);
@@ -353,7 +355,7 @@ fn nothing_goes_wrong(world: &mut World) {
 
 fn release_before_the_tail(world: &mut World) {
     world.planned = true;
-    world.filter(Fate::Hold, records(0, 1));
+    world.filter(FilterAction::Hold, records(0, 1));
     world.write(0);
     world.run_ms(10);
     hand_over_to(world, 1);
@@ -364,8 +366,8 @@ fn release_before_the_tail(world: &mut World) {
 }
 
 fn successor_dies_after_the_handover(world: &mut World) {
-    world.filter(Fate::Hold, frames(0, 2));
-    world.filter(Fate::Hold, frames(1, 2));
+    world.filter(FilterAction::Hold, frames(0, 2));
+    world.filter(FilterAction::Hold, frames(1, 2));
     world.write(0);
     world.run_ms(20);
     hand_over_to(world, 1);
@@ -374,7 +376,7 @@ fn successor_dies_after_the_handover(world: &mut World) {
 }
 
 fn read_shows_an_uncommitted_write(world: &mut World) {
-    world.filter(Fate::Hold, records(0, 1));
+    world.filter(FilterAction::Hold, records(0, 1));
     world.write(0);
     let now = world.clock(0);
     world.read(0, Access::Read, now);
@@ -384,13 +386,13 @@ fn read_shows_an_uncommitted_write(world: &mut World) {
 }
 
 fn thread_sleeps_before_its_reply(world: &mut World) {
-    let looked_at = world.clock(0);
+    let clock_read_at = world.clock(0);
     world.isolate(0);
     run_until_serves(world, 1);
     world.write(1);
     world.run_ms(100);
     assert_eq!(world.ledger.acknowledged, 1);
-    assert!(world.read(0, Access::Read, looked_at), "the thread had looked at the lease before");
+    assert!(world.read(0, Access::Read, clock_read_at), "the thread had looked at the lease before");
     world.run_ms(50);
 }
 
@@ -401,7 +403,7 @@ fn one_of_two_is_retired(world: &mut World) {
 }
 
 fn tails_of_equal_length(world: &mut World) {
-    world.filter(Fate::Hold, frames(0, 1));
+    world.filter(FilterAction::Hold, frames(0, 1));
     world.write(0);
     world.run_ms(10);
     world.isolate(0);

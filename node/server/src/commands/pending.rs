@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use ringmaster_engine::{Protocol, ReplyBuf};
-use ringmaster_replica::{Answer, Gate, Look, Mono, Ticket, TicketKind};
+use ringmaster_replica::{Answer, Gate, GateSnapshot, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Database, Seq};
 use ringmaster_runtime::feed::Barrier;
 
@@ -181,7 +181,7 @@ impl Replies {
         if self.held.is_empty() {
             return Settled::All;
         }
-        let look = gate.look(now);
+        let look = gate.snapshot(now);
         while let Some(front) = self.held.front_mut() {
             match &mut front.cause {
                 Cause::Barrier(barrier) if !barrier.is_open() => return Settled::Elsewhere,
@@ -207,7 +207,7 @@ impl Replies {
                     Answer::Send if ticket.kind == TicketKind::Write => longest_writes.note(front.since, now),
                     Answer::Send => {}
                     Answer::Wait => {
-                        look.note_lease(ticket);
+                        look.record_lease(ticket);
                         let waiting = Settled::Waiting(*ticket, *after);
                         self.note_lease_behind_front(&look);
                         return waiting;
@@ -228,10 +228,10 @@ impl Replies {
 
     /// Records in the tickets of the later reads that their lease is valid now. The gate checks them only when they
     /// reach the front, and the lease may have expired by then.
-    fn note_lease_behind_front(&mut self, look: &Look) {
+    fn note_lease_behind_front(&mut self, look: &GateSnapshot) {
         for held in self.held.iter_mut().skip(1) {
             if let Cause::Gate { ticket, .. } = &mut held.cause {
-                look.note_lease(ticket);
+                look.record_lease(ticket);
             }
         }
     }

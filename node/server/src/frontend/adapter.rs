@@ -446,7 +446,7 @@ impl Adapter {
     /// Collects the replies that may be sent, and queues the requests that must be retried.
     fn take_replies(&mut self, mut steps: &mut [Step], now: Mono) {
         let thread = Rc::clone(&self.thread);
-        let look = thread.shared.gate.look(now);
+        let look = thread.shared.gate.snapshot(now);
         while let Some((step, behind)) = std::mem::take(&mut steps).split_first_mut() {
             let slot = step.executor.slot();
             // A retried request must not observe the effects of a later one.
@@ -465,7 +465,7 @@ impl Adapter {
                         Some(State::Replied(reply.clone()))
                     }
                     Answer::Wait => {
-                        look.note_lease(ticket);
+                        look.record_lease(ticket);
                         None
                     }
                     Answer::Close => Some(self.fail(UNKNOWN)),

@@ -125,7 +125,7 @@ impl Waiters {
     /// Wakes the connections whose wait is over, and removes those that are no longer waiting.
     fn look(&self, gate: &Gate, now: Mono) {
         let mut waiting = self.waiting.borrow_mut();
-        let look = gate.look(now);
+        let look = gate.snapshot(now);
         waiting.retain(|waiter| {
             let over = match waiter.until.get() {
                 Until::Awake => {

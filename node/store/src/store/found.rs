@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use ringmaster_engine::{BadRecord, Engine};
-use ringmaster_replica::{Held, History};
+use ringmaster_replica::{HeldLog, History};
 use ringmaster_ring::{Position, Seq};
 
 use super::{Store, StoreConfig};
@@ -24,7 +24,7 @@ pub struct Found {
     manifest: Manifest,
     /// The part of the open file that is known to be durable.
     durable: Option<LogFile>,
-    held: Held,
+    held: HeldLog,
     torn_bytes: u64,
 }
 
@@ -59,7 +59,7 @@ impl Store {
             None if !has_files => Manifest::default(),
             None => return Err(StoreError::damaged(MANIFEST, "it is missing, though there are logs or snapshots")),
         };
-        let mut found = Found { config, manifest, durable: None, held: Held::default(), torn_bytes: 0 };
+        let mut found = Found { config, manifest, durable: None, held: HeldLog::default(), torn_bytes: 0 };
         found.check_logs()?;
         Ok(found)
     }
@@ -77,7 +77,7 @@ impl StoreConfig {
 impl Found {
     /// Where the log ends, and where its epochs began.
     #[must_use]
-    pub fn held(&self) -> &Held {
+    pub fn held(&self) -> &HeldLog {
         &self.held
     }
 
@@ -279,13 +279,13 @@ impl Found {
 }
 
 /// A log that ends at `end`, without the epochs that began later.
-fn held_through(mut history: History, end: Seq) -> Held {
+fn held_through(mut history: History, end: Seq) -> HeldLog {
     match history.epoch_at(end) {
-        _ if end == Seq(0) => return Held::default(),
+        _ if end == Seq(0) => return HeldLog::default(),
         Some(epoch) => history.begin(epoch, end.next()),
         None => history = History::new(),
     }
-    Held { history, end }
+    HeldLog { history, end }
 }
 
 /// Converts an error from applying a record. A failure of the disk tier does not mean that the record's file is

@@ -32,10 +32,10 @@ impl World {
             return None;
         }
         self.writes[region] += 1;
-        let deletes = self.nodes[index].data.set.only(&Writes::of(region)).last();
+        let deletes = self.nodes[index].data.set.intersection(&Writes::of(region)).last();
         let after = self.append(index, Op::Write { id, deletes });
         self.nodes[index].pending.push(Pending { ticket, after, wrote: Some(id), seen: Writes::NONE, before });
-        self.note(|| format!("      write {id} to {region} at {index}, seq {after}"));
+        self.log_trace(|| format!("      write {id} to {region} at {index}, seq {after}"));
         Some(id)
     }
 
@@ -60,13 +60,13 @@ impl World {
     }
 
     /// Reads all regions that a member serves, as a thread that last read its clock at `clock_read_at`.
-    pub fn read(&mut self, index: usize, access: Access, looked_at: Mono) -> bool {
+    pub fn read(&mut self, index: usize, access: Access, clock_read_at: Mono) -> bool {
         if !self.can_run(index) {
             return false;
         }
         let node = &self.nodes[index];
         let ticket = node.gate.ticket(access);
-        if node.gate.may_execute(access, looked_at) != Admission::Yes {
+        if node.gate.may_execute(access, clock_read_at) != Admission::Yes {
             return false;
         }
         let regions: Vec<Region> = (0..REGIONS).filter(|region| self.may_use(index, access, *region)).collect();
@@ -75,7 +75,7 @@ impl World {
         }
         let mut served = Writes::NONE;
         regions.iter().for_each(|region| served.add(&Writes::of(*region)));
-        let (seen, before) = (node.data.set.only(&served), self.ledger.observed.only(&served));
+        let (seen, before) = (node.data.set.intersection(&served), self.ledger.observed.intersection(&served));
         if ticket.kind == TicketKind::ReplicaRead
             && let Some(region) = regions.iter().find(|region| !node.data.is_whole[**region])
         {
@@ -85,7 +85,7 @@ impl World {
         let node = &mut self.nodes[index];
         let after = Seq(node.log.len() as u64);
         node.pending.push(Pending { ticket, after, wrote: None, seen, before });
-        self.note(|| format!("      read at {index} of {regions:?} up to {after}"));
+        self.log_trace(|| format!("      read at {index} of {regions:?} up to {after}"));
         self.local(index, 0, Packet::Flush);
         true
     }
@@ -96,11 +96,11 @@ impl World {
             return;
         }
         let now = self.clock(index);
-        let mut kept = Vec::new();
+        let mut withheld = Vec::new();
         for mut pending in std::mem::take(&mut self.nodes[index].pending) {
-            self.nodes[index].gate.look(now).note_lease(&mut pending.ticket);
+            self.nodes[index].gate.snapshot(now).record_lease(&mut pending.ticket);
             match self.nodes[index].gate.answer(&pending.ticket, pending.after, now) {
-                Answer::Wait => kept.push(pending),
+                Answer::Wait => withheld.push(pending),
                 Answer::Send => self.answered(index, &pending),
                 Answer::Rerun => {
                     assert!(pending.wrote.is_none(), "a write would be executed twice");
@@ -114,35 +114,35 @@ impl World {
                 }
             }
         }
-        self.nodes[index].pending = kept;
+        self.nodes[index].pending = withheld;
     }
 
     pub(super) fn answered(&mut self, index: usize, pending: &Pending) {
         if let Some(id) = pending.wrote {
-            self.note(|| format!("      acknowledged {id} at {index}"));
+            self.log_trace(|| format!("      acknowledged {id} at {index}"));
             self.ledger.acknowledged += 1;
             let mut written = Writes::NONE;
             written.insert(id);
-            return self.tell(&written);
+            return self.record_observed(&written);
         }
-        self.note(|| format!("      read answered at {index}"));
+        self.log_trace(|| format!("      read answered at {index}"));
         self.ledger.reads += 1;
         let of_primary = pending.ticket.kind != TicketKind::ReplicaRead;
         if of_primary && let Some(missing) = pending.before.missing_in(&pending.seen) {
             self.fail(format!("stale read at {index}: it does not show write {missing}"));
         }
         // With `reads_uncommitted`, a read may return a write that a power cut later loses.
-        if !self.nodes[index].replica.gate_state().reads_wait_for_nobody {
-            self.tell(&pending.seen);
+        if !self.nodes[index].replica.gate_state().reads_uncommitted {
+            self.record_observed(&pending.seen);
         }
     }
 
-    fn tell(&mut self, writes: &Writes) {
+    fn record_observed(&mut self, writes: &Writes) {
         if !self.modes.is_empty() {
-            let mut news = *writes;
-            news.remove_all(&self.ledger.observed);
-            if news != Writes::NONE {
-                self.told_at.extend(news.iter().map(|write| (write, self.now)));
+            let mut unseen = *writes;
+            unseen.remove_all(&self.ledger.observed);
+            if unseen != Writes::NONE {
+                self.observed_at.extend(unseen.iter().map(|write| (write, self.now)));
             }
         }
         self.ledger.observe(writes);
@@ -186,11 +186,11 @@ impl World {
                 node.alive && node.shard == Some(owner) && state.phase == Phase::Primary && state.epoch == epoch
             });
             let Some(index) = newest else { continue };
-            let (told, data) = (self.ledger.observed.only(&Writes::of(region)), &self.nodes[index].data);
-            if let Some(missing) = told.missing_in(&data.set) {
+            let (observed, data) = (self.ledger.observed.intersection(&Writes::of(region)), &self.nodes[index].data);
+            if let Some(missing) = observed.missing_in(&data.set) {
                 return self.fail(format!("lost write {missing}: {index} serves without it"));
             }
-            let keys = data.keys.only(&Writes::of(region));
+            let keys = data.keys.intersection(&Writes::of(region));
             if keys.count() > 1 {
                 return self.fail(format!("deleted key back: {index} has {} keys in region {region}", keys.count()));
             }
@@ -203,12 +203,14 @@ impl World {
     /// Checks that planned operations never leave fewer copies than configured.
     fn check_copies(&mut self) {
         for (id, shard) in &self.ring().shards {
-            let mut told = Writes::NONE;
-            (0..REGIONS).filter(|region| self.owner(*region) == *id).for_each(|region| told.add(&Writes::of(region)));
-            let told = self.ledger.observed.only(&told);
+            let mut observed = Writes::NONE;
+            (0..REGIONS)
+                .filter(|region| self.owner(*region) == *id)
+                .for_each(|region| observed.add(&Writes::of(region)));
+            let observed = self.ledger.observed.intersection(&observed);
             let held = shard.in_sync.iter().filter(|(member, boot)| {
                 let node = &self.nodes[member.0 as usize];
-                node.alive && node.boot == **boot && told.missing_in(&node.data.set).is_none()
+                node.alive && node.boot == **boot && observed.missing_in(&node.data.set).is_none()
             });
             let (held, wanted) = (held.count(), usize::from(self.ring().settings.copies));
             if held < wanted {

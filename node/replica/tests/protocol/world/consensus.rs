@@ -9,14 +9,14 @@ use super::data::{Data, Entry, Region, regions_in};
 use super::{MS, Packet, SHARD, TICK, World};
 use crate::protocol::ledger::Writes;
 
-pub(super) fn held_of(log: &[Entry]) -> Held {
+pub(super) fn held_of(log: &[Entry]) -> HeldLog {
     let mut history = History::new();
     for (n, entry) in log.iter().enumerate() {
         if history.last_epoch() < entry.epoch {
             history.begin(entry.epoch, Seq(n as u64 + 1));
         }
     }
-    Held { history, end: Seq(log.len() as u64) }
+    HeldLog { history, end: Seq(log.len() as u64) }
 }
 
 impl World {
@@ -31,14 +31,14 @@ impl World {
             && !self.modes.is_empty()
         {
             self.recoveries += usize::from(matches!(change, ShardChange::Recover { .. }));
-            self.judge_disks(*shard, &next);
+            self.check_recovery(*shard, &next);
         }
         if let Command::Shard { shard, change: ShardChange::StartEmpty { .. }, .. } = command {
             self.lose_everything(*shard);
         }
-        self.note(|| format!("      commit {command:?}"));
+        self.log_trace(|| format!("      commit {command:?}"));
         self.rings.push(Arc::new(next));
-        self.note_owners();
+        self.update_owners();
         let index = self.rings.len() - 1;
         if let Some(leader) = self.leader {
             let delay = self.rng.below(3) * 200_000;
@@ -74,7 +74,7 @@ impl World {
         }
         self.losses += 1;
         for region in regions_in(&shard.slots) {
-            self.ledger.lose(&self.made_in(region));
+            self.ledger.lose(&self.writes_in(region));
         }
         for node in &mut self.nodes {
             node.pending.retain(|pending| pending.wrote.is_some());
@@ -82,15 +82,15 @@ impl World {
     }
 
     /// Every write that was executed in a region.
-    pub(super) fn made_in(&self, region: Region) -> Writes {
-        let mut made = Writes::NONE;
-        (0..self.writes[region]).for_each(|nth| made.insert(super::clients::number_of(region, nth)));
-        made
+    pub(super) fn writes_in(&self, region: Region) -> Writes {
+        let mut executed = Writes::NONE;
+        (0..self.writes[region]).for_each(|nth| executed.insert(super::clients::number_of(region, nth)));
+        executed
     }
 
     /// Makes `index` the leader. The former leader learns of it after a delay, and the other members at once.
     pub fn set_leader(&mut self, index: usize) {
-        if let Some(former) = self.leader.filter(|former| *former != index && self.deposed_hears) {
+        if let Some(former) = self.leader.filter(|former| *former != index && self.notifies_deposed) {
             let delay = self.rng.between(1, 300) * MS;
             self.local(former, delay, Packet::NotLeading);
         }
@@ -98,7 +98,7 @@ impl World {
         self.leader = Some(index);
         let leadership = self.leadership;
         self.believed_leader.fill(Some(index));
-        let delay = self.delay() + self.leading_heard_after;
+        let delay = self.delay() + self.leading_delay;
         self.local(index, delay, Packet::Leading { leadership });
     }
 
@@ -125,14 +125,14 @@ impl World {
 
     /// Kills a process: its connections break.
     pub fn crash(&mut self, index: usize, keeps_disk: bool, back_after: Option<u64>) {
-        self.note(|| format!("      crash {index}"));
+        self.log_trace(|| format!("      crash {index}"));
         self.break_streams_of(index);
         self.stop(index, keeps_disk, back_after);
     }
 
     /// Powers off a machine. No peer is notified, and its connections go silent.
     pub fn power_off(&mut self, index: usize, back_after: u64) {
-        self.note(|| format!("      power off {index}"));
+        self.log_trace(|| format!("      power off {index}"));
         self.stop(index, false, Some(back_after));
     }
 
@@ -141,13 +141,13 @@ impl World {
         let node = &mut self.nodes[index];
         node.alive = false;
         node.out.clear();
-        node.giving.clear();
-        node.taking.clear();
+        node.exports.clear();
+        node.imports.clear();
         node.shares = None;
         node.pending.clear();
         node.records.clear();
-        node.walk_allowed = None;
-        node.walk_waiting = None;
+        node.scan_allowed = None;
+        node.scan_waiting = None;
         if !keeps_disk {
             node.log.clear();
             node.data = Data::EMPTY;
@@ -173,11 +173,11 @@ impl World {
         node.boot = boot;
         node.replica = replica;
         node.gate = Gate::default();
-        node.lead = Lead::default();
+        node.lead = LeaderCore::default();
         node.announced_at = 0;
         node.paused_until = 0;
         self.begin_to_load(index);
-        self.note(|| format!("      restarted {index} as {boot:?}"));
+        self.log_trace(|| format!("      restarted {index} as {boot:?}"));
         if let Some(leader) = self.leader {
             let newest = self.rings.len() - 1;
             self.send(leader, index, Packet::Learn { index: newest });

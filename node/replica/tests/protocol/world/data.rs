@@ -53,13 +53,13 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     Write { id: u16, deletes: Option<u16> },
-    Import { note: Note, brings: Brings },
+    Import { note: ImportState, payload: Payload },
     Empty { regions: Vec<Region>, ring: RingEpoch },
 }
 
 /// The progress of an import, as stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct ImportState {
     pub region: Region,
     pub begun: RingEpoch,
     /// The position in the source's log. `None` before the scan.
@@ -69,16 +69,16 @@ pub struct Note {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Brings {
+pub enum Payload {
     /// The first record of an import: it empties the region.
     Nothing,
-    Walk(Box<Walked>),
+    Scan(Box<ScanData>),
     Log(Vec<Op>),
 }
 
 /// The data that a scan found in a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Walked {
+pub struct ScanData {
     pub set: Writes,
     pub keys: Writes,
 }
@@ -90,7 +90,7 @@ pub struct Data {
     pub set: Writes,
     /// The keys that exist.
     pub keys: Writes,
-    pub imports: [Option<Note>; REGIONS],
+    pub imports: [Option<ImportState>; REGIONS],
     /// Whether a region's data is neither emptied nor half imported.
     pub is_whole: [bool; REGIONS],
     /// The newest ring that a record named.
@@ -122,15 +122,15 @@ impl Data {
                 self.set.insert(*id);
                 self.keys.insert(*id);
             }
-            Op::Import { note, brings } => {
-                match brings {
-                    Brings::Nothing if Rule::ImportEmptiesFirst.holds() => self.clear(note.region),
-                    Brings::Nothing => {}
-                    Brings::Walk(walked) => {
-                        self.set.add(&walked.set);
-                        self.keys.add(&walked.keys);
+            Op::Import { note, payload } => {
+                match payload {
+                    Payload::Nothing if Rule::ImportEmptiesFirst.holds() => self.clear(note.region),
+                    Payload::Nothing => {}
+                    Payload::Scan(scanned) => {
+                        self.set.add(&scanned.set);
+                        self.keys.add(&scanned.keys);
                     }
-                    Brings::Log(ops) => ops.iter().for_each(|op| self.apply(op)),
+                    Payload::Log(ops) => ops.iter().for_each(|op| self.apply(op)),
                 }
                 self.imports[note.region] = Some(*note);
                 self.is_whole[note.region] = note.position.is_some();
@@ -153,6 +153,6 @@ impl Data {
     }
 
     pub fn has(&self, region: Region) -> bool {
-        self.imports[region].is_some() || self.set.only(&Writes::of(region)) != Writes::NONE
+        self.imports[region].is_some() || self.set.intersection(&Writes::of(region)) != Writes::NONE
     }
 }

@@ -9,7 +9,7 @@ use super::{Envelope, MS, Packet, World};
 use crate::protocol::ledger::Writes;
 
 /// How often a disk is synced when no sync is urgent.
-const PERIOD: u64 = 1_000 * MS;
+const SYNC_INTERVAL: u64 = 1_000 * MS;
 /// The window of writes that `everySecond` may lose.
 const TAIL: u64 = 2_000 * MS;
 
@@ -19,13 +19,13 @@ pub struct Volume {
     boots: Vec<DiskBoot>,
     log: Vec<Entry>,
     /// When the storage thread last read the data that is now on the disk.
-    looked_at: u64,
+    captured_at: u64,
     /// The lineage, within the current process, to which the files belong.
     lineage: u64,
     /// The write in progress. A power cut may keep any prefix of it.
-    writing: Option<Stored>,
+    writing: Option<DiskStep>,
     is_complete: bool,
-    has_told: bool,
+    has_reported: bool,
     is_stopped: bool,
     /// Whether the disk was lost, or has stopped, since the in-sync set last ceased to name an earlier process.
     was_lost: bool,
@@ -35,19 +35,19 @@ pub struct Volume {
 
 /// One step of the storage thread.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct DiskStep {
     duty: DiskDuty,
     /// `None` if the step deletes the files, because the data has a new lineage.
     log: Option<Vec<Entry>>,
-    looked_at: u64,
+    captured_at: u64,
 }
 
-impl Stored {
+impl DiskStep {
     pub fn deletes(&self) -> bool {
         self.log.is_none()
     }
 
-    pub fn is_after_a_walk(&self) -> bool {
+    pub fn is_after_full_sync(&self) -> bool {
         self.log.is_some() && self.duty.lineage > 0
     }
 }
@@ -58,11 +58,11 @@ impl Volume {
             sync,
             boots: Vec::new(),
             log: Vec::new(),
-            looked_at: 0,
+            captured_at: 0,
             lineage: 0,
             writing: None,
             is_complete: false,
-            has_told: false,
+            has_reported: false,
             is_stopped: false,
             was_lost: false,
             has_stopped: false,
@@ -75,7 +75,7 @@ impl World {
     /// Starts a process on its volume. It has no data until it has loaded the files.
     pub(super) fn begin_to_load(&mut self, index: usize) {
         let Some(sync) = self.nodes[index].volume.as_ref().map(|volume| volume.sync) else { return };
-        let core = self.replica(index, self.nodes[index].shard, self.nodes[index].boot, Held::default());
+        let core = self.replica(index, self.nodes[index].shard, self.nodes[index].boot, HeldLog::default());
         let node = &mut self.nodes[index];
         node.replica = core.with_disk(sync, true);
         (node.log, node.data, node.kept_after) = (Vec::new(), Data::EMPTY, 0);
@@ -92,12 +92,12 @@ impl World {
             volume.boots.push(DiskBoot { boot: node.boot, is_complete: volume.is_complete });
         }
         if boots.is_empty() && !volume.was_lost {
-            volume.looked_at = volume.looked_at.max(now);
+            volume.captured_at = volume.captured_at.max(now);
         }
-        (volume.lineage, volume.has_told, volume.is_released) = (0, false, false);
+        (volume.lineage, volume.has_reported, volume.is_released) = (0, false, false);
         (node.log, node.data) = (volume.log.clone(), Data::of(&volume.log));
         node.kept_after = if has_log { 0 } else { node.log.len() as u64 };
-        let (held, written_ms) = (held_of(&node.log), volume.looked_at / MS);
+        let (held, written_ms) = (held_of(&node.log), volume.captured_at / MS);
         self.input(index, Input::Loaded { held, boots, written_ms });
         self.announce(index);
     }
@@ -116,7 +116,7 @@ impl World {
             (volume.was_lost, volume.has_stopped) = (false, volume.is_stopped);
         }
         if volume.is_stopped {
-            if !std::mem::replace(&mut volume.has_told, true) {
+            if !std::mem::replace(&mut volume.has_reported, true) {
                 self.input(index, Input::DiskStopped);
             }
             return;
@@ -125,15 +125,15 @@ impl World {
         let duty = DiskDuty { is_complete: volume.is_complete, ..duty };
         let is_listed = volume.boots == [DiskBoot { boot: node.boot, is_complete: duty.is_complete }];
         let is_due = !is_listed
-            || !volume.has_told
-            || now >= volume.looked_at + PERIOD
+            || !volume.has_reported
+            || now >= volume.captured_at + SYNC_INTERVAL
             || (duty.is_urgent && node.log.len() > volume.log.len());
         let log = match () {
             () if duty.lineage != volume.lineage => None,
             () if duty.is_whole && is_due => Some(node.log.clone()),
             () => return,
         };
-        volume.writing = Some(Stored { duty, log, looked_at: now });
+        volume.writing = Some(DiskStep { duty, log, captured_at: now });
         let step = volume.writing.clone().unwrap();
         self.after_a_sync(index, Packet::Stored(step));
     }
@@ -147,15 +147,15 @@ impl World {
         });
     }
 
-    pub(super) fn stored(&mut self, index: usize, Stored { duty, log, looked_at }: Stored) {
+    pub(super) fn stored(&mut self, index: usize, DiskStep { duty, log, captured_at }: DiskStep) {
         let boot = self.nodes[index].boot;
         let volume = self.nodes[index].volume.as_mut().unwrap();
         volume.writing = None;
         if !volume.is_stopped {
-            (volume.lineage, volume.looked_at, volume.has_told) = (duty.lineage, looked_at, log.is_some());
+            (volume.lineage, volume.captured_at, volume.has_reported) = (duty.lineage, captured_at, log.is_some());
             volume.boots = log.iter().map(|_| DiskBoot { boot, is_complete: duty.is_complete }).collect();
             volume.log = log.unwrap_or_default();
-            if volume.has_told {
+            if volume.has_reported {
                 let seq = Seq(volume.log.len() as u64);
                 self.after_a_sync(index, Packet::Synced { lineage: duty.lineage, seq });
             }
@@ -173,7 +173,7 @@ impl World {
     /// Called when the process exits. A random prefix of the append in progress survives.
     pub(super) fn leave_volume(&mut self, index: usize) {
         let Some(volume) = &mut self.nodes[index].volume else { return };
-        if let Some(Stored { log: Some(log), .. }) = volume.writing.take()
+        if let Some(DiskStep { log: Some(log), .. }) = volume.writing.take()
             && !volume.boots.is_empty()
             && !volume.is_stopped
         {
@@ -185,7 +185,7 @@ impl World {
     /// Replaces the disk of a stopped member with an empty one.
     pub fn lose_disk(&mut self, index: usize) {
         assert!(!self.nodes[index].alive);
-        self.note(|| format!("      disk of {index} is lost"));
+        self.log_trace(|| format!("      disk of {index} is lost"));
         if let Some(volume) = &mut self.nodes[index].volume {
             *volume = Volume { was_lost: true, ..Volume::new(volume.sync) };
         }
@@ -195,14 +195,14 @@ impl World {
     pub fn stop_disk(&mut self, index: usize, is_stopped: bool) {
         let volume = self.nodes[index].volume.as_mut().filter(|volume| volume.is_stopped != is_stopped);
         let Some(volume) = volume else { return };
-        (volume.is_stopped, volume.has_told) = (is_stopped, false);
+        (volume.is_stopped, volume.has_reported) = (is_stopped, false);
         volume.has_stopped = true;
-        self.note(|| format!("      disk of {index} is stopped: {is_stopped}"));
+        self.log_trace(|| format!("      disk of {index} is stopped: {is_stopped}"));
     }
 
     /// Checks a commit that recovers a shard from a disk or starts it empty, and removes the writes that it may lose
     /// from the ledger.
-    pub(super) fn judge_disks(&mut self, id: ShardId, next: &Ring) {
+    pub(super) fn check_recovery(&mut self, id: ShardId, next: &Ring) {
         let (before, shard) = (self.ring().clone(), &next.shards[&id]);
         let recovery = shard.disks.recovery.filter(|recovery| recovery.epoch == shard.epoch);
         let kept = match recovery {
@@ -215,17 +215,18 @@ impl World {
             None => Writes::NONE,
         };
         let mut lost = Writes::NONE;
-        regions_in(&shard.slots).into_iter().for_each(|region| lost.add(&self.made_in(region)));
-        if let Some(back) = kept.only(&lost).only(&self.voided).last() {
+        regions_in(&shard.slots).into_iter().for_each(|region| lost.add(&self.writes_in(region)));
+        if let Some(back) = kept.intersection(&lost).intersection(&self.voided).last() {
             return self.fail(format!("write {back} is back from before the shard started empty"));
         }
         lost.remove_all(&kept);
-        let first_told = lost.only(&self.ledger.observed).iter().map(|write| (self.told_at[&write], write)).min();
-        if let Some((told_at, write)) = first_told {
+        let first_observed =
+            lost.intersection(&self.ledger.observed).iter().map(|write| (self.observed_at[&write], write)).min();
+        if let Some((observed_at, write)) = first_observed {
             let had_to_keep = |member: &&MemberId| {
                 let is_given_up = before.members[*member].gone == before.members[*member].boot();
                 let volume = self.nodes[member.0 as usize].volume.as_ref().filter(|volume| !volume.was_lost);
-                let is_old = |volume: &Volume| !volume.has_stopped && told_at + TAIL < volume.looked_at;
+                let is_old = |volume: &Volume| !volume.has_stopped && observed_at + TAIL < volume.captured_at;
                 !is_given_up && volume.is_some_and(|volume| volume.sync == SyncMode::Always || is_old(volume))
             };
             if let Some(member) = before.shards[&id].in_sync.keys().find(had_to_keep) {

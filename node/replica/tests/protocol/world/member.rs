@@ -139,12 +139,12 @@ impl World {
                 if self.nodes[to].out.get(&member).is_some_and(|out| out.to == from && out.stream == stream) {
                     self.nodes[to].out.remove(&member);
                 }
-                self.nodes[to].giving.retain(|giving| (giving.stream, giving.to) != (stream, from));
+                self.nodes[to].exports.retain(|giving| (giving.stream, giving.to) != (stream, from));
                 self.input(to, Input::MoveLost { stream, from });
                 self.input(to, Input::ReplicaLost { stream, from });
             }
             Packet::StreamLost { stream } => {
-                self.nodes[to].taking.retain(|taking| taking.stream != stream);
+                self.nodes[to].imports.retain(|taking| taking.stream != stream);
                 self.input(to, Input::ImportLost { stream });
                 self.input(to, Input::StreamLost { stream });
             }
@@ -156,7 +156,7 @@ impl World {
                 self.input(to, asked);
             }
             Packet::MoveAck { stream, boot, seq } => self.move_acked(to, stream, Holder { member, boot }, seq),
-            Packet::Given { stream, what } => self.given(to, stream, what),
+            Packet::MoveStream { stream, what } => self.on_move_frame(to, stream, what),
             Packet::Stream { stream, what } => self.frame(to, stream, what),
         }
     }
@@ -167,7 +167,7 @@ impl World {
             self.input(to, Input::Tick);
             self.heartbeats(to);
             self.ask_for_grants(to);
-            self.take_in(to);
+            self.apply_imports(to);
             self.flush(to);
         }
         self.lead_input(to, LeadInput::Tick);
@@ -198,16 +198,16 @@ impl World {
         match what {
             Frame::Accepted { epoch, start } => self.input(to, Input::Accepted { stream, epoch, start }),
             Frame::Refused { reason } => self.input(to, Input::Refused { stream, reason }),
-            Frame::Walk { .. } if self.nodes[to].walk_allowed != Some(stream) => {
-                self.nodes[to].walk_waiting = Some((stream, what));
+            Frame::Scan { .. } if self.nodes[to].scan_allowed != Some(stream) => {
+                self.nodes[to].scan_waiting = Some((stream, what));
             }
-            Frame::Walk { epoch, entries, end, history } => {
+            Frame::Scan { epoch, entries, end, history } => {
                 let node = &mut self.nodes[to];
                 node.data = Data::of(&entries);
                 node.log = entries;
                 node.kept_after = end.seq.0;
-                node.walk_allowed = None;
-                self.input(to, Input::WalkDone { stream, epoch, end, history });
+                node.scan_allowed = None;
+                self.input(to, Input::ScanDone { stream, epoch, end, history });
             }
             Frame::Records { epoch, first, entries, committed } => {
                 let last = Seq(first.0 + entries.len() as u64 - 1);
@@ -236,7 +236,7 @@ impl World {
 
     pub(super) fn output(&mut self, index: usize, output: Output) {
         if self.trace.is_some() {
-            self.note(|| format!("      {index}: {output:?}"));
+            self.log_trace(|| format!("      {index}: {output:?}"));
         }
         let boot = self.nodes[index].boot;
         let node_of = |holder: Holder| holder.member.0 as usize;
@@ -279,7 +279,7 @@ impl World {
                     StreamStart::After(seq) => (false, seq.0 + 1),
                     StreamStart::Walk => (true, 0),
                 };
-                let out = OutStream { stream, to, epoch, walk, next, release: None };
+                let out = OutStream { stream, to, epoch, needs_scan: walk, next, release: None };
                 self.nodes[index].out.insert(to.member, out);
                 self.frame_to(index, to, stream, Frame::Accepted { epoch, start });
                 self.local(index, 100_000, Packet::Pump);
@@ -300,14 +300,14 @@ impl World {
                 self.pump(index);
             }
             Output::Follow { stream, primary, epoch, last, may_discard } => {
-                self.nodes[index].walk_allowed = None;
+                self.nodes[index].scan_allowed = None;
                 let connection = Connection { alive: true, last_at: [0; 2] };
                 self.connections.insert((index, boot, stream), connection);
                 let packet = Packet::Subscribe { stream, boot, epoch, last, may_discard };
                 self.send_on_stream(index, node_of(primary), (index, boot), stream, packet);
             }
             Output::Unfollow { stream } => {
-                self.nodes[index].walk_allowed = None;
+                self.nodes[index].scan_allowed = None;
                 let primary = (0..self.nodes.len()).find(|n| {
                     let out = self.nodes[*n].out.get(&MemberId(index as u32));
                     out.is_some_and(|out| out.stream == stream && out.to.boot == boot)
@@ -317,9 +317,9 @@ impl World {
                 }
                 self.connections.remove(&(index, boot, stream));
             }
-            Output::Walk { stream } => {
-                self.nodes[index].walk_allowed = Some(stream);
-                if let Some((waiting, frame)) = self.nodes[index].walk_waiting.take()
+            Output::BeginScan { stream } => {
+                self.nodes[index].scan_allowed = Some(stream);
+                if let Some((waiting, frame)) = self.nodes[index].scan_waiting.take()
                     && waiting == stream
                 {
                     let envelope = Packet::Stream { stream, what: frame };
@@ -363,7 +363,7 @@ impl World {
 
     fn ask_for_grants(&mut self, index: usize) {
         let Some(request) = self.nodes[index].replica.grant_request(self.clock(index)) else { return };
-        for out in self.nodes[index].out.values().filter(|out| !out.walk).cloned().collect::<Vec<_>>() {
+        for out in self.nodes[index].out.values().filter(|out| !out.needs_scan).cloned().collect::<Vec<_>>() {
             self.frame_to(index, out.to, out.stream, Frame::AskGrant(request));
         }
     }
@@ -376,15 +376,15 @@ impl World {
                 let node = &mut self.nodes[index];
                 let Some(out) = node.out.get_mut(&member) else { break };
                 let (to, stream, epoch) = (out.to, out.stream, out.epoch);
-                let what = if out.walk {
-                    out.walk = false;
+                let what = if out.needs_scan {
+                    out.needs_scan = false;
                     out.next = node.log.len() as u64 + 1;
                     let end = node.log.last().map_or(Position::default(), |entry| Position {
                         epoch: entry.epoch,
                         seq: Seq(node.log.len() as u64),
                     });
                     let history = node.replica.history().clone();
-                    Frame::Walk { epoch, entries: node.log.clone(), end, history }
+                    Frame::Scan { epoch, entries: node.log.clone(), end, history }
                 } else if let Some(entry_epoch) = node.log.get(out.next as usize - 1).map(|entry| entry.epoch) {
                     let rest = &node.log[out.next as usize - 1..];
                     let entries: Vec<_> = rest.iter().take_while(|e| e.epoch == entry_epoch).take(4).cloned().collect();

@@ -17,13 +17,13 @@ use ringmaster_replica::*;
 use ringmaster_ring::*;
 
 use self::data::{Data, Entry, Shares};
-use self::disks::{Stored, Volume};
-use self::moves::{Giving, Taking};
+use self::disks::{DiskStep, Volume};
+use self::moves::{ExportStream, ImportStream};
 use crate::protocol::ledger::{Ledger, Writes};
 use crate::protocol::rng::Rng;
 
 pub use self::data::{REGIONS, Region, slots_of};
-pub use self::moves::Given;
+pub use self::moves::MoveFrame;
 
 pub const MS: u64 = 1_000_000;
 const SHARD: ShardId = ShardId(0);
@@ -65,7 +65,7 @@ pub enum Packet {
     NotLeading,
     Restart,
     Loaded,
-    Stored(Stored),
+    Stored(DiskStep),
     Synced {
         lineage: u64,
         seq: Seq,
@@ -143,9 +143,9 @@ pub enum Packet {
         boot: BootId,
         seq: Seq,
     },
-    Given {
+    MoveStream {
         stream: StreamId,
-        what: Given,
+        what: MoveFrame,
     },
 }
 
@@ -154,7 +154,7 @@ pub enum Packet {
 pub enum Frame {
     Accepted { epoch: ShardEpoch, start: StreamStart },
     Refused { reason: RefuseReason },
-    Walk { epoch: ShardEpoch, entries: Vec<Entry>, end: Position, history: History },
+    Scan { epoch: ShardEpoch, entries: Vec<Entry>, end: Position, history: History },
     Records { epoch: ShardEpoch, first: Seq, entries: Vec<Entry>, committed: Seq },
     Heartbeat { epoch: ShardEpoch, end: Seq, committed: Seq },
     AskGrant(GrantRequest),
@@ -199,7 +199,7 @@ struct OutStream {
     to: Holder,
     epoch: ShardEpoch,
     /// A full sync still has to be sent.
-    walk: bool,
+    needs_scan: bool,
     next: u64,
     release: Option<(ShardEpoch, Position)>,
 }
@@ -226,21 +226,21 @@ pub struct Node {
     clock_offset: u64,
     pub replica: MemberCore,
     pub gate: Gate,
-    pub lead: Lead,
+    pub lead: LeaderCore,
     log: Vec<Entry>,
     data: Data,
     /// `None` if the data is only in memory.
     volume: Option<Volume>,
     /// Slot ownership. `None` if slots cannot migrate, in which case the shard owns all of them.
     shares: Option<Shares>,
-    giving: Vec<Giving>,
-    taking: Vec<Taking>,
+    exports: Vec<ExportStream>,
+    imports: Vec<ImportStream>,
     kept_after: u64,
     log_epoch: ShardEpoch,
     out: BTreeMap<MemberId, OutStream>,
     /// The stream whose full sync may be applied, and a full sync that arrived before it was allowed.
-    walk_allowed: Option<StreamId>,
-    walk_waiting: Option<(StreamId, Frame)>,
+    scan_allowed: Option<StreamId>,
+    scan_waiting: Option<(StreamId, Frame)>,
     records: Vec<(Seq, Entry)>,
     pending: Vec<Pending>,
     announced_at: u64,
@@ -272,7 +272,7 @@ impl Network {
 type Predicate = Box<dyn Fn(&Envelope) -> bool>;
 
 /// What a filter does with the packets that it matches.
-pub enum Fate {
+pub enum FilterAction {
     Hold,
     Lose,
 }
@@ -289,15 +289,15 @@ pub struct World {
     /// The leader according to each member.
     pub believed_leader: Vec<Option<usize>>,
     /// Whether a deposed leader is notified.
-    pub deposed_hears: bool,
+    pub notifies_deposed: bool,
     /// An extra delay before a new leader learns that it was elected.
-    pub leading_heard_after: u64,
+    pub leading_delay: u64,
     drift_ppm: u32,
     pub network: Network,
     /// Pairs `(from, to)` between which all packets are dropped.
     pub cut: BTreeSet<(usize, usize)>,
     connections: BTreeMap<(usize, BootId, StreamId), Connection>,
-    filters: Vec<(Fate, Predicate)>,
+    filters: Vec<(FilterAction, Predicate)>,
     held: Vec<Envelope>,
     pub ledger: Ledger,
     owners: [ShardId; REGIONS],
@@ -306,7 +306,7 @@ pub struct World {
     /// The feature level of every member.
     pub level: FeatureLevel,
     /// Import positions kept outside the log. Used only when a test disables `Rule::ImportInLog`.
-    beside: BTreeMap<(Region, RingEpoch), Position>,
+    unlogged_imports: BTreeMap<(Region, RingEpoch), Position>,
     /// Only planned operations happen, so the number of copies must never fall below the configured number.
     pub planned: bool,
     /// Processes that were declared gone but are still running.
@@ -322,7 +322,7 @@ pub struct World {
     /// How long a sync takes at most.
     pub sync_ms_max: u64,
     /// When a client first observed each write. Recorded only if members have disks.
-    told_at: BTreeMap<u16, u64>,
+    observed_at: BTreeMap<u16, u64>,
     /// Writes from before their shard started empty.
     voided: Writes,
 }
@@ -407,8 +407,8 @@ impl World {
             leader: None,
             leadership: 0,
             believed_leader: Vec::new(),
-            deposed_hears: true,
-            leading_heard_after: 0,
+            notifies_deposed: true,
+            leading_delay: 0,
             drift_ppm: setup.drift_ppm,
             network: Network::calm(),
             cut: BTreeSet::new(),
@@ -419,7 +419,7 @@ impl World {
             owners: [SHARD; REGIONS],
             writes: [0; REGIONS],
             level,
-            beside: BTreeMap::new(),
+            unlogged_imports: BTreeMap::new(),
             planned: false,
             forgotten: BTreeSet::new(),
             violation: None,
@@ -430,10 +430,10 @@ impl World {
             recoveries: 0,
             modes: modes.to_vec(),
             sync_ms_max: 3,
-            told_at: BTreeMap::new(),
+            observed_at: BTreeMap::new(),
             voided: Writes::NONE,
         };
-        world.note_owners();
+        world.update_owners();
         for index in 0..count {
             world.add_node(shard_of(index));
         }
@@ -451,20 +451,20 @@ impl World {
             shard,
             clock_rate_ppm: 0,
             clock_offset,
-            replica: self.replica(index, shard, boot, Held::default()),
+            replica: self.replica(index, shard, boot, HeldLog::default()),
             gate: Gate::default(),
-            lead: Lead::default(),
+            lead: LeaderCore::default(),
             log: Vec::new(),
             data: Data::EMPTY,
             volume: self.modes.iter().cycle().nth(index).filter(|_| shard.is_some()).map(|sync| Volume::new(*sync)),
             shares: None,
-            giving: Vec::new(),
-            taking: Vec::new(),
+            exports: Vec::new(),
+            imports: Vec::new(),
             kept_after: 0,
             log_epoch: ShardEpoch(0),
             out: BTreeMap::new(),
-            walk_allowed: None,
-            walk_waiting: None,
+            scan_allowed: None,
+            scan_waiting: None,
             records: Vec::new(),
             pending: Vec::new(),
             announced_at: 0,
@@ -481,7 +481,7 @@ impl World {
     }
 
     /// Creates a member's core. A witness gets one too, but passes it no inputs.
-    fn replica(&self, index: usize, shard: Option<ShardId>, boot: BootId, held: Held) -> MemberCore {
+    fn replica(&self, index: usize, shard: Option<ShardId>, boot: BootId, held: HeldLog) -> MemberCore {
         let me = MemberId(index as u32);
         MemberCore::new(MemberCoreConfig { me, boot, shard: shard.unwrap_or(SHARD), drift_ppm: self.drift_ppm, held })
     }
@@ -515,12 +515,12 @@ impl World {
         self.owners[region]
     }
 
-    fn note_owners(&mut self) {
+    fn update_owners(&mut self) {
         let ring = self.ring().clone();
         self.owners = std::array::from_fn(|region| ring.shard_of_slot(slots_of(region).first).unwrap().0);
     }
 
-    fn note(&mut self, text: impl FnOnce() -> String) {
+    fn log_trace(&mut self, text: impl FnOnce() -> String) {
         if let Some(trace) = &mut self.trace {
             let line = format!("{:>9.3} {}", self.now as f64 / MS as f64 - 1_000.0, text());
             trace.push(line);
@@ -529,7 +529,7 @@ impl World {
 
     pub fn fail(&mut self, what: String) {
         if self.violation.is_none() {
-            self.note(|| format!("VIOLATION {what}"));
+            self.log_trace(|| format!("VIOLATION {what}"));
             self.violation = Some(what);
         }
     }
@@ -570,7 +570,7 @@ impl World {
         if self.trace.is_some()
             && !matches!(envelope.packet, Packet::Tick | Packet::Pump | Packet::Flush | Packet::LogEnd)
         {
-            self.note(|| format!("{} -> {}: {:?}", envelope.from, to, envelope.packet));
+            self.log_trace(|| format!("{} -> {}: {:?}", envelope.from, to, envelope.packet));
         }
         self.deliver(envelope);
         self.check();

@@ -5,34 +5,34 @@ use std::collections::VecDeque;
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use super::data::{Brings, Entry, Note, Op, Region, Shares, Walked, regions_in, slots_of};
+use super::data::{Entry, ImportState, Op, Payload, Region, ScanData, Shares, regions_in, slots_of};
 use super::{Connection, MS, Packet, World};
 use crate::protocol::ledger::Writes;
 
 /// A message from the source on a slot migration stream.
 #[derive(Clone, Debug)]
-pub enum Given {
+pub enum MoveFrame {
     Accepted { start: MoveStart },
     Refused,
-    Walk { walked: Box<Walked>, end: Position },
+    Scan { scanned: Box<ScanData>, end: Position },
     Log { ops: Vec<Op>, end: Position },
     Released { epoch: ShardEpoch, version: Version, last: Position },
 }
 
 /// The source's end of a slot migration stream.
 #[derive(Clone, Debug)]
-pub(super) struct Giving {
+pub(super) struct ExportStream {
     pub(super) stream: StreamId,
     pub(super) to: Holder,
     region: Region,
-    walk: bool,
+    needs_scan: bool,
     next: u64,
     release: Option<(ShardEpoch, Version, Position)>,
 }
 
 /// The target's end of a slot migration stream.
 #[derive(Clone, Debug)]
-pub(super) struct Taking {
+pub(super) struct ImportStream {
     pub(super) stream: StreamId,
     source: usize,
     region: Region,
@@ -41,7 +41,7 @@ pub(super) struct Taking {
     epoch: ShardEpoch,
     to_begin: bool,
     may_write: bool,
-    frames: VecDeque<Given>,
+    frames: VecDeque<MoveFrame>,
 }
 
 impl World {
@@ -85,35 +85,36 @@ impl World {
                 self.local(index, delay, Packet::Frozen);
             }
             Output::OpenMove { stream, to, slots, start } => {
-                let (walk, next) = match start {
+                let (needs_scan, next) = match start {
                     MoveStart::After(at) => (false, at.seq.0 + 1),
                     MoveStart::Walk => (true, 0),
                 };
                 let region = regions_in(&[slots])[0];
-                self.nodes[index].giving.retain(|giving| giving.region != region);
-                self.nodes[index].giving.push(Giving { stream, to, region, walk, next, release: None });
-                self.give(index, to, stream, Given::Accepted { start });
+                self.nodes[index].exports.retain(|export| export.region != region);
+                self.nodes[index].exports.push(ExportStream { stream, to, region, needs_scan, next, release: None });
+                self.send_move_frame(index, to, stream, MoveFrame::Accepted { start });
                 self.local(index, 100_000, Packet::Pump);
             }
-            Output::RefuseMove { stream, to } => self.give(index, to, stream, Given::Refused),
+            Output::RefuseMove { stream, to } => self.send_move_frame(index, to, stream, MoveFrame::Refused),
             Output::CloseMove { stream, to } => {
-                self.nodes[index].giving.retain(|giving| (giving.stream, giving.to) != (stream, to));
-                self.give(index, to, stream, Given::Refused);
+                self.nodes[index].exports.retain(|export| (export.stream, export.to) != (stream, to));
+                self.send_move_frame(index, to, stream, MoveFrame::Refused);
             }
             Output::ReleaseMove { stream, to, slots: _, epoch, version, last } => {
-                let mut streams = self.nodes[index].giving.iter_mut();
-                if let Some(giving) = streams.find(|giving| (giving.stream, giving.to) == (stream, to)) {
-                    giving.release = Some((epoch, version, last));
+                let mut streams = self.nodes[index].exports.iter_mut();
+                if let Some(export) = streams.find(|export| (export.stream, export.to) == (stream, to)) {
+                    export.release = Some((epoch, version, last));
                 }
                 self.pump_moves(index);
             }
             Output::Import { stream, slots, begun, from, source, epoch } => {
                 let (region, own) = (regions_in(&[slots])[0], self.nodes[index].replica.gate_state().epoch);
                 let note = self.nodes[index].data.imports[region].filter(|note| note.begun == begun);
-                let beside = self.beside.get(&(region, begun)).copied().filter(|_| !Rule::ImportInLog.holds());
-                let at = beside.or(note.and_then(|note| note.position));
+                let unlogged =
+                    self.unlogged_imports.get(&(region, begun)).copied().filter(|_| !Rule::ImportInLog.holds());
+                let at = unlogged.or(note.and_then(|note| note.position));
                 let source = source.member.0 as usize;
-                self.nodes[index].taking.push(Taking {
+                self.nodes[index].imports.push(ImportStream {
                     stream,
                     source,
                     region,
@@ -126,16 +127,16 @@ impl World {
                 self.connections.insert((index, boot, stream), Connection { alive: true, last_at: [0; 2] });
                 let to = self.nodes[index].shard.unwrap();
                 let packet = Packet::MoveAsk { stream, boot, to, slots, begun, epoch, at };
-                self.note(|| format!("      {index} asks {source} for slots of {from} after {at:?}"));
+                self.log_trace(|| format!("      {index} asks {source} for slots of {from} after {at:?}"));
                 self.send_on_stream(index, source, (index, boot), stream, packet);
             }
             Output::StopImport { stream } => self.hang_up(index, stream),
             Output::BeginImport { stream } => {
-                let mut streams = self.nodes[index].taking.iter_mut();
-                if let Some(taking) = streams.find(|taking| taking.stream == stream) {
-                    taking.to_begin = true;
+                let mut streams = self.nodes[index].imports.iter_mut();
+                if let Some(import) = streams.find(|import| import.stream == stream) {
+                    import.to_begin = true;
                 }
-                self.take_in(index);
+                self.apply_imports(index);
             }
             Output::Empty { slots, ring } => {
                 let (regions, epoch) = (regions_in(&slots), self.nodes[index].replica.gate_state().epoch);
@@ -148,120 +149,125 @@ impl World {
 
     fn hang_up(&mut self, index: usize, stream: StreamId) {
         let boot = self.nodes[index].boot;
-        let Some(at) = self.nodes[index].taking.iter().position(|taking| taking.stream == stream) else { return };
-        let taking = self.nodes[index].taking.remove(at);
-        self.send_on_stream(index, taking.source, (index, boot), stream, Packet::ReplicaLost { stream, boot });
+        let Some(at) = self.nodes[index].imports.iter().position(|import| import.stream == stream) else { return };
+        let import = self.nodes[index].imports.remove(at);
+        self.send_on_stream(index, import.source, (index, boot), stream, Packet::ReplicaLost { stream, boot });
         self.connections.remove(&(index, boot, stream));
     }
 
-    fn give(&mut self, from: usize, to: Holder, stream: StreamId, what: Given) {
+    fn send_move_frame(&mut self, from: usize, to: Holder, stream: StreamId, what: MoveFrame) {
         let target = to.member.0 as usize;
-        self.send_on_stream(from, target, (target, to.boot), stream, Packet::Given { stream, what });
+        self.send_on_stream(from, target, (target, to.boot), stream, Packet::MoveStream { stream, what });
     }
 
     /// Sends each migration's target the data that it lacks.
     pub(super) fn pump_moves(&mut self, index: usize) {
-        for at in 0..self.nodes[index].giving.len() {
+        for at in 0..self.nodes[index].exports.len() {
             loop {
                 let end = self.nodes[index].log.len() as u64;
                 let (log_end, node) = (self.position_at(index, end), &mut self.nodes[index]);
-                let giving = &mut node.giving[at];
-                let (to, stream, region) = (giving.to, giving.stream, giving.region);
-                let what = if giving.walk {
-                    (giving.walk, giving.next) = (false, end + 1);
-                    let (set, keys) =
-                        (node.data.set.only(&Writes::of(region)), node.data.keys.only(&Writes::of(region)));
-                    Given::Walk { walked: Box::new(Walked { set, keys }), end: log_end }
-                } else if giving.next <= end {
-                    let first = giving.next as usize - 1;
+                let export = &mut node.exports[at];
+                let (to, stream, region) = (export.to, export.stream, export.region);
+                let what = if export.needs_scan {
+                    (export.needs_scan, export.next) = (false, end + 1);
+                    let (set, keys) = (
+                        node.data.set.intersection(&Writes::of(region)),
+                        node.data.keys.intersection(&Writes::of(region)),
+                    );
+                    MoveFrame::Scan { scanned: Box::new(ScanData { set, keys }), end: log_end }
+                } else if export.next <= end {
+                    let first = export.next as usize - 1;
                     let entries = &node.log[first..(first + 4).min(end as usize)];
                     let of_region = |op: &&Op| matches!(op, Op::Write { id, .. } if Writes::of(region).has(*id));
                     let ops = entries.iter().map(|entry| &entry.op).filter(of_region).cloned().collect();
-                    giving.next += entries.len() as u64;
-                    let last = giving.next - 1;
-                    Given::Log { ops, end: self.position_at(index, last) }
-                } else if let Some((epoch, version, last)) = giving.release.take() {
-                    Given::Released { epoch, version, last }
+                    export.next += entries.len() as u64;
+                    let last = export.next - 1;
+                    MoveFrame::Log { ops, end: self.position_at(index, last) }
+                } else if let Some((epoch, version, last)) = export.release.take() {
+                    MoveFrame::Released { epoch, version, last }
                 } else {
                     break;
                 };
-                self.give(index, to, stream, what);
+                self.send_move_frame(index, to, stream, what);
             }
         }
     }
 
-    pub(super) fn given(&mut self, index: usize, stream: StreamId, what: Given) {
-        let Some(at) = self.nodes[index].taking.iter().position(|taking| taking.stream == stream) else { return };
+    pub(super) fn on_move_frame(&mut self, index: usize, stream: StreamId, what: MoveFrame) {
+        let Some(at) = self.nodes[index].imports.iter().position(|import| import.stream == stream) else { return };
         match what {
-            Given::Accepted { start } => {
+            MoveFrame::Accepted { start } => {
                 self.input(index, Input::ImportAccepted { stream, start });
                 if let MoveStart::After(position) = start {
                     let own = Seq(self.nodes[index].log.len() as u64);
-                    if let Some(taking) = self.nodes[index].taking.iter_mut().find(|taking| taking.stream == stream) {
-                        taking.may_write = true;
+                    if let Some(import) = self.nodes[index].imports.iter_mut().find(|import| import.stream == stream) {
+                        import.may_write = true;
                     }
                     self.input(index, Input::Imported { stream, position, is_whole: true, own });
-                    self.tell_progress(index, stream, position);
+                    self.report_progress(index, stream, position);
                 }
             }
-            Given::Refused => {
-                self.nodes[index].taking.remove(at);
+            MoveFrame::Refused => {
+                self.nodes[index].imports.remove(at);
                 self.input(index, Input::ImportLost { stream });
             }
             what => {
-                self.nodes[index].taking[at].frames.push_back(what);
-                self.take_in(index);
+                self.nodes[index].imports[at].frames.push_back(what);
+                self.apply_imports(index);
             }
         }
     }
 
     /// Writes the data received on migration streams to the log, as far as the gate permits.
-    pub(super) fn take_in(&mut self, index: usize) {
-        for stream in self.nodes[index].taking.iter().map(|taking| taking.stream).collect::<Vec<_>>() {
-            while self.take_in_one(index, stream) {}
+    pub(super) fn apply_imports(&mut self, index: usize) {
+        for stream in self.nodes[index].imports.iter().map(|import| import.stream).collect::<Vec<_>>() {
+            while self.apply_import_frame(index, stream) {}
         }
     }
 
-    fn take_in_one(&mut self, index: usize, stream: StreamId) -> bool {
+    fn apply_import_frame(&mut self, index: usize, stream: StreamId) -> bool {
         let ring = self.nodes[index].shares.as_ref().map_or(RingEpoch(0), |shares| shares.ring);
-        let Some(at) = self.nodes[index].taking.iter().position(|taking| taking.stream == stream) else { return false };
-        if !self.permits(index, self.nodes[index].taking[at].epoch) {
+        let Some(at) = self.nodes[index].imports.iter().position(|import| import.stream == stream) else {
+            return false;
+        };
+        if !self.permits(index, self.nodes[index].imports[at].epoch) {
             return false;
         }
         let node = &mut self.nodes[index];
-        let taking = &mut node.taking[at];
-        let (region, begun) = (taking.region, taking.begun);
-        let note = |position| Note { region, begun, position, ring };
-        if std::mem::take(&mut taking.to_begin) {
-            taking.may_write = true;
-            self.append(index, Op::Import { note: note(None), brings: Brings::Nothing });
+        let import = &mut node.imports[at];
+        let (region, begun) = (import.region, import.begun);
+        let note = |position| ImportState { region, begun, position, ring };
+        if std::mem::take(&mut import.to_begin) {
+            import.may_write = true;
+            self.append(index, Op::Import { note: note(None), payload: Payload::Nothing });
             return true;
         }
         let is_parked = node.shares.as_ref().is_some_and(|shares| shares.parked[region]);
-        if !taking.may_write || (is_parked && Rule::ImportStandsWhileTaking.holds()) {
+        if !import.may_write || (is_parked && Rule::ImportStandsWhileTaking.holds()) {
             return false;
         }
-        let (brings, position) = match taking.frames.pop_front() {
+        let (payload, position) = match import.frames.pop_front() {
             None => return false,
-            Some(Given::Walk { walked, end }) => (Brings::Walk(walked), end),
-            Some(Given::Log { ops, end }) => (Brings::Log(ops), end),
-            Some(Given::Released { epoch, version, last }) => {
+            Some(MoveFrame::Scan { scanned, end }) => (Payload::Scan(scanned), end),
+            Some(MoveFrame::Log { ops, end }) => (Payload::Log(ops), end),
+            Some(MoveFrame::Released { epoch, version, last }) => {
                 self.input(index, Input::MoveReleased { stream, epoch, version, last });
                 return true;
             }
             Some(other) => panic!("{other:?} is no data"),
         };
-        let own = self.append(index, Op::Import { note: note(Some(position)), brings });
-        self.beside.insert((region, begun), position);
+        let own = self.append(index, Op::Import { note: note(Some(position)), payload });
+        self.unlogged_imports.insert((region, begun), position);
         self.input(index, Input::Imported { stream, position, is_whole: true, own });
-        self.tell_progress(index, stream, position);
+        self.report_progress(index, stream, position);
         true
     }
 
     /// Reports this member's import progress to the source.
-    fn tell_progress(&mut self, index: usize, stream: StreamId, position: Position) {
+    fn report_progress(&mut self, index: usize, stream: StreamId, position: Position) {
         let boot = self.nodes[index].boot;
-        let source = self.nodes[index].taking.iter().find(|taking| taking.stream == stream).map(|taking| taking.source);
+        let source =
+            self.nodes[index].imports.iter().find(|import| import.stream == stream).map(|import| import.source);
         if let Some(source) = source {
             let packet = Packet::MoveAck { stream, boot, seq: position.seq };
             self.send_on_stream(index, source, (index, boot), stream, packet);

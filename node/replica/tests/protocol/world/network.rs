@@ -3,7 +3,7 @@
 use ringmaster_replica::*;
 use ringmaster_ring::*;
 
-use super::{Envelope, Fate, MS, Network, Packet, Queued, World};
+use super::{Envelope, FilterAction, MS, Network, Packet, Queued, World};
 use std::cmp::Reverse;
 
 impl World {
@@ -68,11 +68,11 @@ impl World {
         });
     }
 
-    pub(super) fn filter_or(&mut self, envelope: Envelope, go_on: impl FnOnce(&mut Self, Envelope)) {
-        match self.filters.iter().find(|(_, names)| names(&envelope)) {
-            Some((Fate::Lose, _)) => {}
-            Some((Fate::Hold, _)) => self.held.push(envelope),
-            None => go_on(self, envelope),
+    pub(super) fn filter_or(&mut self, envelope: Envelope, otherwise: impl FnOnce(&mut Self, Envelope)) {
+        match self.filters.iter().find(|(_, predicate)| predicate(&envelope)) {
+            Some((FilterAction::Lose, _)) => {}
+            Some((FilterAction::Hold, _)) => self.held.push(envelope),
+            None => otherwise(self, envelope),
         }
     }
 
@@ -96,7 +96,7 @@ impl World {
                     let to = Holder { member: MemberId(key.0 as u32), boot: key.1 };
                     let node = &self.nodes[*n];
                     node.out.values().any(|out| out.to == to && out.stream == key.2)
-                        || node.giving.iter().any(|giving| giving.to == to && giving.stream == key.2)
+                        || node.exports.iter().any(|giving| giving.to == to && giving.stream == key.2)
                 })
                 .collect();
             for primary in primaries {
@@ -109,15 +109,15 @@ impl World {
 
     /// Breaks the slot migration streams of which this member is the source.
     pub fn break_moves_from(&mut self, index: usize) {
-        let streams: Vec<_> = self.nodes[index].giving.iter().map(|giving| (giving.to, giving.stream)).collect();
+        let streams: Vec<_> = self.nodes[index].exports.iter().map(|giving| (giving.to, giving.stream)).collect();
         for (to, stream) in streams {
             self.break_stream((to.member.0 as usize, to.boot, stream), index);
         }
     }
 
     /// From now on, holds or drops every packet that matches `predicate`.
-    pub fn filter(&mut self, fate: Fate, names: impl Fn(&Envelope) -> bool + 'static) {
-        self.filters.push((fate, Box::new(names)));
+    pub fn filter(&mut self, fate: FilterAction, predicate: impl Fn(&Envelope) -> bool + 'static) {
+        self.filters.push((fate, Box::new(predicate)));
     }
 
     /// Removes all filters, and delivers the held packets now, in the order in which they were sent.
@@ -129,8 +129,8 @@ impl World {
     }
 
     /// Delivers the held packets that match `predicate`. The filters stay.
-    pub fn release_where(&mut self, names: impl Fn(&Envelope) -> bool) {
-        let (released, held) = std::mem::take(&mut self.held).into_iter().partition(|envelope| names(envelope));
+    pub fn release_where(&mut self, predicate: impl Fn(&Envelope) -> bool) {
+        let (released, held) = std::mem::take(&mut self.held).into_iter().partition(|envelope| predicate(envelope));
         self.held = held;
         let released: Vec<Envelope> = released;
         for envelope in released {
