@@ -167,7 +167,7 @@ impl World {
             }
             Fault::DisksEnd { within_calls } => {
                 for volume in self.machines.values().filter_map(|machine| machine.volume.as_ref()) {
-                    volume.files.fail_after(self.random.gen_range(0..within_calls), ringmaster_store::Fault::End);
+                    volume.files.fail_after(self.random.gen_range(0..within_calls), ringmaster_store::Fault::Crash);
                 }
             }
             Fault::LeaveBehind { target, for_ms, is_cut_off } => {

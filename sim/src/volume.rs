@@ -15,8 +15,8 @@ use ringmaster_replica::{DiskDuty, Input, MemberCore, Mono};
 use ringmaster_ring::{BootId, DISK_BOOTS_MAX, DiskBoot, Position, Seq, StorageState, StorageStatus, SyncMode};
 use ringmaster_runtime::env::Env as _;
 use ringmaster_store::{
-    Found, ListedBoot, MemoryDisk, NewSnapshot, Origin, SnapshotEnd, SnapshotError, SnapshotWalk, Store, StoreConfig,
-    StoreError, WalkStep,
+    ListedBoot, MemoryDisk, NewSnapshot, OpenedStore, Origin, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep,
+    Store, StoreConfig, StoreError,
 };
 
 use crate::env::SimEnv;
@@ -130,7 +130,7 @@ impl Volume {
         Ok(())
     }
 
-    fn load(&self, driver: &Driver<SimEnv>, origin: Origin) -> Result<Found, StoreError> {
+    fn load(&self, driver: &Driver<SimEnv>, origin: Origin) -> Result<OpenedStore, StoreError> {
         let engine = driver.engine();
         drop(engine.clear());
         let found = Store::open(StoreConfig {
@@ -150,7 +150,7 @@ struct Keeper {
     /// The lineage of the data in the files. `None` while they wait for a complete copy.
     lineage: Option<u64>,
     is_complete: bool,
-    snapshot: Option<(SnapshotWalk, NewSnapshot)>,
+    snapshot: Option<(SnapshotScan, NewSnapshot)>,
     synced_at: Mono,
     told: Option<(u64, Seq)>,
 }
@@ -209,19 +209,19 @@ impl Keeper {
         let (mut walk, mut new) = match self.snapshot.take() {
             Some(begun) => begun,
             None if store.needs_snapshot() || store.replay_bytes() > REPLAY_BYTES_MAX => {
-                (SnapshotWalk::begin(engine), store.begin_snapshot()?)
+                (SnapshotScan::begin(engine), store.begin_snapshot()?)
             }
             None => return Ok(()),
         };
         match walk.step(engine, CHUNK_BYTES, &mut new.writer) {
-            Ok(WalkStep::GoesOn | WalkStep::Busy) => self.snapshot = Some((walk, new)),
-            Ok(WalkStep::Done(position)) => {
+            Ok(SnapshotStep::Continue | SnapshotStep::Busy) => self.snapshot = Some((walk, new)),
+            Ok(SnapshotStep::Done(position)) => {
                 if let Some(end) = self.end_at(position) {
                     store.adopt(new.finish(end)?, 0)?;
                 }
             }
             Err(SnapshotError::Io(error)) => return Err(new.failed(error)),
-            Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error))),
+            Err(SnapshotError::Scan(error)) => return Err(new.failed(io::Error::other(error))),
         }
         Ok(())
     }

@@ -157,7 +157,7 @@ impl Storage {
         let (main, log) = (config.files(&config.directory), config.files(&config.log_directory));
         let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
         // On a small volume, full-size log files could rarely be deleted.
-        let capacity_bytes = volumes.log.room().map_or(u64::MAX, |room| room.capacity_bytes).min(config.target_bytes);
+        let capacity_bytes = volumes.log.space().map_or(u64::MAX, |room| room.capacity_bytes).min(config.target_bytes);
         let store = StoreConfig {
             volumes,
             origin: config.origin(identity),

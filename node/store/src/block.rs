@@ -27,7 +27,7 @@ pub(crate) enum Kind {
     /// Records without the changes to keys that a scan has not reached yet.
     Filtered = 2,
     /// A chunk of a keyspace scan.
-    Walk = 3,
+    Scan = 3,
     /// JSON: the end of a snapshot, or the manifest.
     Summary = 4,
     /// Follows each fsync of a log: all records before it are durable.
@@ -64,7 +64,7 @@ impl Head {
 
 /// The length and checksum of a payload that has not been read yet.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unread {
+pub(crate) struct PayloadInfo {
     bytes: u32,
     sum: u32,
 }
@@ -76,16 +76,16 @@ fn head_sum(salt: u32, at: u64, head: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-fn decode_head(salt: u32, at: u64, bytes: &[u8; HEAD_BYTES]) -> Option<(Head, Unread)> {
+fn decode_head(salt: u32, at: u64, bytes: &[u8; HEAD_BYTES]) -> Option<(Head, PayloadInfo)> {
     let (summed, mut sum) = bytes.split_at(HEAD_BYTES - 4);
     let mut fields = summed.strip_prefix(&MARKER)?;
     if head_sum(salt, at, summed) != sum.get_u32_le() {
         return None;
     }
     let number = fields.get_u32_le();
-    let kinds = [Kind::Records, Kind::Filtered, Kind::Walk, Kind::Summary, Kind::Synced];
+    let kinds = [Kind::Records, Kind::Filtered, Kind::Scan, Kind::Summary, Kind::Synced];
     let kind = kinds.into_iter().find(|kind| *kind as u32 == number)?;
-    let unread = Unread { bytes: fields.get_u32_le(), sum: fields.get_u32_le() };
+    let unread = PayloadInfo { bytes: fields.get_u32_le(), sum: fields.get_u32_le() };
     let [epoch, first, last, wall_ms, synced] = [(); 5].map(|()| fields.get_u64_le());
     Some((Head { kind, epoch: ShardEpoch(epoch), first: Seq(first), last: Seq(last), wall_ms, synced }, unread))
 }
@@ -142,7 +142,7 @@ impl<R: Read> BlockReader<R> {
         Ok(Self { from, header, salt: header.salt(), at: HEADER_BYTES as u64 })
     }
 
-    pub(crate) fn head(&mut self) -> Result<(Head, Unread), FormatError> {
+    pub(crate) fn head(&mut self) -> Result<(Head, PayloadInfo), FormatError> {
         let mut bytes = [0; HEAD_BYTES];
         self.from.read_exact(&mut bytes).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => self.damaged("it ends early"),
@@ -151,7 +151,7 @@ impl<R: Read> BlockReader<R> {
         decode_head(self.salt, self.at, &bytes).ok_or(self.damaged("a block's head has a wrong checksum"))
     }
 
-    pub(crate) fn payload(&mut self, unread: Unread) -> Result<Bytes, FormatError> {
+    pub(crate) fn payload(&mut self, unread: PayloadInfo) -> Result<Bytes, FormatError> {
         // Reserved but unwritten capacity uses no memory, whereas a growing buffer would need twice the payload's size.
         let mut payload = Vec::new();
         payload.try_reserve_exact(unread.bytes as usize).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
@@ -177,7 +177,7 @@ impl<R: Read> BlockReader<R> {
 }
 
 impl<R: Read + Seek> BlockReader<R> {
-    pub(crate) fn skip(&mut self, unread: Unread) -> io::Result<()> {
+    pub(crate) fn skip(&mut self, unread: PayloadInfo) -> io::Result<()> {
         self.from.seek_relative(unread.bytes.into())?;
         self.at += HEAD_BYTES as u64 + u64::from(unread.bytes);
         Ok(())
@@ -189,8 +189,8 @@ impl<R: Read + Seek> BlockReader<R> {
         self.from.seek(SeekFrom::Start(self.at))?;
         let (mut window, mut begins) = (Vec::new(), self.at);
         while self.from.by_ref().take(WINDOW_BYTES).read_to_end(&mut window)? > 0 {
-            let places = (begins..).zip(window.windows(HEAD_BYTES));
-            let mut heads = places.filter_map(|(at, bytes)| decode_head(self.salt, at, bytes.first_chunk()?));
+            let offsets = (begins..).zip(window.windows(HEAD_BYTES));
+            let mut heads = offsets.filter_map(|(at, bytes)| decode_head(self.salt, at, bytes.first_chunk()?));
             if heads.any(|(head, _)| head.synced > self.at) {
                 return Ok(None);
             }

@@ -25,7 +25,7 @@ pub trait Files: Debug + Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Syncs the directory, which makes creations, renames and removals durable.
     fn sync_names(&self) -> io::Result<()>;
-    fn room(&self) -> io::Result<DiskSpace>;
+    fn space(&self) -> io::Result<DiskSpace>;
 }
 
 pub trait FileReader: Read + Seek + Send {}
@@ -37,7 +37,7 @@ pub trait FileWriter: Write + Send {
     /// Makes the written data durable. After an error, a later success does not prove that those bytes are durable.
     fn sync(&mut self) -> io::Result<()>;
     /// Hints that the synced data can be dropped from the page cache.
-    fn leave_cache(&mut self) {}
+    fn drop_cache(&mut self) {}
 }
 
 /// The size of a volume, and how much of it can still be written.

@@ -37,6 +37,6 @@ pub use log::{LogReader, Logs};
 pub use manifest::ListedBoot;
 pub use memory::{Fault, MemoryDisk};
 pub use snapshot::{SnapshotEnd, SnapshotPart, SnapshotReader, SnapshotWriter};
-pub use store::{Found, NewSnapshot, Store, StoreConfig, WrittenSnapshot};
+pub use store::{NewSnapshot, OpenedStore, Store, StoreConfig, WrittenSnapshot};
 pub use tier::{SegmentReader, Segments};
-pub use walk::{SnapshotError, SnapshotWalk, WalkStep};
+pub use walk::{SnapshotError, SnapshotScan, SnapshotStep};

@@ -28,7 +28,7 @@ fn open(files: &dyn Files, log: &LogFile) -> Result<Blocks, FormatError> {
 
 /// The result of verifying a log file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Checked {
+pub(crate) struct LogCheck {
     /// The part that is readable.
     pub(crate) whole: LogFile,
     /// The part for which an fsync is known to have succeeded. The rest may be only in the page cache.
@@ -41,7 +41,11 @@ pub(crate) struct Checked {
 ///
 /// In an open file, a bad block is treated as the end, because a power cut can tear the tail. It counts as damage if
 /// the manifest or a later block shows that it was durable.
-pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Head)) -> Result<Checked, FormatError> {
+pub(crate) fn check(
+    files: &dyn Files,
+    log: &LogFile,
+    mut on_records: impl FnMut(&Head),
+) -> Result<LogCheck, FormatError> {
     let mut blocks = open(files, log)?;
     let (mut whole, mut durable) = (LogFile { last: log.after, bytes: blocks.at, ..*log }, *log);
     while log.is_open || whole.last < log.last {
@@ -49,7 +53,7 @@ pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Hea
             Ok((head, _)) => head,
             Err(bad @ FormatError::Damaged { .. }) => {
                 let torn_bytes = if whole.last < log.last { None } else { blocks.torn_bytes()? };
-                return torn_bytes.map(|torn_bytes| Checked { whole, durable, torn_bytes }).ok_or(bad);
+                return torn_bytes.map(|torn_bytes| LogCheck { whole, durable, torn_bytes }).ok_or(bad);
             }
             Err(error) => return Err(error),
         };
@@ -58,12 +62,12 @@ pub(crate) fn check(files: &dyn Files, log: &LogFile, mut found: impl FnMut(&Hea
             Kind::Synced => {}
             Kind::Records if head.first == whole.last.next() && head.first <= head.last => {
                 (whole.last, whole.bytes) = (head.last, blocks.at);
-                found(&head);
+                on_records(&head);
             }
             _ => return Err(FormatError::Damaged { at: whole.bytes, why: "records do not follow each other" }),
         }
     }
-    Ok(Checked { whole: *log, durable: *log, torn_bytes: 0 })
+    Ok(LogCheck { whole: *log, durable: *log, torn_bytes: 0 })
 }
 
 /// The durable records of a store at one instant. Any thread may read them while the store keeps writing.

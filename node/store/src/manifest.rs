@@ -83,7 +83,7 @@ impl Manifest {
         };
         let (origin, json) = decode().map_err(StoreError::reading(MANIFEST))?;
         let manifest: Self = serde_json::from_slice(&json).map_err(|error| StoreError::damaged(MANIFEST, error))?;
-        if !manifest.is_without_gaps() {
+        if !manifest.is_contiguous() {
             return Err(StoreError::damaged(MANIFEST, "the files that it names do not follow each other"));
         }
         Ok(Some((origin, manifest)))
@@ -111,7 +111,7 @@ impl Manifest {
         self.logs.iter().map(|log| log.serial).chain(self.snapshot.as_ref().map(|snapshot| snapshot.serial))
     }
 
-    fn is_without_gaps(&self) -> bool {
+    fn is_contiguous(&self) -> bool {
         let follows = |(one, next): (&LogFile, &LogFile)| one.last == next.after && !one.is_open;
         self.logs.iter().zip(self.logs.iter().skip(1)).all(follows)
             && self.logs.iter().all(|log| log.after <= log.last)

@@ -13,14 +13,14 @@ use crate::{DiskSpace, FileReader, FileWriter, Files, Volumes};
 const PAGE_BYTES: usize = 4 << 10;
 /// How many bytes of a file may be buffered in the process, and lost when it exits. Real files buffer more, but test
 /// files are short.
-const GATHERED_BYTES_MAX: usize = 512;
+const BUFFER_BYTES_MAX: usize = 512;
 
 /// A fault to inject into a file system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The process dies in this call. This call and all later ones fail, until [`MemoryDisk::restart`] or
     /// [`MemoryDisk::cut_power`].
-    End,
+    Crash,
     /// This call and the given number of further calls fail with this error. A failed write may still apply partly, and
     /// a failed directory change may apply completely.
     Error(io::ErrorKind, u64),
@@ -157,7 +157,7 @@ impl State {
     fn call(&mut self) -> io::Result<()> {
         self.calls += 1;
         match self.fault {
-            Some((after, Fault::End)) if self.calls > after => Err(io::Error::other("the process has ended")),
+            Some((after, Fault::Crash)) if self.calls > after => Err(io::Error::other("the process has ended")),
             Some((after, Fault::Error(kind, more))) if self.calls > after && self.calls - after - 1 <= more => {
                 Err(kind.into())
             }
@@ -168,7 +168,7 @@ impl State {
     /// Whether the call that just failed may still have had an effect. Calls after the one in which the process died
     /// have none.
     fn has_effect(&self) -> bool {
-        !matches!(self.fault, Some((after, Fault::End)) if self.calls > after + 1)
+        !matches!(self.fault, Some((after, Fault::Crash)) if self.calls > after + 1)
     }
 
     /// SplitMix64.
@@ -239,7 +239,7 @@ impl Files for Directory {
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileReader>> {
         let inode = self.disk.call()?.find(&self.path(name))?;
-        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0, gathered: Vec::new() }))
+        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0, buffered: Vec::new() }))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
@@ -247,7 +247,7 @@ impl Files for Directory {
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
         state.change(vec![(self.path(name), Some(inode))])?;
-        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0, gathered: Vec::new() }))
+        Ok(Box::new(Handle { disk: self.disk.clone(), inode, at: 0, buffered: Vec::new() }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -269,7 +269,7 @@ impl Files for Directory {
         Ok(())
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let state = self.disk.lock();
         Ok(DiskSpace { capacity_bytes: state.capacity_bytes, free_bytes: state.free_bytes() })
     }
@@ -279,7 +279,7 @@ struct Handle {
     disk: MemoryDisk,
     inode: usize,
     at: u64,
-    gathered: Vec<u8>,
+    buffered: Vec<u8>,
 }
 
 impl Read for Handle {
@@ -304,15 +304,15 @@ impl Seek for Handle {
 
 impl Write for Handle {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.gathered.extend_from_slice(bytes);
-        if self.gathered.len() > GATHERED_BYTES_MAX {
+        self.buffered.extend_from_slice(bytes);
+        if self.buffered.len() > BUFFER_BYTES_MAX {
             self.flush()?;
         }
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let (bytes, mut state) = (std::mem::take(&mut self.gathered), self.disk.lock());
+        let (bytes, mut state) = (std::mem::take(&mut self.buffered), self.disk.lock());
         if bytes.is_empty() {
             return Ok(());
         }

@@ -11,11 +11,11 @@ const HEAD_BYTES: usize = 18;
 /// Each write ends at a multiple of this, so that a page with live values is never written again.
 const PAGE_BYTES: usize = 4 << 10;
 /// The slot number that marks an entry as page padding.
-const FILLER: u16 = u16::MAX;
+const PADDING: u16 = u16::MAX;
 
 /// One value as stored in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stored<'a> {
+pub(crate) struct SegmentEntry<'a> {
     /// The slot and hash of the value's key. `None` for padding.
     pub(crate) owner: Option<(Slot, u64)>,
     pub(crate) payload: &'a [u8],
@@ -37,8 +37,8 @@ impl SegmentWrite {
     }
 
     /// Returns the offset and the length of the value with its head. Segments and values are far shorter than 4 GiB.
-    pub(crate) fn add(&mut self, Stored { owner, payload }: Stored<'_>) -> (u32, u32) {
-        let (at, (slot, hash)) = (self.bytes.len(), owner.map_or((FILLER, 0), |(slot, hash)| (slot.number(), hash)));
+    pub(crate) fn add(&mut self, SegmentEntry { owner, payload }: SegmentEntry<'_>) -> (u32, u32) {
+        let (at, (slot, hash)) = (self.bytes.len(), owner.map_or((PADDING, 0), |(slot, hash)| (slot.number(), hash)));
         let offset = self.start + at as u32;
         self.bytes.put_u32_le(payload.len() as u32);
         self.bytes.put_u16_le(slot);
@@ -51,7 +51,7 @@ impl SegmentWrite {
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
         let end = self.bytes.len() + HEAD_BYTES;
-        self.add(Stored { owner: None, payload: &vec![0; end.next_multiple_of(PAGE_BYTES) - end] });
+        self.add(SegmentEntry { owner: None, payload: &vec![0; end.next_multiple_of(PAGE_BYTES) - end] });
         self.bytes
     }
 }
@@ -63,7 +63,7 @@ pub(crate) fn length(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Verifies and decodes the value that was read at `offset`. `bytes` must be exactly that value with its head.
-pub(crate) fn decode(salt: u32, offset: u32, bytes: &[u8]) -> Result<Stored<'_>, FormatError> {
+pub(crate) fn decode(salt: u32, offset: u32, bytes: &[u8]) -> Result<SegmentEntry<'_>, FormatError> {
     let damaged = |why| FormatError::Damaged { at: offset.into(), why };
     let whole = bytes.split_at_checked(HEAD_BYTES).filter(|_| length(bytes) == Some(bytes.len()));
     let (head, payload) = whole.ok_or(damaged("a value has another length"))?;
@@ -72,7 +72,7 @@ pub(crate) fn decode(salt: u32, offset: u32, bytes: &[u8]) -> Result<Stored<'_>,
         return Err(damaged("a value has a wrong checksum"));
     }
     fields.advance(4);
-    Ok(Stored { owner: Slot::new(fields.get_u16_le()).map(|slot| (slot, fields.get_u64_le())), payload })
+    Ok(SegmentEntry { owner: Slot::new(fields.get_u16_le()).map(|slot| (slot, fields.get_u64_le())), payload })
 }
 
 fn checksum(salt: u32, offset: u32, fields: &[u8], payload: &[u8]) -> u32 {

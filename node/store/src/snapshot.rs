@@ -33,7 +33,7 @@ pub struct SnapshotEnd {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotPart {
     /// A chunk of a keyspace scan, from [`Engine::walk`].
-    Walk(Bytes),
+    Scan(Bytes),
     Records(Batch),
     End(SnapshotEnd),
 }
@@ -43,7 +43,7 @@ impl SnapshotPart {
     /// The part does not match the engine's data, which is then unusable.
     pub fn apply_to(&self, engine: &Engine) -> Result<(), BadRecord> {
         match self {
-            Self::Walk(chunk) => engine.apply_chunk(chunk),
+            Self::Scan(chunk) => engine.apply_chunk(chunk),
             Self::Records(batch) => engine.apply(batch),
             Self::End(end) => {
                 engine.finish_scan(end.position);
@@ -67,8 +67,8 @@ impl<W: Write> SnapshotWriter<W> {
         Ok(Self { blocks: BlockWriter::new(to, &FileHeader { kind: FileKind::Snapshot, origin: *origin, serial })? })
     }
 
-    pub fn walk(&mut self, chunk: &[u8]) -> io::Result<()> {
-        self.blocks.write(&Head::of_kind(Kind::Walk), chunk)
+    pub fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.blocks.write(&Head::of_kind(Kind::Scan), chunk)
     }
 
     pub fn records(&mut self, batch: &Batch) -> io::Result<()> {
@@ -130,7 +130,7 @@ impl<R: Read> SnapshotReader<R> {
         let at = self.blocks.at;
         let (head, payload) = self.blocks.block()?;
         match head.kind {
-            Kind::Walk => Ok(SnapshotPart::Walk(payload)),
+            Kind::Scan => Ok(SnapshotPart::Scan(payload)),
             Kind::Records | Kind::Filtered => Ok(SnapshotPart::Records(head.batch(payload))),
             Kind::Summary => match serde_json::from_slice(&payload) {
                 Ok(end) => Ok(SnapshotPart::End(end)),

@@ -27,7 +27,7 @@ use crate::header::{FileHeader, FileKind};
 use crate::manifest::{ListedBoot, LogFile, Manifest, SnapshotFile, file_name, serials};
 use crate::{FileWriter, Files, Logs, Origin, SnapshotEnd, SnapshotWriter, StoreError, Volumes};
 
-pub use found::Found;
+pub use found::OpenedStore;
 
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
@@ -46,11 +46,11 @@ pub struct Store {
     config: StoreConfig,
     /// The manifest's contents. They are not on disk yet if `is_dirty` is set.
     manifest: Manifest,
-    is_unwritten: bool,
+    is_dirty: bool,
     /// The file serials listed by any manifest that may be on the disk.
     named: BTreeSet<u64>,
     /// Log files that do not continue the manifest's log. They become valid once a snapshot has closed the gap.
-    apart: Option<Vec<LogFile>>,
+    detached: Option<Vec<LogFile>>,
     /// Writes the last file of the log.
     writer: Option<BlockWriter<Box<dyn FileWriter>>>,
     /// The last record that was appended, and the last that is durable.
@@ -86,19 +86,19 @@ impl Store {
     /// or the manifest could not be written.
     #[must_use]
     pub fn synced(&self) -> Option<Seq> {
-        (self.apart.is_none() && !self.is_unwritten).then_some(self.synced)
+        (self.detached.is_none() && !self.is_dirty).then_some(self.synced)
     }
 
     /// Whether the log has a gap, and so is unusable until there is a new snapshot.
     #[must_use]
     pub fn needs_snapshot(&self) -> bool {
-        self.apart.is_some()
+        self.detached.is_some()
     }
 
     /// Whether [`Store::sync`] has anything to do.
     #[must_use]
     pub fn is_unsynced(&self) -> bool {
-        self.end > self.synced || self.is_unwritten
+        self.end > self.synced || self.is_dirty
     }
 
     /// The current snapshot's summary, and the size of its file.
@@ -131,7 +131,7 @@ impl Store {
         self.prepare()?;
         self.write_block(Head { wall_ms, ..Head::of_batch(batch) }, &batch.bytes)?;
         self.end = batch.last;
-        if self.apart.is_none() {
+        if self.detached.is_none() {
             self.manifest.written_ms = wall_ms;
         }
         Ok(())
@@ -149,7 +149,7 @@ impl Store {
     /// Writes the appended records to the operating system, so that they survive a crash of this process.
     pub fn flush(&mut self) -> Result<(), StoreError> {
         let flushed = self.writer.as_mut().map_or(Ok(()), |writer| writer.to.flush());
-        flushed.map_err(|error| StoreError::io(&self.give_up_file())(error))
+        flushed.map_err(|error| StoreError::io(&self.abandon_file())(error))
     }
 
     /// Makes all appended records and manifest changes durable.
@@ -160,7 +160,7 @@ impl Store {
         {
             let (synced, bytes, end) = (writer.to.sync(), writer.at, self.end);
             if let Err(error) = synced {
-                return Err(StoreError::sync(&self.give_up_file())(error));
+                return Err(StoreError::sync(&self.abandon_file())(error));
             }
             self.synced = end;
             if let Some(log) = self.log_files().last_mut() {
@@ -177,7 +177,7 @@ impl Store {
     /// replaces them.
     pub fn skip_to(&mut self, after: Seq) {
         self.end_file();
-        self.apart = Some(Vec::new());
+        self.detached = Some(Vec::new());
         (self.end, self.synced) = (after, after);
     }
 
@@ -185,7 +185,7 @@ impl Store {
     /// continues.
     pub fn clear(&mut self) -> Result<(), StoreError> {
         self.skip_to(Seq(0));
-        (self.manifest, self.is_unwritten, self.new_snapshot) = (Manifest::default(), true, None);
+        (self.manifest, self.is_dirty, self.new_snapshot) = (Manifest::default(), true, None);
         self.write_manifest()?;
         self.remove_unused()
     }
@@ -193,7 +193,7 @@ impl Store {
     /// Resets the files to an empty data set without records, and lists only this process.
     pub fn begin_empty(&mut self) -> Result<(), StoreError> {
         self.skip_to(Seq(0));
-        (self.manifest, self.apart, self.new_snapshot) = (Manifest::default(), None, None);
+        (self.manifest, self.detached, self.new_snapshot) = (Manifest::default(), None, None);
         self.list_own_boot();
         self.write_manifest()?;
         self.remove_unused()
@@ -210,7 +210,7 @@ impl Store {
     }
 
     /// Abandons the unfinished snapshot, and frees its disk space.
-    pub fn give_up_snapshot(&mut self) -> Result<(), StoreError> {
+    pub fn abort_snapshot(&mut self) -> Result<(), StoreError> {
         self.new_snapshot = None;
         self.remove_unused()
     }
@@ -228,7 +228,7 @@ impl Store {
         if !follows {
             self.skip_to(seq);
         }
-        if let Some(logs) = self.apart.take() {
+        if let Some(logs) = self.detached.take() {
             self.manifest.logs = logs;
         }
         self.manifest.written_ms = self.manifest.written_ms.max(snapshot.0.end.wall_ms);
@@ -249,7 +249,7 @@ impl Store {
         });
         let dropped = dropped.count();
         self.manifest.logs.drain(..dropped);
-        self.is_unwritten |= dropped > 0;
+        self.is_dirty |= dropped > 0;
         self.write_manifest()?;
         self.remove_unused()
     }
@@ -258,7 +258,7 @@ impl Store {
     pub fn forget_former_boots(&mut self) -> Result<(), StoreError> {
         let (own, listed) = (self.config.origin.boot, self.manifest.boots.len());
         self.manifest.boots.retain(|listed| listed.boot == own);
-        self.is_unwritten |= self.manifest.boots.len() < listed;
+        self.is_dirty |= self.manifest.boots.len() < listed;
         self.write_manifest()
     }
 
@@ -266,7 +266,7 @@ impl Store {
     /// must have appended all of them, and must acknowledge no more.
     pub fn complete(&mut self) -> Result<(), StoreError> {
         self.sync()?;
-        if self.apart.is_some() {
+        if self.detached.is_some() {
             return Err(StoreError::OutOfOrder("the log waits for a snapshot"));
         }
         self.end_file();
@@ -277,8 +277,8 @@ impl Store {
 
     /// Removes the log and snapshot files that are no longer referenced.
     pub fn remove_unused(&mut self) -> Result<(), StoreError> {
-        let apart = self.apart.iter().flatten().map(|log| log.serial);
-        let used: BTreeSet<u64> = self.manifest.serials().chain(apart).chain(self.new_snapshot).collect();
+        let detached = self.detached.iter().flatten().map(|log| log.serial);
+        let used: BTreeSet<u64> = self.manifest.serials().chain(detached).chain(self.new_snapshot).collect();
         let Volumes { main, log } = &self.config.volumes;
         for (files, kind) in [(main, FileKind::Snapshot), (log, FileKind::Log)] {
             for serial in serials(&**files, kind)? {
@@ -300,21 +300,21 @@ impl Store {
         while boots.len() > self.config.boots_max.max(2) {
             boots.remove(1);
         }
-        self.is_unwritten = true;
+        self.is_dirty = true;
     }
 
     fn write_manifest(&mut self) -> Result<(), StoreError> {
-        if self.is_unwritten {
+        if self.is_dirty {
             self.named.extend(self.manifest.serials());
             self.manifest.write(&*self.config.volumes.main, &self.config.origin)?;
-            (self.named, self.is_unwritten) = (self.manifest.serials().collect(), false);
+            (self.named, self.is_dirty) = (self.manifest.serials().collect(), false);
         }
         Ok(())
     }
 
     /// The files to which records are appended.
     fn log_files(&mut self) -> &mut Vec<LogFile> {
-        self.apart.as_mut().unwrap_or(&mut self.manifest.logs)
+        self.detached.as_mut().unwrap_or(&mut self.manifest.logs)
     }
 
     fn begin_file(&mut self) -> Result<(), StoreError> {
@@ -326,7 +326,7 @@ impl Store {
         writer.to.sync().and_then(|()| files.sync_names()).map_err(StoreError::sync(&name))?;
         let log = LogFile { serial, after: self.end, last: self.end, bytes: writer.at, is_open: true };
         self.log_files().push(log);
-        self.is_unwritten |= self.apart.is_none();
+        self.is_dirty |= self.detached.is_none();
         self.writer = Some(writer);
         Ok(())
     }
@@ -335,11 +335,11 @@ impl Store {
         let synced = self.log_files().last().map_or(0, |log| log.bytes);
         let writer = self.writer.as_mut().ok_or(StoreError::OutOfOrder("no file of the log is open"))?;
         let written = writer.write(&Head { synced, ..head }, payload);
-        written.map_err(|error| StoreError::io(&self.give_up_file())(error))
+        written.map_err(|error| StoreError::io(&self.abandon_file())(error))
     }
 
     /// Ends the open file after an error. Returns its name.
-    fn give_up_file(&mut self) -> String {
+    fn abandon_file(&mut self) -> String {
         let serial = self.log_files().last().map_or(0, |log| log.serial);
         self.end_file();
         file_name(FileKind::Log, serial)
@@ -355,7 +355,7 @@ impl Store {
         if let Some(log) = logs.pop().filter(|log| log.last > log.after) {
             logs.push(LogFile { is_open: false, ..log });
         }
-        self.is_unwritten |= self.apart.is_none();
+        self.is_dirty |= self.detached.is_none();
     }
 
     fn take_serial(&mut self) -> u64 {

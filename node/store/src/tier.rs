@@ -15,7 +15,7 @@ use ringmaster_ring::{SLOT_COUNT, Slot};
 
 use crate::header::{FileHeader, FileKind, HEADER_BYTES};
 use crate::manifest::{file_name, serials};
-use crate::segment::{self, SegmentWrite, Stored};
+use crate::segment::{self, SegmentEntry, SegmentWrite};
 use crate::{FileWriter, Files, FormatError, Origin, StoreError};
 
 /// Segments are rewritten while their total size exceeds this many tenths of their live bytes, plus one segment.
@@ -27,7 +27,7 @@ const STEP_BYTES: usize = 2 << 20;
 const STEP_SLOTS: u16 = 64;
 const STEP_READS: usize = 256;
 /// A read error may be transient, so a value's read is retried this many times before the value counts as lost.
-const REPEATS_MAX: u8 = 3;
+const RETRIES_MAX: u8 = 3;
 
 /// Reads values from segments. Any number of threads may use it concurrently.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ pub struct Segments {
     reader: SegmentReader,
     segment_bytes: u32,
     /// Oldest first.
-    written: Vec<Written>,
+    written: Vec<SegmentFile>,
     /// The last segment's file, while values are appended to it.
     open: Option<Box<dyn FileWriter>>,
     next_serial: u64,
@@ -67,20 +67,20 @@ enum Progress {
 struct Search {
     next_slot: u16,
     /// The values of earlier slots that have not been copied yet.
-    waiting: VecDeque<Found>,
+    waiting: VecDeque<LiveValue>,
 }
 
 /// A key's slot and hash, and the position of its value. Not a [`Locator`], which would keep a dead segment from being
 /// removed.
 #[derive(Clone, Copy)]
-struct Found {
+struct LiveValue {
     owner: (Slot, u64),
     offset: u32,
     len: u32,
-    repeats: u8,
+    retries: u8,
 }
 
-struct Written {
+struct SegmentFile {
     segment: Arc<Segment>,
     /// How many of the segment's bytes are synced.
     bytes: u32,
@@ -190,7 +190,7 @@ impl Segments {
     /// The write failed. The values stay in memory, and the next call starts a new segment.
     pub fn cool(&mut self, engine: &Engine, values: &[OutgoingValue]) -> Result<usize, StoreError> {
         let stored =
-            values.iter().map(|value| Stored { owner: Some((value.slot, value.hash)), payload: &value.payload });
+            values.iter().map(|value| SegmentEntry { owner: Some((value.slot, value.hash)), payload: &value.payload });
         let locators = self.append(&stored.collect::<Vec<_>>())?;
         Ok(values.iter().zip(locators).map(|(value, locator)| usize::from(engine.make_cold(value, locator))).sum())
     }
@@ -200,7 +200,7 @@ impl Segments {
     /// # Errors
     /// A file cannot be removed. The next call retries it.
     pub fn remove_unused(&mut self) -> Result<(), StoreError> {
-        let is_unused = |written: &Written| Arc::strong_count(&written.segment) == 1;
+        let is_unused = |written: &SegmentFile| Arc::strong_count(&written.segment) == 1;
         while let Some((at, unused)) = self.written.iter().enumerate().find(|(_, written)| is_unused(written)) {
             if at + 1 == self.written.len() {
                 self.open = None;
@@ -261,19 +261,19 @@ impl Segments {
     }
 
     /// The segment to rewrite next.
-    fn next_to_rewrite(&self) -> Option<&Written> {
+    fn next_to_rewrite(&self) -> Option<&SegmentFile> {
         let closed = self.written.iter().take(self.written.len().saturating_sub(self.open.is_some().into()));
-        let wanted = closed.filter(|written| !written.is_done && written.bytes > 0);
+        let candidates = closed.filter(|written| !written.is_done && written.bytes > 0);
         if let Some((serial, _)) = self.rewriting
-            && let Some(begun) = wanted.clone().find(|written| written.segment.serial() == serial)
+            && let Some(begun) = candidates.clone().find(|written| written.segment.serial() == serial)
         {
             return Some(begun);
         }
-        let sum = |of: fn(&Written) -> u64| wanted.clone().map(of).sum::<u64>();
+        let sum = |of: fn(&SegmentFile) -> u64| candidates.clone().map(of).sum::<u64>();
         let allowed =
             sum(|written| written.segment.live_bytes()) * FILE_TENTHS_MAX / 10 + u64::from(self.segment_bytes);
         let emptiest =
-            wanted.clone().min_by_key(|written| (written.segment.live_bytes() << 16) / u64::from(written.bytes));
+            candidates.clone().min_by_key(|written| (written.segment.live_bytes() << 16) / u64::from(written.bytes));
         emptiest.filter(|_| sum(|written| written.bytes.into()) > allowed)
     }
 
@@ -307,7 +307,7 @@ impl Segments {
         segment: &Arc<Segment>,
         Range { start: from, end }: Range<u32>,
         buffer: &'b mut Vec<u8>,
-    ) -> Result<Vec<(Stored<'b>, Locator)>, StoreError> {
+    ) -> Result<Vec<(SegmentEntry<'b>, Locator)>, StoreError> {
         let (name, salt, left) = (name_of(segment), self.reader.header(segment).salt(), (end - from) as usize);
         // A value begins with its length, and the first one may be longer than a step.
         let head = self.reader.read_bytes(&name, from, left.min(size_of::<u32>()), buffer)?;
@@ -334,10 +334,10 @@ impl Segments {
         segment: &Arc<Segment>,
         search: &mut Search,
     ) -> Result<bool, StoreError> {
-        let Ok(turn) = search.turn(engine, segment) else { return Ok(false) };
+        let Ok(batch) = search.next_batch(engine, segment) else { return Ok(false) };
         let (mut buffer, mut read, mut again) = (Vec::new(), Vec::new(), Vec::new());
-        for &found in &turn {
-            let Found { owner: (slot, hash), offset, len, repeats } = found;
+        for &found in &batch {
+            let LiveValue { owner: (slot, hash), offset, len, retries } = found;
             let locator = Locator { segment: Arc::clone(segment), offset, len };
             // A value that has become dead since it was found does not count as lost.
             match engine.is_cold_at(slot, hash, &locator) {
@@ -347,25 +347,26 @@ impl Segments {
             }
             match self.reader.read(&locator, &mut buffer) {
                 Ok(payload) => read.push((found.owner, payload.to_vec(), locator)),
-                Err(error) if error.io_kind().is_some() && repeats < REPEATS_MAX => {
-                    again.push(Found { repeats: repeats + 1, ..found });
+                Err(error) if error.io_kind().is_some() && retries < RETRIES_MAX => {
+                    again.push(LiveValue { retries: retries + 1, ..found });
                     self.read_error = Some(error);
                 }
                 Err(error) => self.loss = Some(error),
             }
         }
-        let values = read.iter().map(|(owner, payload, at)| (Stored { owner: Some(*owner), payload }, at.clone()));
+        let values =
+            read.iter().map(|(owner, payload, at)| (SegmentEntry { owner: Some(*owner), payload }, at.clone()));
         if !self.copy_live(engine, values.collect())? {
             return Ok(false);
         }
-        search.waiting.drain(..turn.len());
+        search.waiting.drain(..batch.len());
         again.iter().for_each(|found| search.waiting.push_front(*found));
         Ok(again.is_empty())
     }
 
     /// Copies the live values to the open segment. Returns `false` if a script holds a lane, in which case the same
     /// values are retried.
-    fn copy_live(&mut self, engine: &Engine, values: Vec<(Stored<'_>, Locator)>) -> Result<bool, StoreError> {
+    fn copy_live(&mut self, engine: &Engine, values: Vec<(SegmentEntry<'_>, Locator)>) -> Result<bool, StoreError> {
         let (mut live, mut origins) = (Vec::new(), Vec::new());
         for (stored, locator) in values {
             let Some((slot, hash)) = stored.owner else { continue };
@@ -380,7 +381,7 @@ impl Segments {
     }
 
     /// Appends values and syncs them. Returns the location of each.
-    fn append(&mut self, values: &[Stored<'_>]) -> Result<Vec<Locator>, StoreError> {
+    fn append(&mut self, values: &[SegmentEntry<'_>]) -> Result<Vec<Locator>, StoreError> {
         if values.is_empty() {
             return Ok(Vec::new());
         }
@@ -398,7 +399,7 @@ impl Segments {
         let bytes = write.finish();
         file.write_all(&bytes).map_err(StoreError::io(&name))?;
         file.sync().map_err(StoreError::sync(&name))?;
-        file.leave_cache();
+        file.drop_cache();
         last.bytes += bytes.len() as u32;
         self.open = (last.bytes < self.segment_bytes).then_some(file);
         Ok(locators)
@@ -409,27 +410,31 @@ impl Segments {
         let name = name_of(&segment);
         self.next_serial += 1;
         // A failed call may still have created the file, which is then removed like any unused segment.
-        self.written.push(Written { segment, bytes: 0, is_done: false });
+        self.written.push(SegmentFile { segment, bytes: 0, is_done: false });
         self.reader.files.create(&name).map_err(StoreError::io(&name))
     }
 }
 
 impl Search {
     /// Returns the first waiting values without dequeuing them. If few are waiting, it scans more slots first.
-    fn turn(&mut self, engine: &Engine, segment: &Segment) -> Result<Vec<Found>, LaneBusy> {
+    fn next_batch(&mut self, engine: &Engine, segment: &Segment) -> Result<Vec<LiveValue>, LaneBusy> {
         for slot in (self.next_slot..SLOT_COUNT.min(self.next_slot + STEP_SLOTS)).filter_map(Slot::new) {
             if self.waiting.len() >= STEP_READS {
                 break;
             }
             let mut of_slot = engine.cold_in(slot, segment)?;
             of_slot.sort_unstable_by_key(|(_, locator)| locator.offset);
-            let found =
-                |(hash, at): (u64, Locator)| Found { owner: (slot, hash), offset: at.offset, len: at.len, repeats: 0 };
+            let found = |(hash, at): (u64, Locator)| LiveValue {
+                owner: (slot, hash),
+                offset: at.offset,
+                len: at.len,
+                retries: 0,
+            };
             self.waiting.extend(of_slot.into_iter().map(found));
             self.next_slot += 1;
         }
         let mut bytes = 0;
-        let fits = |found: &Found| {
+        let fits = |found: &LiveValue| {
             let has_room = bytes < STEP_BYTES;
             bytes += found.len as usize;
             has_room

@@ -14,15 +14,15 @@ const RECORDS_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(transparent)]
-    Walk(#[from] ScanError),
+    Scan(#[from] ScanError),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 /// The outcome of one step of a snapshot scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WalkStep {
-    GoesOn,
+pub enum SnapshotStep {
+    Continue,
     /// A command is running in the next lane, so the caller should wait briefly before the next step.
     Busy,
     /// The snapshot holds all data as it was after this record.
@@ -30,9 +30,9 @@ pub enum WalkStep {
 }
 
 #[derive(Debug)]
-pub struct SnapshotWalk(Scan);
+pub struct SnapshotScan(Scan);
 
-impl SnapshotWalk {
+impl SnapshotScan {
     #[must_use]
     pub fn begin(engine: &Engine) -> Self {
         Self(Scan::new(ScanScope::Snapshot, engine.log().end(), RECORDS_BYTES_MAX))
@@ -48,24 +48,24 @@ impl SnapshotWalk {
         engine: &Engine,
         bytes_max: usize,
         to: &mut SnapshotWriter<W>,
-    ) -> Result<WalkStep, SnapshotError> {
+    ) -> Result<SnapshotStep, SnapshotError> {
         let Self(scan) = self;
         loop {
             match scan.step(engine, bytes_max)? {
                 ScanStep::Records(batch) => to.records(&batch)?,
                 ScanStep::Chunk(chunk) if chunk.is_empty() => {}
-                ScanStep::Chunk(chunk) => to.walk(&chunk)?,
+                ScanStep::Chunk(chunk) => to.write_chunk(&chunk)?,
                 ScanStep::Busy => {
                     let end = engine.log().end().seq;
                     while let Some(batch) = scan.records(engine, end)? {
                         to.records(&batch)?;
                     }
-                    return Ok(WalkStep::Busy);
+                    return Ok(SnapshotStep::Busy);
                 }
-                ScanStep::Done => return Ok(WalkStep::Done(scan.position())),
+                ScanStep::Done => return Ok(SnapshotStep::Done(scan.position())),
             }
             if scan.is_between_chunks() {
-                return Ok(WalkStep::GoesOn);
+                return Ok(SnapshotStep::Continue);
             }
         }
     }

@@ -105,7 +105,7 @@ fn decode(
     anyhow::ensure!(snapshot.origin().shard == shard, "it belongs to {}", snapshot.origin());
     loop {
         let end = match snapshot.next_part()? {
-            SnapshotPart::Walk(chunk) => cut.add_chunk(&chunk).map(|()| None)?,
+            SnapshotPart::Scan(chunk) => cut.add_chunk(&chunk).map(|()| None)?,
             SnapshotPart::Records(batch) => cut.add_records(&batch).map(|()| None)?,
             SnapshotPart::End(end) => Some(end),
         };

@@ -10,7 +10,7 @@ use ringmaster_engine::ScanError;
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Holder, Position, Ring};
 use ringmaster_runtime::env::{Env, RealEnv};
-use ringmaster_store::{Origin, SnapshotEnd, SnapshotError, SnapshotWalk, SnapshotWriter, WalkStep};
+use ringmaster_store::{Origin, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep, SnapshotWriter};
 
 use super::WantedSnapshot;
 use crate::control::{Driver, LogKept};
@@ -68,16 +68,16 @@ impl Snapshot {
     pub fn write(&self, to: impl Write) -> Result<(), Broken> {
         let engine = self.driver.engine();
         let mut writer = SnapshotWriter::new(to, &self.origin)?;
-        let (mut walk, mut rested_at) = (SnapshotWalk::begin(engine), Instant::now());
+        let (mut walk, mut rested_at) = (SnapshotScan::begin(engine), Instant::now());
         let position = loop {
             let step = walk.step(engine, CHUNK_BYTES, &mut writer);
             self.check()?;
             match step {
-                Ok(WalkStep::Done(position)) => break position,
-                Ok(WalkStep::GoesOn) if rested_at.elapsed() < SLICE => continue,
-                Ok(WalkStep::GoesOn | WalkStep::Busy) => thread::sleep(SLICE),
-                Err(SnapshotError::Walk(ScanError::Trimmed(_))) => return Err(Broken::Outrun),
-                Err(SnapshotError::Walk(error)) => return Err(Broken::Walk(error)),
+                Ok(SnapshotStep::Done(position)) => break position,
+                Ok(SnapshotStep::Continue) if rested_at.elapsed() < SLICE => continue,
+                Ok(SnapshotStep::Continue | SnapshotStep::Busy) => thread::sleep(SLICE),
+                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(Broken::Outrun),
+                Err(SnapshotError::Scan(error)) => return Err(Broken::Walk(error)),
                 Err(SnapshotError::Io(error)) => return Err(error.into()),
             }
             rested_at = Instant::now();

@@ -9,7 +9,7 @@ use ringmaster_replica::{HeldLog, Input};
 use ringmaster_ring::{DiskBoot, Seq, StorageCause, StorageProblem, StorageState};
 use ringmaster_runtime::lazy_free;
 use ringmaster_runtime::memory::defrag;
-use ringmaster_store::{Found, ListedBoot, Store, StoreConfig, StoreError};
+use ringmaster_store::{ListedBoot, OpenedStore, Store, StoreConfig, StoreError};
 
 use super::log_writer::{FileState, LogWriter};
 use super::report::problem;
@@ -85,7 +85,7 @@ fn read(
     config: &StoreConfig,
     report: &StorageReport,
     fills: bool,
-) -> Option<Result<Found, StorageProblem>> {
+) -> Option<Result<OpenedStore, StorageProblem>> {
     let mut failed_at = None;
     loop {
         host.duty()?;
@@ -111,7 +111,11 @@ fn read(
     }
 }
 
-fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Result<ControlFlow<()>, StoreError> {
+fn fill_engine(
+    host: &dyn Host,
+    found: &mut OpenedStore,
+    report: &StorageReport,
+) -> Result<ControlFlow<()>, StoreError> {
     report.update(|facts| facts.load_bytes = (0, found.bytes()));
     let goes_on = |bytes| {
         report.update(|facts| facts.load_bytes.0 += bytes);
@@ -129,7 +133,7 @@ fn fill_engine(host: &dyn Host, found: &mut Found, report: &StorageReport) -> Re
         // If no primary answers, load the whole log. If a new primary has replaced its tail, that costs a full sync.
         let has_log = found.held().end > host.engine().log().end().seq;
         if let Some(history) = has_log.then(|| host.primary_history()).flatten() {
-            let records = found.cut_to(&history);
+            let records = found.truncate_to(&history);
             if records > 0 {
                 tracing::info!(records, "the log's last records were never acknowledged, and are left out");
             }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use ringmaster_engine::Trimmed;
 use ringmaster_replica::{DiskDuty, Input, Mono};
 use ringmaster_ring::{Position, Seq, StorageCause, StorageProblem, StorageState, SyncMode};
-use ringmaster_store::{Files, Found, Store, StoreError, Volumes, WrittenSnapshot};
+use ringmaster_store::{Files, OpenedStore, Store, StoreError, Volumes, WrittenSnapshot};
 use rustix::io::Errno;
 
 use super::report::problem;
@@ -42,7 +42,7 @@ pub(super) enum FileState {
     /// Opened, but this boot is not in the manifest yet. `lineage` is set if the files hold a prefix of that lineage's
     /// data.
     Found {
-        found: Box<Found>,
+        found: Box<OpenedStore>,
         lineage: Option<u64>,
     },
     Claimed(Box<Store>),
@@ -152,7 +152,7 @@ impl LogWriter {
         let FileState::Claimed(store) = &mut self.files else { return ControlFlow::Break(()) };
         if is_of_data && store.synced().is_some_and(|synced| synced >= end) {
             self.snapshot = Snapshot::None;
-            match store.complete().and_then(|()| store.give_up_snapshot()) {
+            match store.complete().and_then(|()| store.abort_snapshot()) {
                 Ok(()) => tracing::info!(%end, "the files are closed in good order"),
                 Err(error) => tracing::warn!(%error, "the files could not be closed"),
             }
@@ -351,7 +351,7 @@ impl LogWriter {
         let is_due = store.needs_snapshot() || (!closes && (is_long || self.wants_snapshot));
         if is_due && self.host.now() >= self.snapshots.again_at {
             // Data is smaller in a snapshot than in memory, but rarely below a quarter of that size.
-            let room = self.volumes.main.room().ok().filter(|room| room.capacity_bytes > 0);
+            let room = self.volumes.main.space().ok().filter(|room| room.capacity_bytes > 0);
             if let Some(room) = room.filter(|room| room.free_bytes < data_bytes / 4) {
                 return Err(no_room("a snapshot", room.free_bytes).into());
             }
@@ -394,7 +394,7 @@ impl LogWriter {
         }
         // If this fails, the next snapshot removes the file.
         if let FileState::Claimed(store) = &mut self.files {
-            drop(store.give_up_snapshot());
+            drop(store.abort_snapshot());
         }
         self.make_room();
     }
@@ -456,7 +456,7 @@ impl LogWriter {
         let now = self.host.now();
         if self.measured_at == Mono::ZERO || now.since(self.measured_at) >= AGAIN_AFTER {
             self.measured_at = now;
-            let rooms = [&self.volumes.main, &self.volumes.log].map(|files| files.room().unwrap_or_default());
+            let rooms = [&self.volumes.main, &self.volumes.log].map(|files| files.space().unwrap_or_default());
             let has_grown =
                 rooms.iter().zip(self.report.rooms()).any(|(is, was)| is.capacity_bytes > was.capacity_bytes);
             if has_grown {
@@ -507,7 +507,7 @@ pub(super) fn check_room(files: &dyn Files, times: u64, what: &str) -> Result<()
 
 /// Like [`check_space`], assuming that `bytes` more are written first.
 fn check_room_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
-    let room = files.room().unwrap_or_default();
+    let room = files.space().unwrap_or_default();
     let reserve_bytes = times * RESERVE_BYTES.min(room.capacity_bytes / 32);
     let has_room = room.capacity_bytes == 0 || room.free_bytes >= bytes + reserve_bytes;
     if has_room { Ok(()) } else { Err(no_room(what, room.free_bytes)) }

@@ -11,7 +11,7 @@ use ringmaster_engine::ScanError;
 use ringmaster_replica::History;
 use ringmaster_ring::Position;
 use ringmaster_runtime::env::DIRECT_BYTES_MIN;
-use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotWalk, WalkStep, WrittenSnapshot};
+use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep, WrittenSnapshot};
 
 use super::Host;
 use super::log_writer::{Failure, check_room};
@@ -90,7 +90,7 @@ struct SnapshotThread {
 impl SnapshotThread {
     fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
         let engine = self.host.engine();
-        let (mut walk, mut leisure) = (SnapshotWalk::begin(engine), Throttle::begin());
+        let (mut walk, mut leisure) = (SnapshotScan::begin(engine), Throttle::begin());
         let (mut flushed_bytes, mut synced_bytes) = (0, 0);
         let position = loop {
             self.check_wanted()?;
@@ -98,12 +98,12 @@ impl SnapshotThread {
             check_room(&*self.files, 2, "the snapshot")?;
             let hurries = self.orders.hurries.load(Ordering::Relaxed);
             match walk.step(engine, if hurries { CHUNK_BYTES } else { CHUNK_BYTES_AT_LEISURE }, &mut new.writer) {
-                Ok(WalkStep::Done(position)) => break position,
-                Ok(WalkStep::GoesOn) => {}
-                Ok(WalkStep::Busy) => thread::sleep(LANE_BUSY),
+                Ok(SnapshotStep::Done(position)) => break position,
+                Ok(SnapshotStep::Continue) => {}
+                Ok(SnapshotStep::Busy) => thread::sleep(LANE_BUSY),
                 Err(SnapshotError::Io(error)) => return Err(new.failed(error).into()),
-                Err(SnapshotError::Walk(ScanError::Trimmed(_))) => return Err(Failure::LostTouch),
-                Err(SnapshotError::Walk(error)) => return Err(new.failed(io::Error::other(error)).into()),
+                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(Failure::LostTouch),
+                Err(SnapshotError::Scan(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
             let bytes = new.writer.bytes();
             if bytes - synced_bytes > UNSYNCED_BYTES_MAX {

@@ -11,7 +11,7 @@ use ringmaster_ring::{
 };
 use ringmaster_runtime::control_plane::Persistence;
 use ringmaster_runtime::fixture::{ME, ring_of_one};
-use ringmaster_store::{Fault, Found, MemoryDisk, Store};
+use ringmaster_store::{Fault, MemoryDisk, OpenedStore, Store};
 
 use super::*;
 
@@ -97,7 +97,7 @@ fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
     StoreConfig { volumes: disk.volumes(), origin, log_file_bytes: 64 << 10, boots_max: 8 }
 }
 
-fn found(disk: &MemoryDisk) -> Found {
+fn found(disk: &MemoryDisk) -> OpenedStore {
     Store::open(config(disk, 99)).unwrap()
 }
 
@@ -184,7 +184,7 @@ impl Process {
     /// Simulates a power cut, and returns the last record that the next process recovers.
     fn cut_power(self) -> Seq {
         let Self { disk, keeper, .. } = self;
-        disk.fail_after(0, Fault::End);
+        disk.fail_after(0, Fault::Crash);
         drop(keeper);
         disk.cut_power();
         let next = Self::start(&disk, 2);
@@ -315,7 +315,7 @@ fn with_sync_always_a_stopped_log_adopts_an_uncommitted_snapshot_and_loses_no_re
     }
     assert_eq!(process.report.facts().snapshots, 0, "a working log waits for the commit");
     process.disk.resize(2 << 20);
-    let free_bytes = process.disk.volumes().main.room().unwrap().free_bytes as usize;
+    let free_bytes = process.disk.volumes().main.space().unwrap().free_bytes as usize;
     process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
     process.write(1);
     process.until("it counts", |it| it.report.facts().snapshots == 1);
@@ -341,7 +341,7 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
     assert_eq!(process.report.facts().snapshots, 0);
     // The snapshot also waits for the commit while the log is out of space.
     process.disk.resize(2 << 20);
-    let free_bytes = process.disk.volumes().main.room().unwrap().free_bytes as usize;
+    let free_bytes = process.disk.volumes().main.space().unwrap().free_bytes as usize;
     process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
     process.write(1);
     process.pass(1);
@@ -356,7 +356,7 @@ fn a_backlog_of_records_does_not_eat_into_the_reserve() {
     let mut process = process();
     process.until_synced();
     process.disk.resize(2 << 20);
-    let free_bytes = |process: &Process| process.disk.volumes().main.room().unwrap().free_bytes as usize;
+    let free_bytes = |process: &Process| process.disk.volumes().main.space().unwrap().free_bytes as usize;
     process.disk.put("somebody else's", Some(&vec![0; free_bytes(&process) - (200 << 10)]));
     process.write(180);
     process.pass(1);
@@ -375,7 +375,7 @@ fn a_full_disk_stops_before_its_last_byte_and_goes_on_when_it_has_grown() {
         process.pass(1);
     }
     assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
-    assert!(process.disk.volumes().main.room().unwrap().free_bytes > 32 << 10);
+    assert!(process.disk.volumes().main.space().unwrap().free_bytes > 32 << 10);
     process.write(1_000);
     process.pass(5_000);
     assert_eq!(process.synced(), None);
@@ -449,7 +449,7 @@ fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed
         let core = MemberCore::new(MemberCoreConfig { me, boot, shard: ShardId(0), drift_ppm: 0, held });
         let mut process = Process::start_with(&MemoryDisk::new(call), 1, Some(core.with_disk(SyncMode::Always, true)));
         process.host.tell(Input::Ring(Arc::clone(&ring)));
-        process.disk.fail_after(call, Fault::End);
+        process.disk.fail_after(call, Fault::Crash);
         let mut committed = Seq(0);
         for round in 0..20 {
             process.write(9);

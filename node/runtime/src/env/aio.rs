@@ -255,7 +255,7 @@ mod tests {
         let mut writer = files.create("file").unwrap();
         writer.write_all(&content).unwrap();
         writer.sync().unwrap();
-        writer.leave_cache();
+        writer.drop_cache();
         let file = files.open_direct("file").unwrap();
         let unreadable = Arc::new(File::options().write(true).open(folder.join("file")).unwrap());
         let (refused, beyond_the_end, span) = (3, 5, |number: usize| number * 900..number * 990 + 1);

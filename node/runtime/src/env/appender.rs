@@ -83,7 +83,7 @@ impl FileWriter for Appender {
         self.file.sync_data()
     }
 
-    fn leave_cache(&mut self) {
+    fn drop_cache(&mut self) {
         let _only_advice = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed);
     }
 }

@@ -153,7 +153,7 @@ impl Files for RealFiles {
         File::open(self.nearest())?.sync_all()
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let volume = rustix::fs::statvfs(self.nearest())?;
         // Blocks that are reserved for root count as neither used nor free, as in `df`.
         let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);

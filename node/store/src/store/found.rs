@@ -18,7 +18,7 @@ use crate::{FormatError, Logs, Origin, SnapshotPart, SnapshotReader, StoreError,
 /// Files whose manifest and log have been verified, but that are not claimed for writing yet. The snapshot is verified
 /// while it is loaded.
 #[derive(Debug)]
-pub struct Found {
+pub struct OpenedStore {
     config: StoreConfig,
     /// The manifest, with each log file cut to its readable part.
     manifest: Manifest,
@@ -33,7 +33,7 @@ impl Store {
     ///
     /// # Errors
     /// The files are damaged, belong to another member, have a later version, or cannot be read.
-    pub fn open(config: StoreConfig) -> Result<Found, StoreError> {
+    pub fn open(config: StoreConfig) -> Result<OpenedStore, StoreError> {
         let Volumes { main, log } = &config.volumes;
         let manifest = Manifest::read(&**main)?;
         if let Some((origin, _)) = &manifest {
@@ -59,7 +59,7 @@ impl Store {
             None if !has_files => Manifest::default(),
             None => return Err(StoreError::damaged(MANIFEST, "it is missing, though there are logs or snapshots")),
         };
-        let mut found = Found { config, manifest, durable: None, held: HeldLog::default(), torn_bytes: 0 };
+        let mut found = OpenedStore { config, manifest, durable: None, held: HeldLog::default(), torn_bytes: 0 };
         found.check_logs()?;
         Ok(found)
     }
@@ -74,7 +74,7 @@ impl StoreConfig {
     }
 }
 
-impl Found {
+impl OpenedStore {
     /// Where the log ends, and where its epochs began.
     #[must_use]
     pub fn held(&self) -> &HeldLog {
@@ -115,7 +115,7 @@ impl Found {
     ///
     /// The log is only truncated if the history has a later epoch, and both logs share a position at or after the
     /// snapshot's.
-    pub fn cut_to(&mut self, primary: &History) -> u64 {
+    pub fn truncate_to(&mut self, primary: &History) -> u64 {
         let (own, end) = (&self.held.history, self.held.end);
         let is_common = |seq: Seq| own.epoch_at(seq).is_some() && own.epoch_at(seq) == primary.epoch_at(seq);
         let mut common = self.manifest.snapshot_seq();
@@ -144,7 +144,7 @@ impl Found {
     pub fn load_snapshot(
         &self,
         engine: &Engine,
-        mut goes_on: impl FnMut(u64) -> ControlFlow<()>,
+        mut on_progress: impl FnMut(u64) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, StoreError> {
         let Some(SnapshotFile { serial, end, bytes: _ }) = &self.manifest.snapshot else {
             return Ok(ControlFlow::Continue(()));
@@ -156,7 +156,7 @@ impl Found {
         loop {
             let before = reader.bytes();
             let part = reader.next_part().map_err(StoreError::reading(&name))?;
-            part.apply_to(engine).map_err(|error| not_applied(&name, error, error))?;
+            part.apply_to(engine).map_err(|error| apply_error(&name, error, error))?;
             match part {
                 SnapshotPart::End(found) if found == *end && reader.serial() == *serial => {
                     return Ok(ControlFlow::Continue(()));
@@ -164,7 +164,7 @@ impl Found {
                 SnapshotPart::End(_) => {
                     return Err(StoreError::damaged(&name, "it is not the one that the manifest names"));
                 }
-                _ if goes_on(reader.bytes() - before).is_break() => return Ok(ControlFlow::Break(())),
+                _ if on_progress(reader.bytes() - before).is_break() => return Ok(ControlFlow::Break(())),
                 _ => {}
             }
         }
@@ -174,13 +174,13 @@ impl Found {
     pub fn load_log(
         &self,
         engine: &Engine,
-        mut goes_on: impl FnMut(u64) -> ControlFlow<()>,
+        mut on_progress: impl FnMut(u64) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, StoreError> {
         let mut reader = self.logs().read_after(self.manifest.snapshot_seq());
         while let Some(batch) = reader.next_batch()? {
-            let damaged = |error| not_applied("the log", error, format!("{error}, after record {}", batch.first));
+            let damaged = |error| apply_error("the log", error, format!("{error}, after record {}", batch.first));
             engine.apply(&batch).map_err(damaged)?;
-            if goes_on(batch.bytes.len() as u64).is_break() {
+            if on_progress(batch.bytes.len() as u64).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -209,7 +209,7 @@ impl Found {
             store.end_file();
             manifest.logs.append(store.log_files());
         }
-        (store.manifest, store.apart) = (manifest, None);
+        (store.manifest, store.detached) = (manifest, None);
         (store.end, store.synced) = (self.held.end, self.held.end);
         store.list_own_boot();
         store.write_manifest()?;
@@ -232,14 +232,14 @@ impl Found {
         main.sync_names().map_err(StoreError::sync(MANIFEST))?;
         let on_disk = Manifest::read(&**main)?.unwrap_or((self.config.origin, Manifest::default())).1;
         let named: BTreeSet<u64> = on_disk.serials().chain(self.manifest.serials()).collect();
-        let there = [serials(&**main, FileKind::Snapshot)?, serials(&**log, FileKind::Log)?].concat();
+        let existing = [serials(&**main, FileKind::Snapshot)?, serials(&**log, FileKind::Log)?].concat();
         let mut store = Store {
             config: self.config.clone(),
             manifest: Manifest::default(),
-            is_unwritten: false,
-            next_serial: there.iter().chain(&named).max().map_or(1, |last| last.saturating_add(1)),
+            is_dirty: false,
+            next_serial: existing.iter().chain(&named).max().map_or(1, |last| last.saturating_add(1)),
             named,
-            apart: Some(Vec::new()),
+            detached: Some(Vec::new()),
             writer: None,
             end: Seq(0),
             synced: Seq(0),
@@ -290,7 +290,7 @@ fn held_through(mut history: History, end: Seq) -> HeldLog {
 
 /// Converts an error from applying a record. A failure of the disk tier does not mean that the record's file is
 /// damaged, so the load may be retried.
-fn not_applied(file: &str, error: BadRecord, why: impl ToString) -> StoreError {
+fn apply_error(file: &str, error: BadRecord, why: impl ToString) -> StoreError {
     match error {
         BadRecord::Unreadable => StoreError::io(file)(std::io::Error::other(error)),
         _ => StoreError::damaged(file, why),

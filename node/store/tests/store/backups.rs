@@ -72,7 +72,7 @@ fn piece_of_golden(slots: SlotRange) -> bytes::Bytes {
         (SnapshotReader::new(&golden[..]).unwrap(), PieceBuilder::new(vec![slots], BTreeMap::new()));
     loop {
         match snapshot.next_part().unwrap() {
-            SnapshotPart::Walk(chunk) => cut.add_chunk(&chunk).unwrap(),
+            SnapshotPart::Scan(chunk) => cut.add_chunk(&chunk).unwrap(),
             SnapshotPart::Records(batch) => cut.add_records(&batch).unwrap(),
             SnapshotPart::End(_) => return cut.take_piece(),
         }

@@ -90,7 +90,7 @@ fn a_hole_in_records_that_were_never_synced_ends_the_log() {
 }
 
 #[test]
-fn files_of_anybody_else_are_refused() {
+fn files_of_another_owner_are_refused() {
     let ((_, disk), own) = (written(), origin(2));
     for other in [
         Origin { cluster: ClusterUuid(7), ..own },
@@ -134,13 +134,13 @@ fn a_tail_is_cut_only_where_a_later_epoch_has_replaced_it() {
     let (shard, disk) = written();
     let (end, files) = (shard.end().0, disk.files());
     for kept in [history(&[(1, 1)]), history(&[(1, 1), (2, end + 1)]), history(&[(1, 1), (2, 3)]), history(&[])] {
-        assert_eq!(Store::open(config(&disk, 2)).unwrap().cut_to(&kept), 0, "{kept:?}");
+        assert_eq!(Store::open(config(&disk, 2)).unwrap().truncate_to(&kept), 0, "{kept:?}");
     }
     for common in end - 48..end {
         let disk = MemoryDisk::new(common);
         files.iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
         let (mut found, engine) = (Store::open(config(&disk, 2)).unwrap(), engine());
-        assert_eq!(found.cut_to(&history(&[(1, 1), (2, common + 1)])), end - common);
+        assert_eq!(found.truncate_to(&history(&[(1, 1), (2, common + 1)])), end - common);
         assert_eq!(shard.check(&found, &engine).unwrap(), Seq(common));
         // The other primary's records reuse the sequences of the truncated ones.
         let mut store = found.claim(true).unwrap();
@@ -182,7 +182,7 @@ fn a_snapshot_of_a_replica_has_no_record_twice() {
     (0..6_000).for_each(|n| drop(run(&primary, &format!("LPUSH list-{} {n}", n % 200))));
     let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();
     let position = std::thread::scope(|threads| {
-        let mut walk = SnapshotWalk::begin(&replica);
+        let mut scan = SnapshotScan::begin(&replica);
         threads.spawn(|| {
             while let Some(batch) = primary.log().read_after(replica.log().end().seq, 8_000).unwrap() {
                 replica.apply(&batch).unwrap();
@@ -193,7 +193,7 @@ fn a_snapshot_of_a_replica_has_no_record_twice() {
             std::thread::yield_now();
         }
         loop {
-            if let WalkStep::Done(position) = walk.step(&replica, 1 << 20, &mut writer).unwrap() {
+            if let SnapshotStep::Done(position) = scan.step(&replica, 1 << 20, &mut writer).unwrap() {
                 return position;
             }
         }

@@ -24,7 +24,7 @@ enum Step {
     Restart(Seq),
 }
 
-fn life(shard: &mut Shard) -> Vec<Step> {
+fn workload(shard: &mut Shard) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..14 {
         let records = 1 + shard.below(8);
@@ -56,24 +56,24 @@ struct Member<'a> {
 
 impl Member<'_> {
     /// Asserts that any error is an I/O error, and never damage.
-    fn passes<T>(result: Result<T, StoreError>) -> Option<T> {
+    fn allow_io_error<T>(result: Result<T, StoreError>) -> Option<T> {
         result.inspect_err(|error| assert!(error.io_kind().is_some(), "{error}")).ok()
     }
 
     fn start(&mut self) -> Option<Store> {
         self.boot += 1;
-        let found = Self::passes(Store::open(config(&self.disk, self.boot)))?;
-        let end = Self::passes(self.shard.check(&found, self.engine))?;
+        let found = Self::allow_io_error(Store::open(config(&self.disk, self.boot)))?;
+        let end = Self::allow_io_error(self.shard.check(&found, self.engine))?;
         if let Some((synced, boot)) = self.promised {
             assert!(end >= synced, "{synced} was synced, and {end} is found");
             assert!(found.boots().iter().any(|listed| listed.boot == boot), "{boot} is not in {:?}", found.boots());
         }
-        let store = Self::passes(found.claim(false)).or_else(|| Self::passes(found.claim(false)))?;
-        self.note(&store);
+        let store = Self::allow_io_error(found.claim(false)).or_else(|| Self::allow_io_error(found.claim(false)))?;
+        self.record_synced(&store);
         Some(store)
     }
 
-    fn note(&mut self, store: &Store) {
+    fn record_synced(&mut self, store: &Store) {
         if let Some(synced) = store.synced() {
             assert!(self.promised.is_none_or(|(before, _)| before <= synced), "what is synced stays so");
             self.promised = Some((synced, BootId(self.boot)));
@@ -81,7 +81,7 @@ impl Member<'_> {
     }
 
     /// Runs the steps, continuing after errors where possible. Returns the store, unless a process failed to start.
-    fn live(&mut self, steps: &[Step]) -> Option<Store> {
+    fn run_steps(&mut self, steps: &[Step]) -> Option<Store> {
         let mut store = self.start()?;
         for step in steps {
             let done = match step {
@@ -99,7 +99,7 @@ impl Member<'_> {
                 }
                 Step::Snapshot(parts, keep_bytes) => {
                     let adopted = self.shard.adopt(&mut store, parts, *keep_bytes);
-                    adopted.or_else(|error| store.give_up_snapshot().and(Err(error)))
+                    adopted.or_else(|error| store.abort_snapshot().and(Err(error)))
                 }
                 Step::Complete if store.needs_snapshot() => Ok(()),
                 Step::Complete => store.complete(),
@@ -108,8 +108,8 @@ impl Member<'_> {
                     self.shard.follow(&mut store, *through)
                 }
             };
-            Self::passes(done);
-            self.note(&store);
+            Self::allow_io_error(done);
+            self.record_synced(&store);
         }
         Some(store)
     }
@@ -119,7 +119,7 @@ impl Member<'_> {
         self.shard.follow(&mut store, self.shard.end()).unwrap();
         store.sync().unwrap();
         assert_eq!(store.synced(), Some(self.shard.end()));
-        self.note(&store);
+        self.record_synced(&store);
         self.disk.cut_power();
         self.start().unwrap();
     }
@@ -131,18 +131,18 @@ fn at_every_call(fault: impl Fn(u64) -> Fault, after: impl Fn(&mut Member<'_>, O
     let engine = engine();
     for seed in 0..seeds {
         let mut shard = Shard::new(seed);
-        let steps = life(&mut shard);
+        let steps = workload(&mut shard);
         let member = |call| {
             let disk = MemoryDisk::new(seed << 20 | call);
             Member { shard: &shard, engine: &engine, disk, boot: 0, promised: None }
         };
         let mut healthy = member(0);
-        healthy.live(&steps).unwrap();
+        healthy.run_steps(&steps).unwrap();
         for call in 0..=healthy.disk.calls() {
             let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 let mut member = member(call);
                 member.disk.fail_after(call, fault(call));
-                let store = member.live(&steps);
+                let store = member.run_steps(&steps);
                 after(&mut member, store, call);
             }));
             assert!(ran.is_ok(), "seed {seed}, call {call}");
@@ -152,14 +152,14 @@ fn at_every_call(fault: impl Fn(u64) -> Fault, after: impl Fn(&mut Member<'_>, O
 
 /// The next process loses power during startup, and the one after it catches up.
 fn recover(member: &mut Member<'_>, call: u64) {
-    member.disk.fail_after(call * 7 % 48, Fault::End);
+    member.disk.fail_after(call * 7 % 48, Fault::Crash);
     member.start();
     member.disk.cut_power();
     let store = member.start().unwrap();
     member.catch_up(store);
 }
 
-fn go_on(member: &mut Member<'_>, store: Option<Store>, call: u64) {
+fn resume(member: &mut Member<'_>, store: Option<Store>, call: u64) {
     member.disk.restart();
     match store.filter(|store| !store.needs_snapshot()) {
         Some(store) if call.is_multiple_of(3) => member.catch_up(store),
@@ -174,7 +174,7 @@ fn go_on(member: &mut Member<'_>, store: Option<Store>, call: u64) {
 #[test]
 fn a_power_cut_at_any_call_and_another_in_the_recovery_lose_nothing_that_was_synced() {
     at_every_call(
-        |_| Fault::End,
+        |_| Fault::Crash,
         |member, _, call| {
             member.disk.cut_power();
             recover(member, call);
@@ -185,7 +185,7 @@ fn a_power_cut_at_any_call_and_another_in_the_recovery_lose_nothing_that_was_syn
 #[test]
 fn what_a_killed_process_left_in_the_page_cache_is_durable_once_the_next_has_claimed_it() {
     at_every_call(
-        |_| Fault::End,
+        |_| Fault::Crash,
         |member, _, call| {
             member.disk.restart();
             recover(member, call);
@@ -195,10 +195,10 @@ fn what_a_killed_process_left_in_the_page_cache_is_durable_once_the_next_has_cla
 
 #[test]
 fn a_full_disk_at_any_call_loses_nothing_that_was_synced() {
-    at_every_call(|call| Fault::Error(ErrorKind::StorageFull, [0, 0, 1, 9][call as usize % 4]), go_on);
+    at_every_call(|call| Fault::Error(ErrorKind::StorageFull, [0, 0, 1, 9][call as usize % 4]), resume);
 }
 
 #[test]
 fn an_io_error_at_any_call_loses_nothing_that_was_synced() {
-    at_every_call(|_| Fault::Error(ErrorKind::Other, 0), go_on);
+    at_every_call(|_| Fault::Error(ErrorKind::Other, 0), resume);
 }

@@ -29,13 +29,13 @@ fn write(level: FeatureLevel) -> BTreeMap<String, Vec<u8>> {
     history.begin(ShardEpoch(1), Seq(1));
     engine.log().begin_epoch(ShardEpoch(1));
     follow(&mut store, &["SET text one PX 5000", "RPUSH list a b", "HSET hash f v", "SADD set m", "ZADD zset 1.5 m"]);
-    let (mut new, mut walk) = (store.begin_snapshot().unwrap(), SnapshotWalk::begin(&engine));
+    let (mut new, mut scan) = (store.begin_snapshot().unwrap(), SnapshotScan::begin(&engine));
     for _ in 0..200 {
-        assert_eq!(walk.step(&engine, 1 << 10, &mut new.writer).unwrap(), WalkStep::GoesOn);
+        assert_eq!(scan.step(&engine, 1 << 10, &mut new.writer).unwrap(), SnapshotStep::Continue);
     }
     follow(&mut store, &["LPUSH list c", "XADD stream 1-1 f v", "APPEND text two"]);
     let position = loop {
-        if let WalkStep::Done(position) = walk.step(&engine, 1 << 10, &mut new.writer).unwrap() {
+        if let SnapshotStep::Done(position) = scan.step(&engine, 1 << 10, &mut new.writer).unwrap() {
             break position;
         }
     };

@@ -40,7 +40,7 @@ pub fn digest(engine: &Engine) -> Vec<u64> {
 }
 
 /// Loads the opened files into an engine, replacing the [`KEYS`] that it held.
-pub fn load(found: &Found, engine: &Engine) -> Result<(), StoreError> {
+pub fn load(found: &OpenedStore, engine: &Engine) -> Result<(), StoreError> {
     // `clear` would visit all slots, which takes longer than the rest of a workload.
     for key in KEYS {
         run(engine, &format!("DEL {key}"));
@@ -108,11 +108,11 @@ impl Shard {
     /// Takes a snapshot while executing further writes, and returns its parts.
     pub fn snapshot(&mut self) -> Vec<SnapshotPart> {
         let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();
-        let mut walk = SnapshotWalk::begin(&self.engine);
+        let mut scan = SnapshotScan::begin(&self.engine);
         let position = loop {
             let before = writer.bytes();
-            match walk.step(&self.engine, 100, &mut writer).unwrap() {
-                WalkStep::Done(position) => break position,
+            match scan.step(&self.engine, 100, &mut writer).unwrap() {
+                SnapshotStep::Done(position) => break position,
                 _ if writer.bytes() > before && self.below(3) == 0 => drop(self.write(2)),
                 _ => {}
             }
@@ -140,7 +140,7 @@ impl Shard {
         let mut new = store.begin_snapshot()?;
         for part in parts {
             let written = match part {
-                SnapshotPart::Walk(chunk) => new.writer.walk(chunk),
+                SnapshotPart::Scan(chunk) => new.writer.write_chunk(chunk),
                 SnapshotPart::Records(batch) => new.writer.records(batch),
                 SnapshotPart::End(end) => {
                     let written = new.finish(end.clone())?;
@@ -155,7 +155,7 @@ impl Shard {
     }
 
     /// Asserts that the files hold the data as it was after some record, and returns that record's sequence.
-    pub fn check(&self, found: &Found, engine: &Engine) -> Result<Seq, StoreError> {
+    pub fn check(&self, found: &OpenedStore, engine: &Engine) -> Result<Seq, StoreError> {
         load(found, engine)?;
         let end = found.held().end;
         assert_eq!(digest(engine), self.digests[end.0 as usize], "the data after {end}");

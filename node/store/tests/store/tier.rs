@@ -12,9 +12,9 @@ use crate::shard::{WALL_MS, engine, origin, run};
 const SEGMENT_BYTES: u32 = 64 << 10;
 const FIRST: &str = "tier-0000000001";
 
-struct ReadsAtOnce(SegmentReader);
+struct BlockingReader(SegmentReader);
 
-impl ColdStore for ReadsAtOnce {
+impl ColdStore for BlockingReader {
     fn fetch(&self, fetch: Fetch) {
         if let Ok(payload) = self.0.read(&fetch.locator, &mut Vec::new()) {
             fetch.finish(payload);
@@ -26,12 +26,12 @@ impl ColdStore for ReadsAtOnce {
 
 /// A disk on which one byte of the first segment may be unreadable.
 #[derive(Debug)]
-struct Worn {
+struct BadSectorDisk {
     files: Arc<dyn Files>,
     bad_byte: Mutex<Option<u64>>,
 }
 
-impl Files for Worn {
+impl Files for BadSectorDisk {
     fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
         match *self.bad_byte.lock().unwrap() {
             Some(at) if name == FIRST && (offset..offset + len as u64).contains(&at) => Err(io::Error::other("EIO")),
@@ -63,29 +63,29 @@ impl Files for Worn {
         self.files.sync_names()
     }
 
-    fn room(&self) -> io::Result<DiskSpace> {
-        self.files.room()
+    fn space(&self) -> io::Result<DiskSpace> {
+        self.files.space()
     }
 }
 
 struct Tiered {
     disk: MemoryDisk,
-    worn: Arc<Worn>,
+    faulty: Arc<BadSectorDisk>,
     engine: Engine,
     segments: Segments,
 }
 
 impl Tiered {
     fn new(disk: &MemoryDisk) -> Self {
-        let worn = Arc::new(Worn { files: disk.volumes().main, bad_byte: Mutex::default() });
-        let (engine, reader) = (engine(), SegmentReader::new(Arc::<Worn>::clone(&worn), origin(1)));
+        let faulty = Arc::new(BadSectorDisk { files: disk.volumes().main, bad_byte: Mutex::default() });
+        let (engine, reader) = (engine(), SegmentReader::new(Arc::<BadSectorDisk>::clone(&faulty), origin(1)));
         engine.attach_tier(
             TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 },
-            Box::new(ReadsAtOnce(reader.clone())),
+            Box::new(BlockingReader(reader.clone())),
         );
         // With no memory to spare, a value that is read stays cold.
         engine.set_memory_limit(1);
-        Self { disk: disk.clone(), worn, engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
+        Self { disk: disk.clone(), faulty, engine, segments: Segments::begin(reader, SEGMENT_BYTES).unwrap() }
     }
 
     fn write(&self, numbers: impl Iterator<Item = usize>) {
@@ -96,7 +96,7 @@ impl Tiered {
         self.segments.cool(&self.engine, &self.engine.choose_outgoing(usize::MAX, UnixMs(WALL_MS), || {}).values)
     }
 
-    fn tidy(&mut self) -> Result<(), StoreError> {
+    fn compact(&mut self) -> Result<(), StoreError> {
         while self.segments.rewrite_some(&self.engine)? {}
         self.segments.take_read_error().map_or(Ok(()), Err)?;
         self.segments.remove_unused()
@@ -117,7 +117,7 @@ impl Tiered {
             outcomes.push(self.cool().map(drop));
         }
         (0..100).filter(|number| number % 5 > 0).for_each(|number| drop(run(&self.engine, &format!("DEL k{number}"))));
-        outcomes.push(self.tidy());
+        outcomes.push(self.compact());
         outcomes
     }
 }
@@ -136,7 +136,7 @@ fn segments_that_are_mostly_dead_are_rewritten_and_removed() {
     assert!((0..100).step_by(5).all(|number| tiered.has(number)));
     assert_eq!(tiered.engine.tier_counts().unwrap().values, 20);
     drop(tiered.engine.clear());
-    tiered.tidy().unwrap();
+    tiered.compact().unwrap();
     assert_eq!(tiered.disk.files().len(), 0);
 }
 
@@ -146,7 +146,7 @@ fn a_value_that_is_longer_than_a_step_is_rewritten_too() {
     ["SETRANGE long 3000000 end", "SETRANGE dead 4000000 end"].iter().for_each(|line| drop(run(&tiered.engine, line)));
     assert_eq!(tiered.cool().unwrap(), 2);
     run(&tiered.engine, "DEL dead");
-    tiered.tidy().unwrap();
+    tiered.compact().unwrap();
     assert!(!tiered.disk.files().contains_key(FIRST));
     assert_eq!(run(&tiered.engine, "GETRANGE long -3 -1"), "$3\r\nend\r\n");
 }
@@ -161,7 +161,7 @@ fn no_value_is_lost_whichever_call_fails() {
         let mut tiered = Tiered::new(&MemoryDisk::new(call));
         tiered.disk.fail_after(call, Fault::Error(kind, 0));
         assert!(tiered.thin_out().iter().any(Result::is_err), "call {call}");
-        tiered.cool().and_then(|_| tiered.tidy()).unwrap();
+        tiered.cool().and_then(|_| tiered.compact()).unwrap();
         assert!((0..100).step_by(5).all(|number| tiered.has(number)), "call {call}");
         assert_eq!(tiered.engine.tier_counts().unwrap().values, 20);
     }
@@ -198,40 +198,40 @@ fn mostly_dead(number: usize) -> (Tiered, usize) {
 }
 
 #[test]
-fn a_bad_sector_costs_a_rewrite_only_the_value_that_lies_in_it() {
+fn a_rewrite_loses_only_the_value_in_a_bad_sector() {
     for (number, is_live, is_eio) in [(55, true, true), (55, true, false), (77, false, true), (77, false, false)] {
         let ((mut tiered, at), case) = (mostly_dead(number), format!("k{number}, EIO: {is_eio}"));
         if is_eio {
-            *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
+            *tiered.faulty.bad_byte.lock().unwrap() = Some(at as u64);
         } else {
             let mut file = tiered.disk.files()[FIRST].clone();
             file[at] ^= 1;
             tiered.disk.put(FIRST, Some(&file));
         }
-        assert!(tiered.tidy().is_err() && (0..4).any(|_| tiered.tidy().is_ok()), "{case}");
+        assert!(tiered.compact().is_err() && (0..4).any(|_| tiered.compact().is_ok()), "{case}");
         assert!(!tiered.segments.wants_rewrite(), "{case}");
         assert_eq!(tiered.segments.take_loss().is_some(), is_live, "{case}");
         assert_eq!(tiered.disk.files().contains_key(FIRST), is_live, "{case}");
         run(&tiered.engine, &format!("DEL k{number}"));
-        tiered.tidy().unwrap();
+        tiered.compact().unwrap();
         assert!(!tiered.disk.files().contains_key(FIRST), "{case}");
         assert!((0..100).step_by(5).all(|other| other == number || tiered.has(other)), "{case}");
     }
 }
 
 #[test]
-fn an_error_that_passes_costs_a_rewrite_no_value() {
+fn a_rewrite_loses_no_value_to_a_transient_error() {
     let (mut tiered, at) = mostly_dead(55);
-    *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
-    assert!((0..3).all(|_| tiered.tidy().is_err()));
-    *tiered.worn.bad_byte.lock().unwrap() = None;
-    tiered.tidy().unwrap();
+    *tiered.faulty.bad_byte.lock().unwrap() = Some(at as u64);
+    assert!((0..3).all(|_| tiered.compact().is_err()));
+    *tiered.faulty.bad_byte.lock().unwrap() = None;
+    tiered.compact().unwrap();
     assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
     assert!((0..100).step_by(5).all(|number| tiered.has(number)));
 }
 
 #[test]
-fn errors_that_have_passed_do_not_count_against_the_next_value() {
+fn earlier_read_errors_do_not_count_against_the_next_value() {
     let mut tiered = Tiered::new(&MemoryDisk::new(0));
     // The slot of key `b` is much lower than that of key `a`.
     for line in ["SET b earlier", "SET a further", "SETRANGE dead 400000 end"] {
@@ -241,21 +241,21 @@ fn errors_that_have_passed_do_not_count_against_the_next_value() {
     run(&tiered.engine, "DEL dead");
     for (value, errors) in [(b"earlier", 4), (b"further", 3)] {
         let at = tiered.disk.files()[FIRST].windows(7).position(|bytes| bytes == value).unwrap();
-        *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
-        assert!((0..errors).all(|_| tiered.tidy().is_err()));
+        *tiered.faulty.bad_byte.lock().unwrap() = Some(at as u64);
+        assert!((0..errors).all(|_| tiered.compact().is_err()));
     }
-    *tiered.worn.bad_byte.lock().unwrap() = None;
-    tiered.tidy().unwrap();
+    *tiered.faulty.bad_byte.lock().unwrap() = None;
+    tiered.compact().unwrap();
     assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
 }
 
 #[test]
 fn a_value_that_is_deleted_while_it_waits_for_its_next_read_is_no_loss() {
     let (mut tiered, at) = mostly_dead(55);
-    *tiered.worn.bad_byte.lock().unwrap() = Some(at as u64);
-    assert!((0..4).all(|_| tiered.tidy().is_err()));
+    *tiered.faulty.bad_byte.lock().unwrap() = Some(at as u64);
+    assert!((0..4).all(|_| tiered.compact().is_err()));
     run(&tiered.engine, "DEL k55");
-    tiered.tidy().unwrap();
+    tiered.compact().unwrap();
     assert!(tiered.segments.take_loss().is_none() && !tiered.disk.files().contains_key(FIRST));
 }
 
@@ -266,8 +266,8 @@ fn the_values_of_one_slot_are_saved_from_a_bad_segment_in_several_steps() {
     run(&tiered.engine, "SETRANGE dead 400000 end");
     assert_eq!(tiered.cool().unwrap(), 601);
     run(&tiered.engine, "DEL dead");
-    *tiered.worn.bad_byte.lock().unwrap() = Some(200_000);
-    assert!(tiered.tidy().is_err() && tiered.tidy().is_ok() && !tiered.disk.files().contains_key(FIRST));
+    *tiered.faulty.bad_byte.lock().unwrap() = Some(200_000);
+    assert!(tiered.compact().is_err() && tiered.compact().is_ok() && !tiered.disk.files().contains_key(FIRST));
     for number in 0..600 {
         assert!(run(&tiered.engine, &format!("GET {{t}}{number}")).ends_with(&format!("\n{number}\r\n")));
     }
