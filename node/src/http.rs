@@ -21,7 +21,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 pub(crate) use listener::TlsOrPlain;
-use ringmaster_cluster::peer::{Proposed, Secrets};
+use ringmaster_cluster::peer::{ProposalOutcome, Secrets};
 use ringmaster_ring::{
     Command, Formation, Generation, Holder, ProposalFailure, ProposalSuccess, Ring, RingEpoch, Succession,
 };
@@ -40,12 +40,12 @@ pub const ORDERS_MAX: usize = 256;
 /// A request from an HTTP handler to the control plane.
 #[derive(Debug)]
 pub enum HttpOrder {
-    Propose(Command, oneshot::Sender<Proposed>),
-    Form(Box<Formation>, oneshot::Sender<Result<Proposed, String>>),
+    Propose(Command, oneshot::Sender<ProposalOutcome>),
+    Form(Box<Formation>, oneshot::Sender<Result<ProposalOutcome, String>>),
     Disband(oneshot::Sender<()>),
     /// Leave the ring but keep the data, and restart for a generation that has yet to be formed.
     BeginAnew(Generation, oneshot::Sender<Result<(), String>>),
-    Succeed(Box<Succession>, oneshot::Sender<Result<Proposed, String>>),
+    Succeed(Box<Succession>, oneshot::Sender<Result<ProposalOutcome, String>>),
 }
 
 #[derive(Clone)]
@@ -222,7 +222,7 @@ async fn succeed(State(http): State<Http>, headers: HeaderMap, Json(succession):
     formed(&http, HttpOrder::Succeed(Box::new(succession), answered), answer).await
 }
 
-async fn formed(http: &Http, order: HttpOrder, answer: oneshot::Receiver<Result<Proposed, String>>) -> Response {
+async fn formed(http: &Http, order: HttpOrder, answer: oneshot::Receiver<Result<ProposalOutcome, String>>) -> Response {
     if http.orders.send(order).await.is_err() {
         return unknown("this member is ending");
     }
@@ -265,14 +265,16 @@ async fn disband(State(http): State<Http>, headers: HeaderMap) -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-fn proposed_response(proposed: &Proposed) -> Response {
+fn proposed_response(proposed: &ProposalOutcome) -> Response {
     match proposed {
-        Proposed::Applied(ring_epoch) => Json(ProposalSuccess { ring_epoch: *ring_epoch }).into_response(),
-        Proposed::Rejected(rejection) => {
+        ProposalOutcome::Applied(ring_epoch) => Json(ProposalSuccess { ring_epoch: *ring_epoch }).into_response(),
+        ProposalOutcome::Rejected(rejection) => {
             let body = ProposalFailure { message: rejection.to_string(), rejection: Some(rejection.clone()) };
             (StatusCode::CONFLICT, Json(body)).into_response()
         }
-        Proposed::Unknown => unknown("no leader of the ring answered in time; it may or may not have been applied"),
+        ProposalOutcome::Unknown => {
+            unknown("no leader of the ring answered in time; it may or may not have been applied")
+        }
     }
 }
 

@@ -49,7 +49,7 @@ pub(crate) fn watch(driver: &Arc<Driver<RealEnv>>, shared: &Arc<Shared>) {
 /// Runs the monitor until `has_exited` returns true. Must be called on the main thread.
 pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
     defrag::take_slabs();
-    idle::note_activity();
+    idle::record_activity();
     let (mut monitor, mut measure_at) = (Monitor::new(), Instant::now());
     while !has_ended() {
         if measure_at <= Instant::now() {
@@ -58,14 +58,14 @@ pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
             let pause = member.and_then(|(driver, shared)| monitor.measure(&driver, &shared));
             measure_at = Instant::now() + pause.unwrap_or(MEASURE_EVERY_MAX);
         }
-        let pause = defrag::step().inspect(|_| idle::note_activity()).unwrap_or(MEASURE_EVERY_MAX);
+        let pause = defrag::step().inspect(|_| idle::record_activity()).unwrap_or(MEASURE_EVERY_MAX);
         idle::sleep(pause.min(measure_at.saturating_duration_since(Instant::now())));
     }
 }
 
 pub(crate) fn samples() -> [Sample; 5] {
     let gauge = |name, help, value: u64| ringmaster_runtime::stats::gauge(name, help, value as f64);
-    let (figures, limit) = (defrag::figures(), cgroup::own().and_then(cgroup::Cgroup::limit));
+    let (figures, limit) = (defrag::stats(), cgroup::own().and_then(cgroup::Cgroup::limit));
     let levels =
         "0 none, 1 defragmenting harder, 2 slowing writes, 3 evicting or refusing writes for the container's limit";
     [
@@ -146,7 +146,7 @@ impl Monitor {
         let free_bytes = self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(held_bytes));
         let is_short = decision.level > Level::None;
         if is_short || decision.demand != Demand::default() {
-            idle::note_activity();
+            idle::record_activity();
         }
         let pause = Duration::from_millis(free_bytes / WRITERS_BYTES_PER_MS / if is_short { 4 } else { 1 });
         Some(pause.clamp(MEASURE_EVERY_MIN, MEASURE_EVERY_MAX))
@@ -191,7 +191,7 @@ impl Monitor {
     fn choose_pages(&mut self, resident: Resident, data_bytes: u64) {
         if data_bytes < LARGE_PAGES_FROM_BYTES {
             self.scattered_from_bytes = 0;
-        } else if defrag::figures().is_running {
+        } else if defrag::stats().is_running {
             self.scattered_from_bytes = self.scattered_from_bytes.max(resident.bytes);
         }
         let has_gaps = resident.bytes < self.scattered_from_bytes - self.scattered_from_bytes / 16;

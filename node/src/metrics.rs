@@ -17,7 +17,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_cluster::CheckCounters;
 use ringmaster_ring::{HitCurve, StorageCause};
-use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, Times};
+use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, TimeHistogram};
 
 pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: Labelled) -> String {
     let mut registry = Registry::with_prefix("ringmaster");
@@ -104,7 +104,7 @@ impl Collector for Labelled {
                 family.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&value(command), None)?;
             }
         }
-        let (mut times, mut ns) = (Times::default(), 0_u64);
+        let (mut times, mut ns) = (TimeHistogram::default(), 0_u64);
         for command in &self.commands {
             times.add(&command.times);
             ns = ns.saturating_add(command.timed_ns);
@@ -152,9 +152,9 @@ mod tests {
 
     #[test]
     fn commands_have_their_numbers_and_one_histogram() {
-        let mut times = Times::default();
-        times.note(3_000, 4);
-        times.note(u64::MAX, 1);
+        let mut times = TimeHistogram::default();
+        times.record(3_000, 4);
+        times.record(u64::MAX, 1);
         let get = CommandTotals {
             name: "get",
             calls: 5,

@@ -20,7 +20,7 @@ use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{Address, BootId, FeatureLevel, Generation, Holder};
 use ringmaster_runtime::env::{DirectoryLocks, Env, RealDisk, RealEnv, wall_now_ms};
-use ringmaster_runtime::heap::{begin_with_small_pages, look_when_asked};
+use ringmaster_runtime::heap::{begin_with_small_pages, collect_on_request};
 use ringmaster_runtime::lazy_free::{self, LazyFree};
 use ringmaster_runtime::memory::cgroup;
 use ringmaster_runtime::memory::{self, Size, defrag};
@@ -103,7 +103,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
     // Use colours only on a terminal: in a file, their codes are noise.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
-    options.log_format.begin(log.with_writer(std::io::stderr));
+    options.log_format.install(log.with_writer(std::io::stderr));
     allow_files();
     // Only the main thread can take over the memory of threads that have exited, so the memory monitor runs on the main
     // thread.
@@ -152,7 +152,7 @@ fn allow_files() {
 
 /// Caps `wanted` by the file descriptors that the member does not need itself. A forwarded client uses two.
 fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
-    let files = ringmaster_runtime::env::files_allowed();
+    let files = ringmaster_runtime::env::open_files_limit();
     let possible = files.saturating_sub(FILES_KEPT + files / ringmaster_runtime::env::OPEN_DIVISOR)
         / if cluster_mode { 1 } else { 2 };
     if possible < wanted {
@@ -336,7 +336,7 @@ impl Member {
             return None;
         };
         // Stop every task, so that nothing is left that could change the data or that has another ring.
-        threads.end();
+        threads.stop();
         drop(control_runtime);
         storage.into_iter().for_each(Storage::close_to_begin_anew);
         let held = control.driver().end();
@@ -381,7 +381,7 @@ async fn serve_on(
                     }
                     return None;
                 }
-                if shared.storage().is_some_and(|storage| storage.watch_tier()) && !is_awaited {
+                if shared.storage().is_some_and(|storage| storage.check_tier()) && !is_awaited {
                     tracing::error!("the tier has lost a value: this process ends, and the next one loads it from the files");
                     return None;
                 }
@@ -526,7 +526,7 @@ fn start_streams(
     threads.run("streams", runtime, move || async move {
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, listeners);
         // At a replica this thread allocates the data, so it also collects and defragments its heap.
-        tokio::join!(control.run_streams(env, streams), messages, look_when_asked(), defrag::work_when_asked());
+        tokio::join!(control.run_streams(env, streams), messages, collect_on_request(), defrag::run_on_request());
     })?;
     Ok(())
 }
@@ -604,7 +604,7 @@ fn start_housekeeper(
             // meanwhile.
             let dropped = driver.engine().take_garbage();
             if !dropped.is_empty() {
-                graveyard.bury(dropped);
+                graveyard.enqueue(dropped);
             }
             let until = Instant::now() + HOUSEKEEPING / 4;
             while defrag::step().is_some() && Instant::now() < until {}

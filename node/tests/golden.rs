@@ -12,8 +12,8 @@ use std::sync::Arc;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote};
 use ringmaster_node::consensus::{AppendRequest, Proposal};
 use ringmaster_node::peer::{
-    FlushSlots, LeaseAsk, ProbeReport, Proposed, RaftRequest, RaftResponse, Request, Response, RingDelta, RingNews,
-    ToVoter,
+    FlushSlots, LeaseAsk, ProbeReport, ProposalOutcome, RaftRequest, RaftResponse, Request, Response, RingDelta,
+    RingNews, ToVoter,
 };
 use ringmaster_node::wire;
 use ringmaster_replica::Suspicion;
@@ -78,9 +78,9 @@ fn responses() -> Vec<Response> {
         Response::Done,
         Response::News(Some(news())),
         Response::News(None),
-        Response::Proposed(Proposed::Applied(RingEpoch(6))),
-        Response::Proposed(Proposed::Rejected(Rejection::NotFormed)),
-        Response::Proposed(Proposed::Unknown),
+        Response::Proposed(ProposalOutcome::Applied(RingEpoch(6))),
+        Response::Proposed(ProposalOutcome::Rejected(Rejection::NotFormed)),
+        Response::Proposed(ProposalOutcome::Unknown),
         Response::Lease { granted: true, prev_over: false },
         Response::Identified(presence()),
         Response::Probed(ProbeReport::Alive { boot: HOLDER.boot, shard_epoch: ShardEpoch(2), position }),
@@ -156,13 +156,13 @@ fn what_a_voter_of_0_1_says_and_keeps_is_read() {
 #[test]
 fn a_rejection_of_a_later_version_is_read_as_a_rejection() {
     let read = |answer: &[u8]| match wire::decode(answer).unwrap() {
-        Response::Proposed(Proposed::Rejected(rejection)) => rejection,
+        Response::Proposed(ProposalOutcome::Rejected(rejection)) => rejection,
         other => panic!("{other:?}"),
     };
     let later = wire::encode(&json!({"Proposed": {"Rejected": {"slotMoves": {"slot": 7}}}})).unwrap();
     let rejection = read(&later);
     assert!(matches!(&rejection, Rejection::Newer { why } if why.contains("slotMoves")), "{rejection:?}");
     let known = Rejection::StaleBoot { member: HOLDER.member, boot: BootId(u64::MAX) };
-    let answer = Response::Proposed(Proposed::Rejected(known.clone()));
+    let answer = Response::Proposed(ProposalOutcome::Rejected(known.clone()));
     assert_eq!(read(&wire::encode(&answer).unwrap()), known);
 }

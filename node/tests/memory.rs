@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ExecOutcome, Protocol, ReplyBuf, UnixMs, lookup};
-use ringmaster_node::heap::Returns;
+use ringmaster_node::heap::Purger;
 use ringmaster_ring::Database;
 
 const PAGE_BYTES: u64 = 4 << 10;
@@ -36,14 +36,14 @@ fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_d
         error * 100.0
     );
 
-    let mut returns = Returns::default();
-    returns.look(engine.used_bytes());
+    let mut returns = Purger::default();
+    returns.poll(engine.used_bytes());
     run(&engine, &[b"FLUSHALL"]);
     let others = Arc::clone(&engine);
     thread::spawn(move || drop(others.take_garbage())).join().unwrap();
     // The allocator purges freed pages after a short delay.
     for _ in 0..3 {
-        returns.look(engine.used_bytes());
+        returns.poll(engine.used_bytes());
         thread::sleep(Duration::from_millis(50));
     }
     let kept = resident_bytes().saturating_sub(resident);

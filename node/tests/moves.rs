@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Ctx, ReplyBuf, SlotState, UnixMs, lookup};
-use ringmaster_node::peer::Proposed;
+use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_ring::{Command, Database, ImportProgress, ShardId, Slot, SlotRange};
 
 use crate::support::cluster::{Cluster, SHAPE, Shape, owns};
@@ -283,7 +283,7 @@ fn an_aborted_move_leaves_nothing_at_the_target_and_may_begin_again() {
     cluster.begin_move(moving, SOURCE, TARGET);
     until_half_way(&cluster);
     let aborted = cluster.propose(Command::AbortMove { slots: moving });
-    assert!(matches!(aborted, Proposed::Applied(_)), "{aborted:?}");
+    assert!(matches!(aborted, ProposalOutcome::Applied(_)), "{aborted:?}");
     cluster.until("the target has emptied the slots", |_| {
         cluster.members.iter().filter(|member| member.shard() == TARGET).all(|member| {
             member.engine.imports().is_empty() && member.engine.key_count() == member.engine.dbsize(Database::ZERO)

@@ -16,7 +16,7 @@ use ringmaster_engine::{Ctx, Engine, EngineConfig, ExecOutcome, Protocol, ReplyB
 use ringmaster_node::consensus::{Leadership, RaftTiming};
 use ringmaster_node::control::{Control, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealEnv, boot_now};
-use ringmaster_node::peer::{Identity, Proposed, Secrets};
+use ringmaster_node::peer::{Identity, ProposalOutcome, Secrets};
 use ringmaster_replica::{Access, Admission, Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::{
     Address, BootId, ClusterUuid, Command, Database, FeatureLevel, Formation, FoundingMember, Generation, MemberId,
@@ -160,7 +160,7 @@ async fn formed(test: &str) -> Vec<TestMember> {
         members.push(start(test, MemberId(serial), ShardId(0), Vec::new(), "secret").await);
     }
     let proposed = members[0].control.form(formation(&members)).await.unwrap();
-    assert!(matches!(proposed, Proposed::Applied(_)), "{proposed:?}");
+    assert!(matches!(proposed, ProposalOutcome::Applied(_)), "{proposed:?}");
     members
 }
 
@@ -182,7 +182,7 @@ async fn a_formed_ring_reaches_every_member_and_gets_three_voters() {
     }
     // Forming the ring again changes nothing. An operator does that if it missed the response.
     let again = members[0].control.form(formation(&members)).await.unwrap();
-    assert!(matches!(again, Proposed::Applied(_)), "{again:?}");
+    assert!(matches!(again, ProposalOutcome::Applied(_)), "{again:?}");
     remove_directories("forms");
 }
 
@@ -193,7 +193,7 @@ async fn any_member_takes_a_proposal_to_the_leader() {
     let placement = Placement { zone: "zone-1".into(), node: "node-1".into() };
     let command = Command::Place { member: MemberId(1), placement: placement.clone() };
     let proposed = members[2].control.propose(command).await;
-    assert!(matches!(proposed, Proposed::Applied(_)), "{proposed:?}");
+    assert!(matches!(proposed, ProposalOutcome::Applied(_)), "{proposed:?}");
     for member in &members {
         until("each member sees the change", || {
             member.control.view().ring().is_some_and(|ring| ring.members[&MemberId(1)].placement == placement)
@@ -302,7 +302,7 @@ async fn a_full_sync_ends_although_more_is_written_than_its_line_carries() {
         reason: None,
     };
     let reserved = control.propose(Command::ReserveMember(spare)).await;
-    assert!(matches!(reserved, Proposed::Applied(_)), "{reserved:?}");
+    assert!(matches!(reserved, ProposalOutcome::Applied(_)), "{reserved:?}");
     let copy = start("paces", MemberId(10), ShardId(0), vec![("127.0.0.2".into(), port)], "secret").await;
     let written_before = primary.engine.log().end().seq;
     until("the copy is in sync", || {
@@ -381,7 +381,7 @@ async fn place(on: &TestMember, zone: &str) {
     let placement = Placement { zone: zone.into(), node: "node".into() };
     let command = Command::Place { member: MemberId(1), placement };
     loop {
-        if matches!(on.control.propose(command.clone()).await, Proposed::Applied(_)) {
+        if matches!(on.control.propose(command.clone()).await, ProposalOutcome::Applied(_)) {
             return;
         }
     }
@@ -399,7 +399,7 @@ async fn a_proposal_reaches_a_leader_that_only_the_seeds_lead_to() {
     (presence.boot, presence.address.peer_port) = (BootId(1), free_port());
     let if_version = leader.control.view().ring().unwrap().members[&MemberId(1)].version;
     let proposed = leader.control.propose(Command::Announce { member: MemberId(1), if_version, presence }).await;
-    assert!(matches!(proposed, Proposed::Applied(_)), "{proposed:?}");
+    assert!(matches!(proposed, ProposalOutcome::Applied(_)), "{proposed:?}");
     let seed = ("127.0.0.1".to_owned(), leader.control.config().address.peer_port);
     let other = start("found", MemberId(8), ShardId(0), vec![seed], "secret").await;
     tokio::time::timeout(LIMIT, place(&other, "found")).await.unwrap();

@@ -19,7 +19,7 @@ use ringmaster_ring::{Address, BootId, Feature, Holder, MemberId, Presence, Ring
 pub use ringmaster_runtime::bus::{Bus, Message, Outgoing, Scope};
 use ringmaster_runtime::bus::{QUEUE_MAX, QueuedBytes};
 use ringmaster_runtime::env::Env;
-use ringmaster_runtime::feed::{Announced, Listeners};
+use ringmaster_runtime::feed::{Listeners, RequiredSession};
 use ringmaster_runtime::wire;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -44,7 +44,7 @@ const FILTER_SHARDS_MIN: usize = 4;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct FilterLease {
     boot: BootId,
-    announced: Announced,
+    announced: RequiredSession,
 }
 
 /// The last filter lease that a member granted, and its expiry time.
@@ -64,7 +64,7 @@ pub async fn run<E: Env>(
     let mut members: BTreeMap<MemberId, Link> = BTreeMap::new();
     let mut epoch = None;
     while let Some(message) = queued.recv().await {
-        waiting.took(message.bytes());
+        waiting.release(message.bytes());
         let Some(ring) = view.ring() else { continue };
         if epoch.replace(ring.epoch) != Some(ring.epoch) {
             members.retain(|member, _| ring.members.contains_key(member));
@@ -73,7 +73,7 @@ pub async fn run<E: Env>(
         for (member, present) in receivers(&ring, me, &message) {
             let link = members.entry(member).or_insert_with(|| Link::open(&env, &pool, Arc::clone(&dropped)));
             let holder = Holder { member, boot: present.boot };
-            let may_hear = |announced| listeners.followers().may_hear(holder, announced, &message.channel);
+            let may_hear = |announced| listeners.followers().may_have_subscriber(holder, announced, &message.channel);
             if link.announced(present.boot, now).is_none_or(may_hear) {
                 sent.fetch_add(1, Ordering::Relaxed);
                 link.send(present.address.clone(), Arc::clone(&message), &dropped);
@@ -111,14 +111,14 @@ impl Link {
     }
 
     /// Returns `None` unless this boot of the member has granted a lease that is still valid.
-    fn announced(&self, boot: BootId, now: Mono) -> Option<Announced> {
+    fn announced(&self, boot: BootId, now: Mono) -> Option<RequiredSession> {
         let (lease, until) = (*self.lease.lock())?;
         (lease.boot == boot && now < until).then_some(lease.announced)
     }
 
     fn send(&self, to: Address, message: Arc<Message>, dropped: &AtomicU64) {
         let size = message.bytes();
-        if !self.waiting.put(&self.queue, (to, message), size) {
+        if !self.waiting.try_send(&self.queue, (to, message), size) {
             dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -140,7 +140,7 @@ async fn empty<E: Env>(
             size = size.saturating_add(next.bytes());
             batch.push(next);
         }
-        waiting.took(size);
+        waiting.release(size);
         let until = pool.env.now().plus(FILTER_LEASE.saturating_sub(FILTER_MARGIN));
         let (count, encoded) = (batch.len(), wire::encode_into(Vec::with_capacity(size), &batch));
         drop(batch);
@@ -171,7 +171,7 @@ impl<E: Env> Handler<Vec<Message>, Option<FilterLease>> for Inbox<E> {
             self.view.ring().filter(|ring| ring.has(Feature::LargeRings) && ring.shards.len() >= FILTER_SHARDS_MIN)?;
         ring.members.get(&from.member)?.present.as_ref().filter(|it| it.feature_level.has(Feature::LargeRings))?;
         let publisher = Holder { member: from.member, boot: from.boot };
-        let announced = self.listeners.announcer().let_filter(publisher, self.env.now().plus(FILTER_LEASE))?;
+        let announced = self.listeners.announcer().grant_filter_lease(publisher, self.env.now().plus(FILTER_LEASE))?;
         Some(FilterLease { boot: self.boot, announced })
     }
 }

@@ -46,7 +46,7 @@ pub use view::KnownRing;
 use crate::bus::{self, Inbox, Outgoing};
 use crate::consensus::{Consensus, ConsensusError, RaftTiming};
 use crate::feed;
-use crate::peer::{Identity, Peer, Pool, Proposed, Purpose, Request, Response, accept, serve_connection};
+use crate::peer::{Identity, Peer, Pool, ProposalOutcome, Purpose, Request, Response, accept, serve_connection};
 use crate::replication::{Bandwidth, follow, import_slots, serve_slots, serve_stream};
 
 /// How often the replica core and the leader core get a tick.
@@ -299,7 +299,7 @@ impl<E: Env> Control<E> {
             let ring = rings.borrow_and_update().clone();
             if let Some(ring) = ring {
                 if own_part.replace(self.own_part(&ring)) != own_part {
-                    idle::note_activity();
+                    idle::record_activity();
                 }
                 self.note_announced(&ring);
                 self.note_retirement(&ring);
@@ -323,7 +323,7 @@ impl<E: Env> Control<E> {
     /// Shuts Raft down gracefully.
     pub async fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
-        idle::note_activity();
+        idle::record_activity();
         self.consensus.stop().await;
     }
 
@@ -333,7 +333,7 @@ impl<E: Env> Control<E> {
             self.driver.next_tick(TICK, !self.has_vote()).await;
             let data = (engine.log().end(), engine.used_bytes());
             if data_before.replace(data) != Some(data) {
-                idle::note_activity();
+                idle::record_activity();
             }
             // A long command can keep its batch open. Send the batch's writes anyway, or replicas would count as
             // lagging for writes that they were never sent.
@@ -351,7 +351,7 @@ impl<E: Env> Control<E> {
     ///
     /// # Errors
     /// The ring rejected the formation, or Raft did not answer.
-    pub async fn form(self: &Arc<Self>, formation: Formation) -> Result<Proposed, ConsensusError> {
+    pub async fn form(self: &Arc<Self>, formation: Formation) -> Result<ProposalOutcome, ConsensusError> {
         let mine = formation.members.get(&self.identity.member).map(|m| (m.presence.voter, m.presence.boot));
         if mine != Some((self.consensus.voter(), self.identity.boot)) || formation.cluster != self.identity.cluster {
             return Err(ConsensusError::NotFounder);
@@ -360,19 +360,19 @@ impl<E: Env> Control<E> {
     }
 
     /// Makes this process the only voter, and proposes the command that creates the first ring.
-    async fn found(&self, command: Command) -> Result<Proposed, ConsensusError> {
+    async fn found(&self, command: Command) -> Result<ProposalOutcome, ConsensusError> {
         self.consensus.found(&self.config.address).await?;
         for _ in 0..100 {
             match self.consensus.propose(command.clone()).await {
                 // This process has only just become a voter, and may not lead yet.
                 Err(ConsensusError::NotLeader) => self.env.sleep(TICK).await,
-                Ok(Proposed::Rejected(Rejection::AlreadyFormed)) => break,
+                Ok(ProposalOutcome::Rejected(Rejection::AlreadyFormed)) => break,
                 other => return other,
             }
         }
         match self.view.version() {
-            Some((_, epoch)) => Ok(Proposed::Applied(epoch)),
-            None => Ok(Proposed::Unknown),
+            Some((_, epoch)) => Ok(ProposalOutcome::Applied(epoch)),
+            None => Ok(ProposalOutcome::Unknown),
         }
     }
 

@@ -14,7 +14,7 @@ pub use message::{
     FlushSlots, FlushTag, LeaseAsk, ProbeReport, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
 };
 pub use pool::{CallError, Pool};
-pub use ringmaster_runtime::control_plane::Proposed;
+pub use ringmaster_runtime::control_plane::ProposalOutcome;
 pub(crate) use ringmaster_runtime::peer::frame::encode_frame;
 pub use ringmaster_runtime::peer::frame::{FRAME_BYTES_MAX, FrameError, read_frame, write_frame};
 pub use ringmaster_runtime::peer::handshake::{

@@ -93,7 +93,7 @@ impl StorageConfig {
     }
 
     fn files(&self, directory: &std::path::Path) -> RealFiles {
-        RealFiles::new(directory).within(self.quota.clone())
+        RealFiles::new(directory).with_quota(self.quota.clone())
     }
 
     fn origin(&self, identity: &Identity) -> Origin {

@@ -8,12 +8,12 @@ use std::cell::RefCell;
 use std::task::{Poll, Waker};
 
 thread_local! {
-    static BATCH: RefCell<Batch> = const { RefCell::new(Batch::Never) };
+    static BATCH: RefCell<Batch> = const { RefCell::new(Batch::Disabled) };
 }
 
 enum Batch {
     /// This thread does not batch.
-    Never,
+    Disabled,
     /// No writes yet. The waker belongs to the announcing task.
     Empty(Waker),
     HasWrites,
@@ -22,7 +22,7 @@ enum Batch {
 /// Records a write on this thread. Returns whether it will be announced at the end of the batch.
 pub fn add_write() -> bool {
     BATCH.with_borrow_mut(|batch| match batch {
-        Batch::Never => false,
+        Batch::Disabled => false,
         Batch::HasWrites => true,
         Batch::Empty(announcer) => {
             // The announcing task is scheduled after the connections that are already ready.

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 pub const QUEUE_MAX: usize = 1 << 20;
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// The approximate overhead of a message.
-const MESSAGE_BYTES: usize = 128;
+const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// A message for the subscribers of a channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl Message {
     }
 
     pub fn bytes(&self) -> usize {
-        self.channel.len().saturating_add(self.payload.len()).saturating_add(MESSAGE_BYTES)
+        self.channel.len().saturating_add(self.payload.len()).saturating_add(MESSAGE_OVERHEAD_BYTES)
     }
 }
 
@@ -54,17 +54,17 @@ pub struct QueuedBytes(Arc<AtomicUsize>);
 
 impl QueuedBytes {
     /// Queues a message of `size` bytes unless the queue is full. Returns whether it was queued.
-    pub fn put<T>(&self, queue: &mpsc::Sender<T>, message: T, size: usize) -> bool {
+    pub fn try_send<T>(&self, queue: &mpsc::Sender<T>, message: T, size: usize) -> bool {
         let fits = self.0.fetch_add(size, Ordering::Relaxed).saturating_add(size) <= QUEUE_BYTES_MAX;
-        let is_put = fits && queue.try_send(message).is_ok();
-        if !is_put {
-            self.took(size);
+        let is_queued = fits && queue.try_send(message).is_ok();
+        if !is_queued {
+            self.release(size);
         }
-        is_put
+        is_queued
     }
 
     /// Subtracts the size of a message that has left the queue.
-    pub fn took(&self, size: usize) {
+    pub fn release(&self, size: usize) {
         self.0.fetch_sub(size, Ordering::Relaxed);
     }
 }
@@ -92,7 +92,7 @@ impl Bus {
     /// Sends a message to other members, or drops it if the queue is full.
     pub fn send(&self, message: Message) {
         let size = message.bytes();
-        if !self.waiting.put(&self.outgoing, Arc::new(message), size) {
+        if !self.waiting.try_send(&self.outgoing, Arc::new(message), size) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }

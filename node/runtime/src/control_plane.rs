@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 use crate::stats::Sample;
 
 /// Receives the outcome of a proposal.
-pub type OnProposed = Box<dyn FnOnce(Proposed) + Send>;
+pub type OnProposed = Box<dyn FnOnce(ProposalOutcome) + Send>;
 /// Receives whether a flush succeeded in the other shards.
-pub type Flushed = Box<dyn FnOnce(bool) + Send>;
+pub type OnFlushed = Box<dyn FnOnce(bool) + Send>;
 
 /// The ring and replication, as serving threads use them. The defaults describe a server that runs without a cluster.
 pub trait ControlPlane: Send + Sync {
@@ -27,19 +27,19 @@ pub trait ControlPlane: Send + Sync {
     }
 
     /// Whether settings and users go through [`Self::propose`]. Otherwise each member has its own.
-    fn takes_proposals(&self) -> bool {
+    fn accepts_proposals(&self) -> bool {
         false
     }
 
     fn propose(&self, _command: Command, _answer: OnProposed) {}
 
     /// Flushes databases (`None` for all) in slots that recently left this shard. Returns false if there are none.
-    fn flush_moved_slots(&self, _databases: Vec<Option<Database>>, _flushed: Flushed) -> bool {
+    fn flush_moved_slots(&self, _databases: Vec<Option<Database>>, _flushed: OnFlushed) -> bool {
         false
     }
 
     /// Flushes a tag in all shards. Returns false if this server cannot reach any.
-    fn flush_tag(&self, _db: Database, _tag: Tag, _flushed: Flushed) -> bool {
+    fn flush_tag(&self, _db: Database, _tag: Tag, _flushed: OnFlushed) -> bool {
         false
     }
 
@@ -68,13 +68,13 @@ pub trait Persistence: Send + Sync {
     fn facts(&self) -> StorageFacts;
 
     /// Requests a snapshot. Returns false if one is already being written, or the disk rejects writes.
-    fn ask_for_snapshot(&self) -> bool;
+    fn request_snapshot(&self) -> bool;
 
     /// The disk tier's metrics, under the same names as in INFO. Empty without a tier.
     fn tier_samples(&self) -> Vec<Sample>;
 
     /// Checks the tier. Returns whether it has lost a value, which a restarted process will load from the files.
-    fn watch_tier(&self) -> bool;
+    fn check_tier(&self) -> bool;
 
     /// Completes the tier's asynchronous reads on the calling thread. Returns at once without a tier.
     fn finish_tier_reads(&self) -> Pin<Box<dyn Future<Output = ()> + '_>>;
@@ -100,7 +100,7 @@ pub enum ExportEvent<T> {
 
 /// The outcome of a proposal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Proposed {
+pub enum ProposalOutcome {
     Applied(RingEpoch),
     Rejected(Rejection),
     /// It is not known yet whether the proposal was or will be applied.
@@ -116,7 +116,7 @@ pub struct StorageFacts {
     /// Every write from before this time is durable.
     pub covered_at: Mono,
     /// Disk space on the snapshot volume and on the log volume.
-    pub rooms: [DiskSpace; 2],
+    pub disk_space: [DiskSpace; 2],
     /// Bytes loaded at startup, and the estimated total.
     pub load_bytes: (u64, u64),
     pub keys_loaded: u64,
@@ -125,7 +125,7 @@ pub struct StorageFacts {
     /// The time of the current snapshot, in milliseconds since 1970, and its size.
     pub snapshot: Option<(u64, u64)>,
     pub is_snapshotting: bool,
-    pub is_snapshot_asked_for: bool,
+    pub is_snapshot_requested: bool,
     pub has_snapshot_failed: bool,
     /// How many snapshots this process has written, and how many errors its disk has returned.
     pub snapshots: u64,

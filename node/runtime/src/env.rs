@@ -16,12 +16,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use aio::{Aio, Wanted};
+pub use aio::{Aio, ReadRequest};
 pub use appender::DIRECT_BYTES_MIN;
-pub use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, files_allowed};
+pub use files::{DirectoryLocks, OPEN_DIVISOR, RealFiles, open_files_limit};
 use futures::future::BoxFuture;
 pub use quota::Quota;
-pub use real::{RealDisk, RealEnv, boot_now, set_up, thread_cpu_time, wall_now_ms, wall_now_us};
+pub use real::{RealDisk, RealEnv, boot_now, configure_socket, thread_cpu_time, wall_now_ms, wall_now_us};
 use ringmaster_replica::Mono;
 pub use ringmaster_tls::Side;
 pub use stream::RealStream;
@@ -70,7 +70,7 @@ pub trait Env: Clone + Send + Sync + 'static {
         std::future::ready(Err(io::ErrorKind::Unsupported.into()))
     }
     /// Counts an authenticated connection to or from another member.
-    fn note_opened(&self, _stream: &Self::Stream) {}
+    fn record_opened(&self, _stream: &Self::Stream) {}
 }
 
 pub trait Listener: Send + 'static {
@@ -92,10 +92,10 @@ pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
 }
 
 /// Awaits `future` with a timeout on the clock of `env`. Returns `None` if it times out.
-pub async fn within<E: Env, T>(env: &E, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+pub async fn within<E: Env, T>(env: &E, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         value = future => Some(value),
-        () = env.sleep(limit) => None,
+        () = env.sleep(timeout) => None,
     }
 }

@@ -103,7 +103,7 @@ pub struct Subscribers {
 
 /// Which of another member's announcements a publisher needs in order to know all of that member's subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Announced {
+pub enum RequiredSession {
     /// The tables of this session.
     In { session: u64 },
     /// Nothing: the member has no subscriptions until it begins a later session than this one.

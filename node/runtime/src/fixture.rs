@@ -28,7 +28,7 @@ pub fn ring_of_one() -> Ring {
 
 /// A ring of two shards with one copy each, and long leases. `ME` serves shard `mine`. Slots 0 to 99 are migrating from
 /// the first shard to the second.
-pub fn ring_that_moves(mine: ShardId) -> Ring {
+pub fn ring_with_slot_migration(mine: ShardId) -> Ring {
     let other = Holder { member: MemberId(2), boot: BootId(2) };
     let primaries = if mine == ShardId(0) { [ME, other] } else { [other, ME] };
     let settings = Settings { copies: 1, lease_ms: 600_000, ..Settings::default() };

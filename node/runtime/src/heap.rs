@@ -15,30 +15,30 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-pub use allocator::{collect, give_up_pages, pages_with_room, purge, purging_at_once};
+pub use allocator::{collect, give_up_pages, pages_with_room, purge, with_immediate_purge};
 use parking_lot::{Condvar, Mutex};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use tokio::sync::watch;
 
 /// How long to wait for all threads to collect. A thread that is busy with a long command must not hold up the others.
-const LOOK_LIMIT: Duration = Duration::from_millis(20);
+const COLLECTION_TIMEOUT: Duration = Duration::from_millis(20);
 
-static LOOKS: LazyLock<Looks> = LazyLock::new(Looks::default);
+static COLLECTORS: LazyLock<Collectors> = LazyLock::new(Collectors::default);
 
 /// Coordinates the threads that collect their heaps on request.
 #[derive(Debug, Default)]
-struct Looks {
+struct Collectors {
     /// Held by the thread that requests a round, so that only one does at a time.
-    asks: Mutex<()>,
+    request_lock: Mutex<()>,
     /// The number of the last round.
-    asked: watch::Sender<u64>,
-    done: Mutex<Done>,
+    requested: watch::Sender<u64>,
+    done: Mutex<RoundProgress>,
     is_done: Condvar,
 }
 
 /// How many threads have collected in a round, and the longest time that one took.
 #[derive(Debug, Default)]
-struct Done {
+struct RoundProgress {
     round: u64,
     threads: usize,
     longest: Duration,
@@ -46,20 +46,21 @@ struct Done {
     next_at: Option<Instant>,
 }
 
-impl Looks {
+impl Collectors {
     fn begin_round(&self) {
-        let round = *self.asked.borrow() + 1;
-        *self.done.lock() = Done { round, next_at: Some(Instant::now() + LOOK_LIMIT), ..Done::default() };
-        self.asked.send_replace(round);
+        let round = *self.requested.borrow() + 1;
+        *self.done.lock() =
+            RoundProgress { round, next_at: Some(Instant::now() + COLLECTION_TIMEOUT), ..RoundProgress::default() };
+        self.requested.send_replace(round);
     }
 
     /// Records that a thread has collected, and how long it took.
-    fn note(&self, round: u64, look: Duration) {
+    fn record(&self, round: u64, elapsed: Duration) {
         let mut done = self.done.lock();
         if done.round == round {
             done.threads += 1;
-            done.longest = done.longest.max(look);
-            if done.threads == self.asked.receiver_count() {
+            done.longest = done.longest.max(elapsed);
+            if done.threads == self.requested.receiver_count() {
                 done.next_at = Some(Instant::now() + done.longest);
             }
             self.is_done.notify_one();
@@ -68,18 +69,18 @@ impl Looks {
 }
 
 /// Registers the calling thread, and collects its heap on each request.
-pub async fn look_when_asked() {
-    look_when_asked_and(|| {}).await;
+pub async fn collect_on_request() {
+    collect_on_request_then(|| {}).await;
 }
 
 /// Like [`collect_on_request`], and calls `afterwards` after each collection. The requester does not wait for that
 /// call.
-pub async fn look_when_asked_and(afterwards: impl Fn()) {
-    let mut asked = LOOKS.asked.subscribe();
-    while asked.changed().await.is_ok() {
-        let (round, began) = (*asked.borrow_and_update(), Instant::now());
+pub async fn collect_on_request_then(afterwards: impl Fn()) {
+    let mut requests = COLLECTORS.requested.subscribe();
+    while requests.changed().await.is_ok() {
+        let (round, began) = (*requests.borrow_and_update(), Instant::now());
         collect();
-        LOOKS.note(round, began.elapsed());
+        COLLECTORS.record(round, began.elapsed());
         // Another request may have arrived meanwhile. Serve clients first.
         tokio::task::yield_now().await;
         afterwards();
@@ -88,21 +89,23 @@ pub async fn look_when_asked_and(afterwards: impl Fn()) {
 
 /// Asks every thread that runs [`collect_on_request`] to collect, and waits for them up to a short timeout. Returns how
 /// long the slowest took. Must not be called from one of those threads.
-pub fn have_all_look() -> Duration {
-    let _in_turn = LOOKS.asks.lock();
-    LOOKS.begin_round();
-    let (until, mut done) = (Instant::now() + LOOK_LIMIT, LOOKS.done.lock());
-    while done.threads < LOOKS.asked.receiver_count() && !LOOKS.is_done.wait_until(&mut done, until).timed_out() {}
+pub fn collect_all() -> Duration {
+    let _guard = COLLECTORS.request_lock.lock();
+    COLLECTORS.begin_round();
+    let (until, mut done) = (Instant::now() + COLLECTION_TIMEOUT, COLLECTORS.done.lock());
+    while done.threads < COLLECTORS.requested.receiver_count()
+        && !COLLECTORS.is_done.wait_until(&mut done, until).timed_out()
+    {}
     done.longest
 }
 
 /// Asks each registered thread to collect its heap. Does not wait. Does nothing during a round, or after it for as long
 /// as its slowest collection took.
-pub fn have_all_look_soon() {
-    let Some(_in_turn) = LOOKS.asks.try_lock() else { return };
-    let next_at = LOOKS.done.lock().next_at;
+pub fn request_collection() {
+    let Some(_guard) = COLLECTORS.request_lock.try_lock() else { return };
+    let next_at = COLLECTORS.done.lock().next_at;
     if next_at.is_none_or(|at| at <= Instant::now()) {
-        LOOKS.begin_round();
+        COLLECTORS.begin_round();
     }
 }
 
@@ -138,27 +141,27 @@ const SHRUNK_DIVISOR: u64 = 8;
 /// A smaller decrease is not worth a purge.
 const SHRUNK_BYTES_MIN: u64 = 4 << 20;
 /// How many consecutive polls purge after the data has shrunk. Dropping large data takes a while.
-const LOOKS_IN_A_ROW: u32 = 8;
+const PURGES_IN_A_ROW: u32 = 8;
 /// While data is being dropped, a thread serves clients for this many times the duration of its last purge before it
 /// purges again.
-const SERVES_TIMES: u32 = 20;
+const PAUSE_FACTOR: u32 = 20;
 
 /// Decides when a thread returns its heap's free memory to the system. Must be polled periodically.
 #[derive(Debug, Default)]
-pub struct Returns {
+pub struct Purger {
     peak_bytes: u64,
-    looks: u32,
-    serves_until: Option<Instant>,
+    purges_left: u32,
+    paused_until: Option<Instant>,
 }
 
-impl Returns {
+impl Purger {
     /// Purges if the data, which now occupies `used_bytes`, has shrunk. A purge takes time proportional to the heap's
     /// size: a millisecond for a few gigabytes.
-    pub fn look(&mut self, used_bytes: u64) {
-        self.note(used_bytes);
-        if self.looks > 0 {
-            self.looks -= 1;
-            self.give_back();
+    pub fn poll(&mut self, used_bytes: u64) {
+        self.record_usage(used_bytes);
+        if self.purges_left > 0 {
+            self.purges_left -= 1;
+            self.purge_now();
         }
     }
 
@@ -166,25 +169,25 @@ impl Returns {
     /// purge while more is being freed, so the next poll would return a gigabyte at once, and clients would wait 10 ms
     /// for the kernel.
     pub fn keep_up(&mut self, used_bytes: u64) {
-        self.note(used_bytes);
-        if self.looks > 0 && self.serves_until.is_none_or(|until| until <= Instant::now()) {
-            self.give_back();
+        self.record_usage(used_bytes);
+        if self.purges_left > 0 && self.paused_until.is_none_or(|until| until <= Instant::now()) {
+            self.purge_now();
         }
     }
 
     /// Schedules purges if the data has shrunk.
-    fn note(&mut self, used_bytes: u64) {
+    fn record_usage(&mut self, used_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(used_bytes);
         let shrunk = self.peak_bytes - used_bytes;
         if shrunk > SHRUNK_BYTES_MIN.max(self.peak_bytes / SHRUNK_DIVISOR) {
-            (self.peak_bytes, self.looks) = (used_bytes, LOOKS_IN_A_ROW);
+            (self.peak_bytes, self.purges_left) = (used_bytes, PURGES_IN_A_ROW);
         }
     }
 
-    fn give_back(&mut self) {
+    fn purge_now(&mut self) {
         let began = Instant::now();
         purge();
-        self.serves_until = Some(Instant::now() + began.elapsed() * SERVES_TIMES);
+        self.paused_until = Some(Instant::now() + began.elapsed() * PAUSE_FACTOR);
     }
 }
 
@@ -198,47 +201,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn between_two_looks_memory_goes_back_only_after_data_has_shrunk_and_clients_were_served() {
-        let mut returns = Returns::default();
-        returns.look(1 << 30);
-        returns.keep_up(1_000 << 20);
-        assert_eq!(returns.serves_until, None);
-        returns.keep_up(500 << 20);
-        assert!(returns.serves_until.is_some());
+    fn between_polls_memory_is_purged_only_after_data_has_shrunk_and_clients_were_served() {
+        let mut purger = Purger::default();
+        purger.poll(1 << 30);
+        purger.keep_up(1_000 << 20);
+        assert_eq!(purger.paused_until, None);
+        purger.keep_up(500 << 20);
+        assert!(purger.paused_until.is_some());
         let later = Some(Instant::now() + Duration::from_secs(3_600));
-        returns.serves_until = later;
-        returns.keep_up(500 << 20);
-        assert_eq!((returns.serves_until, returns.looks), (later, LOOKS_IN_A_ROW));
+        purger.paused_until = later;
+        purger.keep_up(500 << 20);
+        assert_eq!((purger.paused_until, purger.purges_left), (later, PURGES_IN_A_ROW));
     }
 
     #[test]
-    fn every_thread_looks_when_asked_and_one_that_is_busy_holds_up_the_others_for_a_moment_only() {
+    fn every_thread_collects_on_request_and_a_busy_one_delays_the_others_only_briefly() {
         let (stop, stopped) = oneshot::channel::<()>();
-        let looking = thread::spawn(move || {
+        let collector = thread::spawn(move || {
             let runtime = Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
                 tokio::select! {
                     _ = stopped => {}
-                    () = look_when_asked() => {}
+                    () = collect_on_request() => {}
                 }
             });
         });
-        while LOOKS.asked.receiver_count() == 0 {
+        while COLLECTORS.requested.receiver_count() == 0 {
             thread::yield_now();
         }
-        while LOOKS.done.lock().threads == 0 {
-            have_all_look_soon();
+        while COLLECTORS.done.lock().threads == 0 {
+            request_collection();
             thread::yield_now();
         }
         // A busy machine may not schedule the collector thread for a while.
         while {
-            have_all_look();
-            LOOKS.done.lock().threads == 0
+            collect_all();
+            COLLECTORS.done.lock().threads == 0
         } {}
-        let busy = LOOKS.asked.subscribe();
-        have_all_look();
-        assert!(LOOKS.done.lock().threads < LOOKS.asked.receiver_count());
+        let busy = COLLECTORS.requested.subscribe();
+        collect_all();
+        assert!(COLLECTORS.done.lock().threads < COLLECTORS.requested.receiver_count());
         drop((busy, stop));
-        looking.join().unwrap();
+        collector.join().unwrap();
     }
 }

@@ -22,19 +22,19 @@ use crate::heap;
 
 /// The minimum number of entries and elements to drop between collections. Collecting them takes each thread a few
 /// tenths of a millisecond.
-const DROPPED_AT_ONCE: usize = 2_048;
+const STEP_ENTRIES: usize = 2_048;
 /// The step size when dropping at full speed. Collecting it takes a few milliseconds.
-const HURRIED_AT_ONCE: usize = 32_768;
+const FAST_STEP_ENTRIES: usize = 32_768;
 /// The minimum freed bytes that trigger a heap collection. It visits every page with free space, and small values are
 /// freed all the time.
-const LOOKED_FOR_BYTES_MIN: u64 = 4 << 20;
+const COLLECT_BYTES_MIN: u64 = 4 << 20;
 /// Live and queued data together may exceed the limit by the limit divided by this, because a member that evicts is
 /// always at its limit.
 const EXCESS_DIVISOR: u64 = 32;
 /// Between two collections, a thread serves clients for this many times the duration of the last one.
-const SERVES_TIMES: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 /// How often memory that no heap holds any more is returned to the system.
-const PURGE_EVERY: Duration = Duration::from_millis(50);
+const PURGE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A handle that sends data to the lazy-free thread. The thread exits when the handle is dropped.
 pub struct LazyFree {
@@ -45,19 +45,19 @@ pub struct LazyFree {
 impl LazyFree {
     /// Starts the thread that frees this engine's dropped data.
     pub fn open(engine: Arc<Engine>) -> io::Result<Self> {
-        let (graveyard, buried) = Self::new();
-        let drop_all = move || buried.drop_all(&mut Threads, || room(&engine));
+        let (lazy_free, backlog) = Self::new();
+        let drop_all = move || backlog.drop_all(&mut Threads, || room(&engine));
         thread::Builder::new().name("graveyard".into()).spawn(drop_all)?;
-        Ok(graveyard)
+        Ok(lazy_free)
     }
 
-    fn new() -> (Self, Buried) {
-        let ((queue, buried), bytes) = (channel(), Arc::<AtomicU64>::default());
-        (Self { queue, bytes: Arc::clone(&bytes) }, Buried { queue: buried, bytes })
+    fn new() -> (Self, Backlog) {
+        let ((queue, receiver), bytes) = (channel(), Arc::<AtomicU64>::default());
+        (Self { queue, bytes: Arc::clone(&bytes) }, Backlog { queue: receiver, bytes })
     }
 
     /// Queues data to be dropped, in order of arrival.
-    pub fn bury(&self, dropped: GarbageBatch) {
+    pub fn enqueue(&self, dropped: GarbageBatch) {
         self.bytes.fetch_add(dropped.bytes(), Ordering::Relaxed);
         drop(self.queue.send(dropped));
     }
@@ -70,8 +70,8 @@ fn room(engine: &Engine) -> u64 {
 }
 
 /// Drops data at full speed. Returns once its memory is free.
-pub fn drop_at_once(dropped: GarbageBatch) {
-    hurry(dropped, &mut Threads);
+pub fn drop_now(dropped: GarbageBatch) {
+    drop_fast(dropped, &mut Threads);
 }
 
 /// Returns the function that disposes of a member's data when it discards all of it. A member that is about to receive
@@ -81,28 +81,28 @@ pub fn drop_at_once(dropped: GarbageBatch) {
 /// would delay (ADR 0020). Its memory is freed when the returned function is dropped, because the process may continue
 /// in another generation.
 pub fn for_discarded(gate: Arc<Gate>) -> impl Fn(GarbageBatch) + Send + Sync {
-    let kept = Mutex::new(Vec::new());
-    move |dropped| if gate.is_retired() { kept.lock().push(dropped) } else { drop_at_once(dropped) }
+    let deferred = Mutex::new(Vec::new());
+    move |dropped| if gate.is_retired() { deferred.lock().push(dropped) } else { drop_now(dropped) }
 }
 
 /// The receiving end of the queue: data that is still to be dropped.
-struct Buried {
+struct Backlog {
     queue: Receiver<GarbageBatch>,
     bytes: Arc<AtomicU64>,
 }
 
-impl Buried {
-    fn drop_all(self, owners: &mut impl Owners, room: impl Fn() -> u64) {
-        let is_too_much = || self.bytes.load(Ordering::Relaxed) > room();
-        let mut unseen_bytes = 0;
+impl Backlog {
+    fn drop_all(self, owners: &mut impl HeapOwners, room: impl Fn() -> u64) {
+        let is_over_limit = || self.bytes.load(Ordering::Relaxed) > room();
+        let mut uncollected_bytes = 0;
         for dropped in &self.queue {
             let bytes = dropped.bytes();
-            unseen_bytes += bytes;
-            if unseen_bytes < LOOKED_FOR_BYTES_MIN {
+            uncollected_bytes += bytes;
+            if uncollected_bytes < COLLECT_BYTES_MIN {
                 drop(dropped);
             } else {
-                drop_slowly(dropped, owners, is_too_much);
-                unseen_bytes = 0;
+                drop_slowly(dropped, owners, is_over_limit);
+                uncollected_bytes = 0;
             }
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
@@ -110,26 +110,26 @@ impl Buried {
 }
 
 /// The threads whose heaps own the memory.
-trait Owners {
+trait HeapOwners {
     /// Has the threads collect, then pauses so that they can serve clients. Returns how long the collection took.
-    fn look_and_serve(&mut self) -> Duration;
+    fn collect_and_pause(&mut self) -> Duration;
     /// Asks the threads to collect. Does not wait.
-    fn look_soon(&mut self);
+    fn request_collection(&mut self);
     /// Returns memory that no heap holds any more to the system.
     fn purge(&mut self);
 }
 
 struct Threads;
 
-impl Owners for Threads {
-    fn look_and_serve(&mut self) -> Duration {
-        let look = heap::have_all_look();
-        thread::sleep(look * SERVES_TIMES);
-        look
+impl HeapOwners for Threads {
+    fn collect_and_pause(&mut self) -> Duration {
+        let collect_time = heap::collect_all();
+        thread::sleep(collect_time * PAUSE_FACTOR);
+        collect_time
     }
 
-    fn look_soon(&mut self) {
-        heap::have_all_look_soon();
+    fn request_collection(&mut self) {
+        heap::request_collection();
     }
 
     fn purge(&mut self) {
@@ -138,37 +138,37 @@ impl Owners for Threads {
 }
 
 /// Drops data in small steps, and switches to full speed once memory is over the limit.
-fn drop_slowly(mut dropped: GarbageBatch, owners: &mut impl Owners, is_too_much: impl Fn() -> bool) {
-    let (mut look, mut purged_at) = (Duration::ZERO, Instant::now());
+fn drop_slowly(mut dropped: GarbageBatch, owners: &mut impl HeapOwners, is_over_limit: impl Fn() -> bool) {
+    let (mut collect_time, mut purged_at) = (Duration::ZERO, Instant::now());
     // A collection has a fixed cost, however little was freed. Steps grow with it, so that it does not dominate on
     // large heaps.
-    while !is_too_much() && drop_for(&mut dropped, look / 2) {
-        look = owners.look_and_serve();
-        if purged_at.elapsed() > PURGE_EVERY {
+    while !is_over_limit() && drop_for(&mut dropped, collect_time / 2) {
+        collect_time = owners.collect_and_pause();
+        if purged_at.elapsed() > PURGE_INTERVAL {
             // Purge on this thread, where it delays no client.
             owners.purge();
             purged_at = Instant::now();
         }
     }
-    hurry(dropped, owners);
+    drop_fast(dropped, owners);
 }
 
 /// Drops data for about `duration`. Returns whether some may be left.
-fn drop_for(dropped: &mut GarbageBatch, span: Duration) -> bool {
+fn drop_for(dropped: &mut GarbageBatch, duration: Duration) -> bool {
     let began = Instant::now();
-    while dropped.drop_some(DROPPED_AT_ONCE) > 0 {
-        if began.elapsed() >= span {
+    while dropped.drop_some(STEP_ENTRIES) > 0 {
+        if began.elapsed() >= duration {
             return true;
         }
     }
     false
 }
 
-fn hurry(mut dropped: GarbageBatch, owners: &mut impl Owners) {
-    while dropped.drop_some(HURRIED_AT_ONCE) > 0 {
-        owners.look_soon();
+fn drop_fast(mut dropped: GarbageBatch, owners: &mut impl HeapOwners) {
+    while dropped.drop_some(FAST_STEP_ENTRIES) > 0 {
+        owners.request_collection();
     }
-    owners.look_and_serve();
+    owners.collect_and_pause();
     owners.purge();
 }
 
@@ -183,19 +183,19 @@ mod tests {
 
     /// Counts the requests made to the heap owners.
     #[derive(Debug, Default)]
-    struct Counted {
+    struct CallCounts {
         waited: usize,
         asked: usize,
         purged: usize,
     }
 
-    impl Owners for Counted {
-        fn look_and_serve(&mut self) -> Duration {
+    impl HeapOwners for CallCounts {
+        fn collect_and_pause(&mut self) -> Duration {
             self.waited += 1;
             Duration::ZERO
         }
 
-        fn look_soon(&mut self) {
+        fn request_collection(&mut self) {
             self.asked += 1;
         }
 
@@ -218,34 +218,34 @@ mod tests {
     }
 
     /// Queues all items before the first is dropped.
-    fn drop_all(buried: impl IntoIterator<Item = GarbageBatch>, room: u64) -> Counted {
-        let (graveyard, queue) = LazyFree::new();
-        buried.into_iter().for_each(|dropped| graveyard.bury(dropped));
-        drop(graveyard);
-        let mut counted = Counted::default();
+    fn drop_all(items: impl IntoIterator<Item = GarbageBatch>, room: u64) -> CallCounts {
+        let (lazy_free, queue) = LazyFree::new();
+        items.into_iter().for_each(|dropped| lazy_free.enqueue(dropped));
+        drop(lazy_free);
+        let mut counted = CallCounts::default();
         queue.drop_all(&mut counted, || room);
         counted
     }
 
     #[test]
-    fn flushed_data_waits_for_nobody_while_it_takes_the_room_of_new_data() {
+    fn flushed_data_is_dropped_at_full_speed_while_new_data_needs_its_memory() {
         let bytes = flushed().bytes();
-        let looks = KEYS / DROPPED_AT_ONCE;
+        let steps = KEYS / STEP_ENTRIES;
         let engine = Engine::new(EngineConfig { maxmemory_bytes: bytes, ..EngineConfig::default() });
         let alone = drop_all([flushed()], room(&engine));
-        assert!(alone.waited >= looks * 9 / 10, "{alone:?}");
+        assert!(alone.waited >= steps * 9 / 10, "{alone:?}");
         run(&engine, &format!("SET new {}", "v".repeat(bytes as usize / 10)));
         for room in [room(&engine), room(&Engine::new(EngineConfig::default()))] {
-            let Counted { waited, asked, .. } = drop_all([flushed()], room);
-            assert!(waited == 1 && asked <= KEYS / HURRIED_AT_ONCE + 1, "{waited} waits, {asked} looks");
+            let CallCounts { waited, asked, .. } = drop_all([flushed()], room);
+            assert!(waited == 1 && asked <= KEYS / FAST_STEP_ENTRIES + 1, "{waited} waits, {asked} looks");
         }
         // Dropping the first item brings the second under the limit.
         let both = drop_all([flushed(), flushed()], bytes * 3 / 2);
-        assert!((looks * 9 / 10..looks * 3 / 2).contains(&both.waited), "{both:?}");
+        assert!((steps * 9 / 10..steps * 3 / 2).contains(&both.waited), "{both:?}");
     }
 
     #[test]
-    fn threads_look_for_small_collections_only_once_these_were_many() {
+    fn small_values_trigger_a_heap_collection_only_when_they_add_up() {
         const COLLECTIONS: usize = 4_000;
         let engine = Engine::new(EngineConfig::default());
         let members: String = (0..100).map(|number| format!(" member-{number}")).collect();
@@ -257,7 +257,7 @@ mod tests {
             })
             .collect();
         let bytes: u64 = churned.iter().map(GarbageBatch::bytes).sum();
-        let Counted { waited, asked, purged } = drop_all(churned, 1 << 30);
+        let CallCounts { waited, asked, purged } = drop_all(churned, 1 << 30);
         assert!(bytes > 4 << 20 && waited > 0, "{bytes} bytes");
         assert!(waited + asked + purged < COLLECTIONS / 50, "{waited}, {asked}, {purged} for {bytes} bytes");
     }

@@ -15,7 +15,7 @@ pub enum LogFormat {
 
 impl LogFormat {
     /// Installs the logger for the rest of the process's life.
-    pub fn begin<W>(self, log: SubscriberBuilder<DefaultFields, Format<Full>, EnvFilter, W>)
+    pub fn install<W>(self, log: SubscriberBuilder<DefaultFields, Format<Full>, EnvFilter, W>)
     where
         W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
     {

@@ -23,21 +23,21 @@ pub fn resident_bytes() -> Option<u64> {
 
 /// How many bytes of data fit in the container now, given the `overhead` needed besides the data. `None` without a
 /// limit.
-pub fn room(beside_data: Option<u64>) -> Option<u64> {
-    Some(room_within(beside_data?, cgroup::own()?.limit()?))
+pub fn room(overhead: Option<u64>) -> Option<u64> {
+    Some(room_within(overhead?, cgroup::own()?.limit()?))
 }
 
 /// A replica needs a quarter more than the data of its primary.
-fn room_within(beside_data: u64, limit: u64) -> u64 {
-    let left = limit.saturating_sub(beside_data);
+fn room_within(overhead: u64, limit: u64) -> u64 {
+    let left = limit.saturating_sub(overhead);
     left - left / 5
 }
 
 /// The engine's next limit in a gradual decrease from `current` to `target`. The engine tolerates only a sixteenth over
 /// its limit: beyond that, one write has to evict all the excess, and gets `OOM` if it cannot.
-pub fn step_down(present: u64, wanted: u64, data_bytes: u64) -> u64 {
+pub fn step_down(current: u64, target: u64, data_bytes: u64) -> u64 {
     let next = data_bytes - data_bytes / STEP_DIVISOR;
-    wanted.max(if present == 0 { next } else { next.min(present) })
+    target.max(if current == 0 { next } else { next.min(current) })
 }
 
 /// The data capacity in bytes that this member was created with or has grown to. 0 means no limit.
@@ -48,12 +48,12 @@ impl Size {
     /// Returns the data limit, given the one that the ring has `requested`. A higher limit applies only if the
     /// container has room. A lower one applies only if any key may be evicted, since a spare could not hold more. Under
     /// other policies it would cause refused writes, so that is left to the user.
-    pub fn limit(&mut self, asked: Option<u64>, evicts: bool, room: impl FnOnce() -> Option<u64>) -> u64 {
-        let asked = asked.unwrap_or(0);
-        if self.0 > 0 && asked > self.0 && room().is_some_and(|room| room >= asked) {
-            self.0 = asked;
+    pub fn limit(&mut self, requested: Option<u64>, evicts: bool, room: impl FnOnce() -> Option<u64>) -> u64 {
+        let requested = requested.unwrap_or(0);
+        if self.0 > 0 && requested > self.0 && room().is_some_and(|room| room >= requested) {
+            self.0 = requested;
         }
-        [self.0, if evicts { asked } else { 0 }].into_iter().filter(|max| *max > 0).min().unwrap_or(0)
+        [self.0, if evicts { requested } else { 0 }].into_iter().filter(|max| *max > 0).min().unwrap_or(0)
     }
 }
 
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lowered_limit_stays_just_below_the_data_and_does_not_follow_it_up() {
+    fn a_lowered_limit_stays_just_below_the_data_and_does_not_rise_with_it() {
         assert_eq!([3_200, 2_900, 100].map(|data| step_down(3_200, 2_850, data)), [3_100, 2_850, 2_850]);
         assert_eq!([step_down(3_100, 2_850, 3_290), step_down(0, 2_850, 3_200)], [3_100, 3_100]);
         assert_eq!(step_down(2_850, 3_000, 2_850), 3_000);

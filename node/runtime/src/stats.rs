@@ -31,7 +31,7 @@ pub trait ClientStats: Send + Sync {
         None
     }
     /// How many clients use TLS, but at least 1 if one has disconnected in the last `_within_ms`.
-    fn clients_lately_over_tls(&self, _within_ms: u64) -> u64 {
+    fn recent_clients_over_tls(&self, _within_ms: u64) -> u64 {
         0
     }
     /// How long ago a client last sent a command, in ms.
@@ -74,22 +74,22 @@ pub struct CommandTotals {
     /// Answered with an error.
     pub failed: u64,
     /// The distribution of execution times.
-    pub times: Times,
+    pub times: TimeHistogram,
 }
 
 /// A histogram of execution times. The first bucket counts times up to 1 µs, and each further bucket doubles the bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Times(pub [u64; TIMES]);
+pub struct TimeHistogram(pub [u64; TIME_BUCKETS]);
 
 /// The number of histogram buckets. The last one counts times over a minute.
-pub const TIMES: usize = 27;
+pub const TIME_BUCKETS: usize = 27;
 
-impl Times {
-    pub fn place(nanos: u64) -> usize {
+impl TimeHistogram {
+    pub fn bucket_of(nanos: u64) -> usize {
         let us = nanos.div_ceil(1_000).max(1);
         // 2^bucket is the smallest power of two that is at least `us`.
-        let place = u64::BITS - (us - 1).leading_zeros();
-        usize::try_from(place).unwrap_or(TIMES).min(TIMES - 1)
+        let bucket = u64::BITS - (us - 1).leading_zeros();
+        usize::try_from(bucket).unwrap_or(TIME_BUCKETS).min(TIME_BUCKETS - 1)
     }
 
     pub fn sum(&self) -> u64 {
@@ -97,8 +97,8 @@ impl Times {
     }
 
     /// Records `count` executions of the same duration.
-    pub fn note(&mut self, nanos: u64, count: u64) {
-        if let Some(sum) = self.0.get_mut(Self::place(nanos)) {
+    pub fn record(&mut self, nanos: u64, count: u64) {
+        if let Some(sum) = self.0.get_mut(Self::bucket_of(nanos)) {
             *sum += count;
         }
     }
@@ -110,12 +110,12 @@ impl Times {
 
     /// Each bucket's upper bound in µs, and its count. The last bucket has no bound.
     pub fn counts(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
-        self.0.into_iter().enumerate().map(|(place, count)| ((place + 1 < TIMES).then_some(1 << place), count))
+        self.0.into_iter().enumerate().map(|(place, count)| ((place + 1 < TIME_BUCKETS).then_some(1 << place), count))
     }
 
     /// The cumulative distribution, scaled to `calls`: for each non-empty bucket, its bound in µs and the number of
     /// calls within that bound.
-    pub fn steps(&self, calls: u64) -> impl Iterator<Item = (u64, u64)> {
+    pub fn cumulative(&self, calls: u64) -> impl Iterator<Item = (u64, u64)> {
         let (sum, mut seen) = (u128::from(self.sum().max(1)), 0);
         self.0.into_iter().enumerate().filter(|(_, count)| *count > 0).map(move |(place, count)| {
             seen += count;
@@ -128,6 +128,6 @@ impl Times {
     #[must_use]
     pub fn percentile(&self, percent: f64) -> u64 {
         let wanted = (self.sum() as f64 * percent / 100.0).ceil().max(1.0) as u64;
-        self.steps(self.sum()).find(|(_, seen)| *seen >= wanted).map_or(0, |(within_us, _)| within_us)
+        self.cumulative(self.sum()).find(|(_, seen)| *seen >= wanted).map_or(0, |(within_us, _)| within_us)
     }
 }

@@ -48,7 +48,7 @@ impl Threads {
     }
 
     /// Stops and joins the threads. Work already passed to `spawn_blocking` finishes first.
-    pub fn end(self) {
+    pub fn stop(self) {
         let Self { running, handles } = self;
         drop(running);
         for handle in handles {

@@ -24,7 +24,7 @@ mod state;
 
 pub use commands::session::compile_library;
 pub use frontend::listener::{ServeError, ServeHandle, start};
-pub use ringmaster_runtime::control_plane::{ControlPlane, Flushed, OnProposed, Replication};
+pub use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed, OnProposed, Replication};
 pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
 pub use state::buckets::keep_buckets;
 pub use state::config::setting_problem;

@@ -323,7 +323,7 @@ impl Shared {
         // All threads share this cache line, so write it at most once per millisecond.
         if self.last_use.load(Ordering::Relaxed) < at {
             self.last_use.store(at, Ordering::Relaxed);
-            ringmaster_runtime::threads::idle::note_activity();
+            ringmaster_runtime::threads::idle::record_activity();
         }
     }
 

@@ -22,7 +22,7 @@ pub const EVENTS_LOST: &str = "lost";
 pub struct Source {
     url: SourceUrl,
     secret: secret::Secret,
-    known: Mutex<topology::Known>,
+    known: Mutex<topology::KnownServers>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,7 +65,7 @@ impl Source {
     #[must_use]
     pub fn new(url: SourceUrl, secret: Option<PathBuf>) -> Self {
         Self {
-            known: Mutex::new(topology::Known { hosts: url.hosts.clone(), node_ids: Vec::new() }),
+            known: Mutex::new(topology::KnownServers { hosts: url.hosts.clone(), node_ids: Vec::new() }),
             url,
             secret: secret::Secret::new(secret),
         }

@@ -46,7 +46,7 @@ impl SourceShard {
 
 /// The servers to query for the topology.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct KnownServers {
     /// In the order in which they are tried. A cluster's own servers are fallbacks for the URL's hosts.
     pub(crate) hosts: Vec<String>,
     pub(crate) node_ids: Vec<String>,
@@ -72,7 +72,7 @@ impl SourceTopology {
 impl Source {
     /// Queries the known hosts in turn. If all of them fail, returns the first error.
     pub async fn discover(&self) -> Result<SourceTopology, SourceError> {
-        let Known { hosts, node_ids } = self.known().clone();
+        let KnownServers { hosts, node_ids } = self.known().clone();
         let mut first_error = None;
         for address in &hosts {
             let found = match &self.url.kind {
@@ -94,7 +94,7 @@ impl Source {
         Err(first_error.unwrap_or_else(|| SourceError::unreachable("its URL", "it names no host")))
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, KnownServers> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -169,21 +169,21 @@ impl Source {
 }
 
 /// Reads lines such as `slave0:ip=10.0.0.7,port=6379,state=online`. Bridges and other tools announce no valid port.
-fn replicas_in(info: &InfoDict, asked: &str) -> Vec<String> {
+fn replicas_in(info: &InfoDict, queried: &str) -> Vec<String> {
     let replica = |line: String| {
         let part = |name| line.split(',').find_map(|part| part.strip_prefix(name));
-        Some(address_of(part("ip=")?, part("port=")?.parse().ok().filter(|port| *port != 0)?, asked))
+        Some(address_of(part("ip=")?, part("port=")?.parse().ok().filter(|port| *port != 0)?, queried))
     };
     (0..).map_while(|number| info.get(&format!("slave{number}"))).filter_map(replica).collect()
 }
 
 /// Reads the reply to `CLUSTER SLOTS`.
-fn shards_of(rows: &[Vec<Value>], asked: &str) -> Option<Vec<SourceShard>> {
+fn shards_of(rows: &[Vec<Value>], queried: &str) -> Option<Vec<SourceShard>> {
     let slot = |value: &Value| Slot::new(from_redis_value_ref(value).ok()?);
     let server = |value: &Value| {
         let [host, port, ..] = value.as_sequence()? else { return None };
         let host: Option<String> = from_redis_value_ref(host).ok()?;
-        Some(address_of(&host.unwrap_or_default(), from_redis_value_ref(port).ok()?, asked))
+        Some(address_of(&host.unwrap_or_default(), from_redis_value_ref(port).ok()?, queried))
     };
     let (mut shards, mut missing) = (BTreeMap::<String, SourceShard>::new(), vec![ALL_SLOTS]);
     for row in rows {
@@ -203,8 +203,8 @@ fn shards_of(rows: &[Vec<Value>], asked: &str) -> Option<Vec<SourceShard>> {
 /// The `host:port` of a server that was reported by the server at `queried`. An empty host means that server's own
 /// host.
 #[must_use]
-pub fn address_of(host: &str, port: u16, asked: &str) -> String {
-    let host = if host.is_empty() { host_of(asked) } else { host };
+pub fn address_of(host: &str, port: u16, queried: &str) -> String {
+    let host = if host.is_empty() { host_of(queried) } else { host };
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmaster_node::peer::Proposed;
+use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_ring::{Command, Feature, FeatureLevel, MemberId, Rejection, ReserveMember, Ring, ShardId, Version};
 
 use super::{TestMember, directory, formation, remove_directories, start, start_at, until};
@@ -84,7 +84,7 @@ async fn an_announcement_that_the_level_refuses_is_not_written_to_the_log() {
     let announce = Command::Announce { member: MemberId(1), if_version, presence };
     let proposed = control.consensus().propose(announce).await.unwrap();
     let refused = Rejection::FeatureUnsupported { level: FeatureLevel::SUPPORTED };
-    assert!(matches!(&proposed, Proposed::Rejected(rejection) if *rejection == refused), "{proposed:?}");
+    assert!(matches!(&proposed, ProposalOutcome::Rejected(rejection) if *rejection == refused), "{proposed:?}");
     let log = std::fs::read(directory("too-old", MemberId(1)).join("raft.log")).unwrap();
     let names = |host: &str| log.windows(host.len()).any(|bytes| bytes == host.as_bytes());
     assert_eq!((names("127.0.0.1"), names("older.test")), (true, false), "the formation's host, and the refused one");

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
-use ringmaster_node::serve::{ControlPlane, Flushed, OnProposed, Replication};
+use ringmaster_node::serve::{ControlPlane, OnFlushed, OnProposed, Replication};
 use ringmaster_ring::{Command, Database};
 
 pub struct Replicas<F>(pub F);
@@ -18,7 +18,7 @@ impl<F: Fn() -> Replication + Send + Sync> ControlPlane for Replicas<F> {
 pub struct Proposals(pub Sender<(Command, OnProposed)>);
 
 impl ControlPlane for Proposals {
-    fn takes_proposals(&self) -> bool {
+    fn accepts_proposals(&self) -> bool {
         true
     }
 
@@ -27,10 +27,10 @@ impl ControlPlane for Proposals {
     }
 }
 
-pub struct Flushes(pub Arc<Mutex<Vec<Flushed>>>);
+pub struct Flushes(pub Arc<Mutex<Vec<OnFlushed>>>);
 
 impl ControlPlane for Flushes {
-    fn flush_moved_slots(&self, _: Vec<Option<Database>>, flushed: Flushed) -> bool {
+    fn flush_moved_slots(&self, _: Vec<Option<Database>>, flushed: OnFlushed) -> bool {
         self.0.lock().unwrap().push(flushed);
         true
     }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringmaster_node::serve::Flushed;
+use ringmaster_node::serve::OnFlushed;
 use ringmaster_replica::Phase;
 use ringmaster_ring::{RingEpoch, Seq, SlotRange};
 
@@ -165,8 +165,8 @@ fn a_replica_answers_by_no_older_ring_than_its_data_names() {
 
 /// Records the flushes of migrated slots that the node requests from other shards. The test decides when each one
 /// completes.
-fn flushes_elsewhere(node: &Node) -> Arc<Mutex<Vec<Flushed>>> {
-    let begun = Arc::<Mutex<Vec<Flushed>>>::default();
+fn flushes_elsewhere(node: &Node) -> Arc<Mutex<Vec<OnFlushed>>> {
+    let begun = Arc::<Mutex<Vec<OnFlushed>>>::default();
     node.shared.attach(Flushes(Arc::clone(&begun)));
     begun
 }

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::{Receiver, channel};
 
-use ringmaster_node::peer::Proposed;
+use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::OnProposed;
 use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
 
@@ -57,10 +57,10 @@ impl Cluster {
     pub fn decide(&mut self, (command, answer): (Command, OnProposed)) {
         match self.ring().apply(&command) {
             Ok(next) => {
-                answer(Proposed::Applied(next.epoch));
+                answer(ProposalOutcome::Applied(next.epoch));
                 self.publish(&next);
             }
-            Err(rejection) => answer(Proposed::Rejected(rejection)),
+            Err(rejection) => answer(ProposalOutcome::Rejected(rejection)),
         }
     }
 
@@ -157,7 +157,7 @@ fn without_a_leader_the_client_is_told() {
     let cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     client.send("CONFIG SET timeout 5").expect_silence();
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Unknown);
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Unknown);
     assert_eq!(client.reply(), "-ERR CONFIG SET failed - the ring has no leader at present: try again");
     assert_eq!(client.ask("PING"), "PONG");
 }
@@ -194,7 +194,7 @@ fn all_that_a_transaction_sets_reaches_the_ring_also_without_a_leader_at_first()
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     assert_eq!(set_in_transaction(&mut client, &["timeout 900", "notify-keyspace-events Ex"]), "[OK OK]");
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Unknown);
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Unknown);
     let stale = cluster.proposals.recv_timeout(PATIENCE).unwrap();
     let (if_version, settings) = (cluster.ring().config.version, [("hz".to_owned(), "10".to_owned())].into());
     cluster.decide((Command::Config(ConfigChange { if_version, author: Author::Client, settings }), Box::new(drop)));
@@ -223,7 +223,7 @@ fn what_the_ring_refuses_of_a_transaction_is_taken_back() {
     let before = client.ask("CONFIG GET timeout");
     assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
     let too_many = Rejection::BadSettings { why: "too many".to_owned() };
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Rejected(too_many));
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Rejected(too_many));
     let client = std::cell::RefCell::new(client);
     until("it has its default", || client.borrow_mut().ask("CONFIG GET timeout") == before);
 }

@@ -1,7 +1,7 @@
 //! Tests that users who are created, changed or deleted at one member change at all members, because the ring stores
 //! them.
 
-use ringmaster_node::peer::Proposed;
+use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::UserFiles;
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
 
@@ -237,7 +237,7 @@ fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
     let cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     client.send("ACL SETUSER ann on").expect_silence();
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(Proposed::Unknown);
+    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Unknown);
     assert_eq!(client.reply(), "-ERR the ring has no leader at present: try again");
     for (line, reply) in [
         ("MULTI", "OK"),
@@ -260,7 +260,7 @@ fn a_user_who_gives_up_the_right_to_change_users_is_told_that_it_worked() {
     cluster.publish(&next);
     let refused = "-NOPERM User default has no permissions to run the 'acl|users' command";
     until_it_is(&mut cluster.pair.first.connect(), "ACL USERS", refused);
-    answer(Proposed::Applied(next.epoch));
+    answer(ProposalOutcome::Applied(next.epoch));
     assert_eq!(client.reply(), "OK");
     assert!(client.ask("ACL SETUSER default +@all").starts_with("-NOPERM"));
     cluster.expect_no_proposal();

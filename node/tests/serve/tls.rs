@@ -142,10 +142,10 @@ fn a_client_that_connects_for_each_request_counts_between_two_of_them() {
     let hour_ms = 3_600_000;
     assert_eq!(node.connect().ask("PING"), "PONG");
     until("it has left", || node.shared.clients() == 0);
-    assert_eq!(node.shared.clients_lately_over_tls(hour_ms), 0);
+    assert_eq!(node.shared.recent_clients_over_tls(hour_ms), 0);
     assert_eq!(files.connect(node.port(), "cache-1.members.test").ask("SET k v"), "OK");
     until("it has left", || node.shared.clients() == 0);
-    assert_eq!([hour_ms, 0].map(|within_ms| node.shared.clients_lately_over_tls(within_ms)), [1, 0]);
+    assert_eq!([hour_ms, 0].map(|within_ms| node.shared.recent_clients_over_tls(within_ms)), [1, 0]);
 }
 
 #[test]

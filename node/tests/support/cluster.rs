@@ -12,7 +12,7 @@ use ringmaster_node::bus::Bus;
 use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, ControlHandle, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
-use ringmaster_node::peer::{Identity, Proposed, Secrets};
+use ringmaster_node::peer::{Identity, ProposalOutcome, Secrets};
 use ringmaster_node::serve::{self, OutsidePort, ProtocolPort, ServeConfig, ServeHandle, Shared};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
@@ -250,7 +250,7 @@ impl Cluster {
             users: BTreeMap::new(),
         };
         let formed = members[0].runtime.block_on(members[0].control.form(formation)).unwrap();
-        assert!(matches!(formed, Proposed::Applied(_)), "{formed:?}");
+        assert!(matches!(formed, ProposalOutcome::Applied(_)), "{formed:?}");
         let cluster = Self { test, members };
         let knows_ring = |member: &Member| member.control.view().ring().is_some();
         while !cluster.members.iter().all(knows_ring) {
@@ -276,7 +276,7 @@ impl Cluster {
         }
     }
 
-    pub fn propose(&self, command: Command) -> Proposed {
+    pub fn propose(&self, command: Command) -> ProposalOutcome {
         let member = self.members.iter().find(|member| !member.is_killed()).unwrap();
         member.runtime.block_on(member.control.propose(command))
     }
@@ -316,7 +316,7 @@ impl Cluster {
 
     pub fn begin_move(&self, slots: SlotRange, from: ShardId, to: ShardId) {
         let begun = self.propose(Command::MoveSlots { slots, from, to });
-        assert!(matches!(begun, Proposed::Applied(_)), "{begun:?}");
+        assert!(matches!(begun, ProposalOutcome::Applied(_)), "{begun:?}");
     }
 
     /// Migrates slots, and waits until the target shard owns them.

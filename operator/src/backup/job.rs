@@ -83,7 +83,7 @@ pub(crate) fn job(options: JobOptions) -> anyhow::Result<ExitCode> {
     let JobOptions { cluster, members, token_file, tls, report_file, log_format, ends_with_parent, task } = options;
     anyhow::ensure!(!ends_with_parent || playground::bind_to_parent(), "the playground has exited");
     ringmaster_node::heap::begin_with_small_pages();
-    log_format.begin(
+    log_format.install(
         tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::new("info"))
             .with_target(false)

@@ -48,7 +48,7 @@ pub(crate) fn run(options: Run) -> anyhow::Result<()> {
         .with_env_filter(EnvFilter::try_new(&options.log)?)
         .with_target(false)
         .with_ansi(std::io::stdout().is_terminal());
-    options.log_format.begin(log);
+    options.log_format.install(log);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let Run {
         node_image,

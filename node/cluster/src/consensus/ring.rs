@@ -25,7 +25,7 @@ use super::recent::RecentRings;
 use super::runtime::TICKS;
 use super::state::StateMachine;
 use super::{AppendResponse, Proposal, RaftNode, Types};
-use crate::peer::{Identity, Pool, Proposed, Purpose, RaftRequest, RaftResponse, ToVoter};
+use crate::peer::{Identity, Pool, ProposalOutcome, Purpose, RaftRequest, RaftResponse, ToVoter};
 
 /// When votes are moved, a voter counts as dead if it has not answered for this long.
 const VOTER_SILENT_AFTER: Duration = Duration::from_secs(2);
@@ -262,7 +262,7 @@ impl<E: Env> Consensus<E> {
     ///
     /// # Errors
     /// [`ConsensusError::NotLeader`]: the command will not be applied. After any other error it is unknown whether it will be.
-    pub async fn propose(&self, command: Command) -> Result<Proposed, ConsensusError> {
+    pub async fn propose(&self, command: Command) -> Result<ProposalOutcome, ConsensusError> {
         self.propose_in(None, command).await
     }
 
@@ -270,11 +270,11 @@ impl<E: Env> Consensus<E> {
     ///
     /// # Errors
     /// As [`Self::propose`].
-    pub async fn propose_as_leader(&self, term: u64, command: Command) -> Result<Proposed, ConsensusError> {
+    pub async fn propose_as_leader(&self, term: u64, command: Command) -> Result<ProposalOutcome, ConsensusError> {
         self.propose_in(Some(term), command).await
     }
 
-    async fn propose_in(&self, if_term: Option<u64>, command: Command) -> Result<Proposed, ConsensusError> {
+    async fn propose_in(&self, if_term: Option<u64>, command: Command) -> Result<ProposalOutcome, ConsensusError> {
         if self.disk_is_full() || self.elections.is_resigning() {
             return Err(ConsensusError::NotLeader);
         }
@@ -284,26 +284,26 @@ impl<E: Env> Consensus<E> {
             // Also, a process that is too old for the ring keeps announcing itself, and each entry would be a write to
             // every voter's disk.
             return match self.leadership() {
-                Leadership::Leading { .. } => Ok(Proposed::Rejected(rejection)),
+                Leadership::Leading { .. } => Ok(ProposalOutcome::Rejected(rejection)),
                 Leadership::NotLeading { .. } => Err(ConsensusError::NotLeader),
             };
         }
         if self.entries_waiting() > ENTRIES_WAITING_MAX {
-            return Ok(Proposed::Unknown);
+            return Ok(ProposalOutcome::Unknown);
         }
         let term = self.raft.metrics().borrow().current_term;
         let Some(_pending) = self.pending.admit(term, &command) else {
             return match self.leadership() {
-                Leadership::Leading { .. } => Ok(Proposed::Unknown),
+                Leadership::Leading { .. } => Ok(ProposalOutcome::Unknown),
                 Leadership::NotLeading { .. } => Err(ConsensusError::NotLeader),
             };
         };
         let writing = self.raft.client_write(Proposal { command, if_term });
         match ringmaster_runtime::env::within(&self.env, PROPOSAL_LIMIT, writing).await {
-            None => Ok(Proposed::Unknown),
+            None => Ok(ProposalOutcome::Unknown),
             Some(Ok(written)) => Ok(match written.data.0 {
-                Ok(epoch) => Proposed::Applied(epoch),
-                Err(rejection) => Proposed::Rejected(rejection),
+                Ok(epoch) => ProposalOutcome::Applied(epoch),
+                Err(rejection) => ProposalOutcome::Rejected(rejection),
             }),
             Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Err(ConsensusError::NotLeader),
             Some(Err(error)) => Err(ConsensusError::Stopped(error.to_string())),

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use ringmaster_engine::Tag;
 use ringmaster_ring::{Command, Database};
-use ringmaster_runtime::control_plane::{ControlPlane, ExportEvent, Flushed, OnProposed, Replication};
+use ringmaster_runtime::control_plane::{ControlPlane, ExportEvent, OnFlushed, OnProposed, Replication};
 use ringmaster_runtime::env::RealEnv;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -30,7 +30,7 @@ impl ControlPlane for ControlHandle {
         self.control.upgrade().map(|control| control.driver().replication()).unwrap_or_default()
     }
 
-    fn takes_proposals(&self) -> bool {
+    fn accepts_proposals(&self) -> bool {
         true
     }
 
@@ -40,7 +40,7 @@ impl ControlPlane for ControlHandle {
         }
     }
 
-    fn flush_moved_slots(&self, databases: Vec<Option<Database>>, flushed: Flushed) -> bool {
+    fn flush_moved_slots(&self, databases: Vec<Option<Database>>, flushed: OnFlushed) -> bool {
         let Some(control) = self.control.upgrade() else { return false };
         let left = control.driver().slots_that_left();
         let has_left = !left.is_empty();
@@ -50,7 +50,7 @@ impl ControlPlane for ControlHandle {
         has_left
     }
 
-    fn flush_tag(&self, db: Database, tag: Tag, flushed: Flushed) -> bool {
+    fn flush_tag(&self, db: Database, tag: Tag, flushed: OnFlushed) -> bool {
         match self.control.upgrade() {
             Some(control) => drop(self.runtime.spawn(async move { flushed(control.flush_tag(db, tag).await) })),
             None => flushed(false),

@@ -9,7 +9,7 @@ use ringmaster_runtime::env::Env;
 use super::Control;
 use crate::consensus::{Consensus, ConsensusError};
 use crate::peer::{
-    CallError, Handler, Peer, ProbeReport, Proposed, RaftResponse, Request, Response, RingNews, ToVoter,
+    CallError, Handler, Peer, ProbeReport, ProposalOutcome, RaftResponse, Request, Response, RingNews, ToVoter,
 };
 
 /// How long a probed member may take to answer.
@@ -33,7 +33,7 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
             Request::Propose(command) => match self.consensus.propose(command).await {
                 Ok(proposed) => Response::Proposed(proposed),
                 Err(ConsensusError::NotLeader) => Response::NotLeader,
-                Err(_) => Response::Proposed(Proposed::Unknown),
+                Err(_) => Response::Proposed(ProposalOutcome::Unknown),
             },
             Request::AskLease(ask) if ask.holder.member == from.member && ask.holder.boot == from.boot => {
                 self.answer_lease(ask).await.unwrap_or(Response::NotLeader)

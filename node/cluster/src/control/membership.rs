@@ -9,7 +9,7 @@ use ringmaster_runtime::env::Env;
 
 use super::Control;
 use super::seeds::Search;
-use crate::peer::{Pool, Proposed, Request, Response};
+use crate::peer::{Pool, ProposalOutcome, Request, Response};
 
 /// How often a process retries while it has no ring, or the ring lacks its announcement.
 const SEEK_EVERY: Duration = Duration::from_millis(100);
@@ -94,7 +94,7 @@ impl<E: Env> Control<E> {
             let announce = Command::Announce { member: id, if_version: member.version, presence };
             let proposed = self.propose(announce).await;
             tracing::info!(?proposed, "announced");
-            if let Proposed::Applied(epoch) = proposed {
+            if let ProposalOutcome::Applied(epoch) = proposed {
                 // Record the epoch here, because this process may never see that ring if another commit follows at
                 // once.
                 self.announced_in.get_or_init(|| epoch);

@@ -337,7 +337,7 @@ mod tests {
     use ringmaster_replica::{Gate, HeldLog, MemberCore, MemberCoreConfig, MoveStart};
     use ringmaster_ring::{BootId, Command, Database, MemberId, Ring, Slot};
     use ringmaster_runtime::env::{RealDisk, RealEnv};
-    use ringmaster_runtime::fixture::{ME, ring_that_moves};
+    use ringmaster_runtime::fixture::{ME, ring_with_slot_migration};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -374,7 +374,7 @@ mod tests {
                 fatal: Box::new(|why| panic!("{why}")),
             });
             let mut primary = Self { driver, view, requests };
-            primary.learn(ring_that_moves(shard));
+            primary.learn(ring_with_slot_migration(shard));
             primary
         }
 

@@ -8,7 +8,7 @@ use ringmaster_runtime::env::Env;
 
 use super::Control;
 use crate::consensus::{ConsensusError, Leadership};
-use crate::peer::{Proposed, Request, Response};
+use crate::peer::{ProposalOutcome, Request, Response};
 
 /// How long a request to the ring's leader may take.
 const CALL_LIMIT: Duration = Duration::from_millis(500);
@@ -75,7 +75,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Proposes a command without retrying. The caller proposes it again if it is still needed.
-    pub(super) async fn propose_once(&self, command: Command) -> Option<Proposed> {
+    pub(super) async fn propose_once(&self, command: Command) -> Option<ProposalOutcome> {
         if self.leads() {
             return self.consensus.propose(command).await.ok();
         }
@@ -148,33 +148,33 @@ impl<E: Env> Control<E> {
 
     /// Proposes a command locally or through the leader, retrying until a leader answers or the timeout expires.
     /// Commands are conditional on versions, so they take effect at most once.
-    pub async fn propose(self: &Arc<Self>, command: Command) -> Proposed {
+    pub async fn propose(self: &Arc<Self>, command: Command) -> ProposalOutcome {
         let until = self.env.now().plus(PROPOSAL_LIMIT);
         let mut tried = false;
         while self.env.now() < until {
             if self.leads() {
                 match self.consensus.propose(command.clone()).await {
-                    Ok(Proposed::Unknown) => return Proposed::Unknown,
+                    Ok(ProposalOutcome::Unknown) => return ProposalOutcome::Unknown,
                     Ok(proposed) => return self.unless_repeated(proposed, tried),
                     Err(ConsensusError::NotLeader) => {}
                     Err(_) => tried = true,
                 }
             } else {
                 match self.ask_leader(&Request::Propose(command.clone())).await {
-                    Some(Response::Proposed(Proposed::Unknown)) => return Proposed::Unknown,
+                    Some(Response::Proposed(ProposalOutcome::Unknown)) => return ProposalOutcome::Unknown,
                     Some(Response::Proposed(proposed)) => return self.unless_repeated(proposed, tried),
                     _ => tried = true,
                 }
             }
             self.env.sleep(RETRY).await;
         }
-        Proposed::Unknown
+        ProposalOutcome::Unknown
     }
 
     /// Turns the rejection of a retry into `Unknown`, because the first attempt may have been applied.
-    fn unless_repeated(&self, proposed: Proposed, tried: bool) -> Proposed {
+    fn unless_repeated(&self, proposed: ProposalOutcome, tried: bool) -> ProposalOutcome {
         match proposed {
-            Proposed::Rejected(_) if tried => Proposed::Unknown,
+            ProposalOutcome::Rejected(_) if tried => ProposalOutcome::Unknown,
             other => other,
         }
     }

@@ -39,7 +39,7 @@ impl<E: Env> Control<E> {
             keys: driver.engine().key_count(),
             used_bytes: driver.engine().used_bytes(),
             clients: clients.clients(),
-            clients_over_tls: clients.clients_lately_over_tls(linger_ms),
+            clients_over_tls: clients.recent_clients_over_tls(linger_ms),
             last_client_use_ms: self.last_use_ms(clients),
             retired_ms: self.retired_ms(),
             terminating: self.is_leaving(),

@@ -8,7 +8,7 @@ use ringmaster_runtime::env::Env;
 
 use super::Control;
 use crate::consensus::ConsensusError;
-use crate::peer::Proposed;
+use crate::peer::ProposalOutcome;
 
 /// Why a process refuses to restart in a later generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +27,7 @@ impl<E: Env> Control<E> {
     ///
     /// # Errors
     /// The ring rejected the succession, or Raft did not answer.
-    pub async fn succeed(self: &Arc<Self>, succession: Succession) -> Result<Proposed, ConsensusError> {
+    pub async fn succeed(self: &Arc<Self>, succession: Succession) -> Result<ProposalOutcome, ConsensusError> {
         let me = succession.survivors.get(&self.identity.member).map(|survivor| &survivor.presence);
         let is_founder = me.is_some_and(|me| (me.voter, me.boot) == (self.consensus.voter(), self.identity.boot));
         let named = (succession.former.cluster, succession.generation);

@@ -87,7 +87,7 @@ fn with_changes<K: Copy + Ord, V: Clone>(base: &BTreeMap<K, V>, changes: Changes
 #[cfg(test)]
 mod tests {
     use ringmaster_ring::{Command, Version};
-    use ringmaster_runtime::fixture::{ME, ring_of_one, ring_that_moves};
+    use ringmaster_runtime::fixture::{ME, ring_of_one, ring_with_slot_migration};
     use ringmaster_runtime::wire;
 
     use super::*;
@@ -109,7 +109,7 @@ mod tests {
         (touched.config.version, touched.places.version, touched.settings.copies) = (version, version, 3);
         Arc::make_mut(&mut touched.users).version = version;
         Arc::make_mut(&mut touched.buckets).version = version;
-        let rings = [ring_of(1), ring_of(5), ring_that_moves(ShardId(0)), touched];
+        let rings = [ring_of(1), ring_of(5), ring_with_slot_migration(ShardId(0)), touched];
         for (base, next) in rings.iter().flat_map(|base| rings.iter().map(move |next| (base, next))) {
             assert_eq!(wire::decode::<RingDelta>(&encoded(base, next)).unwrap().apply(base).as_ref(), Some(next));
         }

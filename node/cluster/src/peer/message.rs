@@ -6,7 +6,7 @@ use ringmaster_ring::{
     BootId, Command, Database, Generation, Holder, MemberId, Position, Presence, Ring, RingEpoch, ShardEpoch, ShardId,
     SlotRange, VoterId,
 };
-use ringmaster_runtime::control_plane::Proposed;
+use ringmaster_runtime::control_plane::ProposalOutcome;
 use serde::{Deserialize, Serialize};
 
 use super::RingDelta;
@@ -50,7 +50,7 @@ pub enum Response {
     Done,
     /// `None` if the responder has no newer ring than the requester.
     News(Option<RingNews>),
-    Proposed(Proposed),
+    Proposed(ProposalOutcome),
     Lease {
         granted: bool,
         prev_over: bool,

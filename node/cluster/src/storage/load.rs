@@ -71,7 +71,7 @@ pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: Stora
     );
     let held = in_memory.unwrap_or_default();
     if held.end == Seq(0) {
-        lazy_free::drop_at_once(host.engine().clear());
+        lazy_free::drop_now(host.engine().clear());
     }
     report.update(|facts| (facts.state, facts.problem) = (StorageState::Stopped, Some(problem)));
     host.tell(Input::Loaded { held, boots: Vec::new(), written_ms: 0 });
@@ -93,7 +93,7 @@ fn read(
             if !fills {
                 return Ok(Some(found));
             }
-            lazy_free::drop_at_once(host.engine().clear());
+            lazy_free::drop_now(host.engine().clear());
             Ok(fill_engine(host, &mut found, report)?.is_continue().then_some(found))
         });
         let error = match found {

@@ -360,7 +360,7 @@ impl LogWriter {
             let begun = Snapshotting::begin(host, files, store.begin_snapshot()?, lineage);
             let failed = |error| StoreError::Io { file: "the snapshot's thread".to_owned(), error };
             (self.snapshot, self.wants_snapshot) = (Snapshot::Written(begun.map_err(failed)?), false);
-            self.report.update(|facts| (facts.is_snapshotting, facts.is_snapshot_asked_for) = (true, false));
+            self.report.update(|facts| (facts.is_snapshotting, facts.is_snapshot_requested) = (true, false));
             if self.log.problem.is_some() {
                 self.put_off_snapshots();
             }
@@ -462,7 +462,7 @@ impl LogWriter {
             if has_grown {
                 (self.snapshots.again_at, self.snapshot_pause) = (now, AGAIN_AFTER);
             }
-            self.report.update(|facts| facts.rooms = rooms);
+            self.report.update(|facts| facts.disk_space = rooms);
         }
         self.report.update(|facts| {
             (facts.covered_at, facts.state) = (self.covered_at, StorageState::Stopped);

@@ -68,7 +68,7 @@ impl StorageReport {
     }
 
     pub(super) fn rooms(&self) -> [DiskSpace; 2] {
-        self.facts.lock().rooms
+        self.facts.lock().disk_space
     }
 
     /// The volume size on which log compaction is based. A volume of unknown size counts as large.
@@ -78,7 +78,7 @@ impl StorageReport {
     }
 
     pub(super) fn is_snapshot_asked_for(&self) -> bool {
-        self.facts.lock().is_snapshot_asked_for
+        self.facts.lock().is_snapshot_requested
     }
 
     /// `change` runs under a lock, and must not block.
@@ -88,7 +88,7 @@ impl StorageReport {
 }
 
 impl Persistence for StorageReport {
-    fn watch_tier(&self) -> bool {
+    fn check_tier(&self) -> bool {
         let Some(tier) = &self.tier else { return false };
         tier.watch();
         tier.needs_reload() && self.facts.lock().state == StorageState::Writing
@@ -115,15 +115,15 @@ impl Persistence for StorageReport {
         self.facts.lock().clone()
     }
 
-    fn ask_for_snapshot(&self) -> bool {
+    fn request_snapshot(&self) -> bool {
         let mut facts = self.facts.lock();
         let is_taken = facts.state == StorageState::Writing && !facts.is_snapshotting;
-        facts.is_snapshot_asked_for |= is_taken;
+        facts.is_snapshot_requested |= is_taken;
         is_taken
     }
 
     fn status(&self, now: Mono) -> StorageStatus {
-        let StorageFacts { state, mut problem, synced, covered_at, rooms: [main, log], .. } = self.facts();
+        let StorageFacts { state, mut problem, synced, covered_at, disk_space: [main, log], .. } = self.facts();
         let is_ahead = state != StorageState::Loading && self.engine.log().end().seq > synced.seq;
         let unsynced_ms = if is_ahead { now.ms_since(covered_at) } else { 0 };
         if let Some(of_tier) = self.tier.as_ref().and_then(|tier| tier.problem()) {

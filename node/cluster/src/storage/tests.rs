@@ -305,7 +305,7 @@ fn with_sync_always_a_stopped_log_adopts_an_uncommitted_snapshot_and_loses_no_re
     process.write(5);
     process.until_synced();
     process.host.committed.store(4, Ordering::Relaxed);
-    assert!(process.report.ask_for_snapshot());
+    assert!(process.report.request_snapshot());
     process.until("its file", |it| {
         it.disk.files().iter().any(|(name, bytes)| name.starts_with("snap") && bytes.ends_with(b"}"))
     });
@@ -329,7 +329,7 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
     process.write(5);
     process.until_synced();
     process.host.committed.store(4, Ordering::Relaxed);
-    assert!(process.report.ask_for_snapshot());
+    assert!(process.report.request_snapshot());
     let is_whole = |bytes: &Vec<u8>| bytes.ends_with(b"}");
     process.until("its file", |it| {
         it.disk.files().iter().any(|(name, bytes)| name.starts_with("snap") && is_whole(bytes))
@@ -511,7 +511,7 @@ fn whichever_call_fails_a_power_cut_loses_nothing_that_the_core_was_told() {
         for round in 0..12 {
             process.write(if round == 6 { 300 } else { 20 });
             if round == 3 {
-                process.report.ask_for_snapshot();
+                process.report.request_snapshot();
             }
             process.pass(700);
             process.until("the snapshot", |it| !it.report.facts().is_snapshotting);

@@ -221,7 +221,7 @@ impl Mover {
             // The entries of cold values were allocated in this thread's heap, so this thread must defragment it.
             let pause = defrag::step();
             match outcome {
-                Ok(true) => idle::note_activity(),
+                Ok(true) => idle::record_activity(),
                 Ok(false) if pause.is_none() && idle::is_idle() => thread::park_timeout(super::IDLE_LOOK),
                 Ok(false) => thread::park_timeout(pause.map_or(LOOK, |pause| pause.min(LOOK))),
                 Err(_) => thread::sleep(AGAIN_AFTER),

@@ -22,16 +22,16 @@ use tokio::io::unix::AsyncFd;
 use super::pages::Pages;
 
 /// The maximum number of reads in flight. All processes on a machine usually share a limit of 65,536.
-const PLACES: usize = 64;
+const QUEUE_DEPTH: usize = 64;
 /// `IOCB_FLAG_RESFD`: a completed read signals an eventfd.
-const RINGS_BELL: u32 = 1;
+const IOCB_FLAG_RESFD: u32 = 1;
 
 /// `struct iocb` of `linux/aio_abi.h`, on a little-endian processor.
 #[cfg(target_endian = "little")]
 #[repr(C)]
 #[derive(Default)]
 struct Request {
-    place: u64,
+    index: u64,
     key: u32,
     read_flags: i32,
     /// 0 is a read.
@@ -43,14 +43,14 @@ struct Request {
     offset: u64,
     reserved: u64,
     flags: u32,
-    bell: u32,
+    event_fd: u32,
 }
 
 /// `struct io_event`.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Event {
-    place: u64,
+    index: u64,
     request: u64,
     /// The number of bytes read, or a negated `errno`.
     outcome: i64,
@@ -60,7 +60,7 @@ struct Event {
 const _: () = assert!(size_of::<Request>() == 64 && size_of::<Event>() == 32);
 
 /// A byte range to read from a file that is open for direct I/O. `purpose` is handed back with the result.
-pub struct Wanted<T> {
+pub struct ReadRequest<T> {
     pub file: Arc<File>,
     pub offset: u64,
     pub len: usize,
@@ -70,17 +70,17 @@ pub struct Wanted<T> {
 /// An AIO context. Any thread may start reads, and any thread may complete them.
 pub struct Aio<T> {
     context: c_ulong,
-    bell: OwnedFd,
-    places: Mutex<Places<T>>,
+    event_fd: OwnedFd,
+    table: Mutex<ReadTable<T>>,
 }
 
-struct Places<T> {
-    taken: Vec<Option<UnderWay<T>>>,
+struct ReadTable<T> {
+    taken: Vec<Option<PendingRead<T>>>,
     /// Unused indexes with their buffers. The last one is reused first, because it is still in the CPU cache.
     free: Vec<(usize, Vec<u8>)>,
 }
 
-struct UnderWay<T> {
+struct PendingRead<T> {
     purpose: T,
     buffer: Vec<u8>,
     pages: Pages,
@@ -91,12 +91,12 @@ impl<T> Aio<T> {
     /// # Errors
     /// The system does not support AIO, or has reached its limit.
     pub fn new() -> io::Result<Self> {
-        let (bell, mut context): (_, c_ulong) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
+        let (event_fd, mut context): (_, c_ulong) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
         // SAFETY: the call writes one `aio_context_t`, which is an unsigned long.
-        checked(unsafe { libc::syscall(libc::SYS_io_setup, PLACES, &raw mut context) })?;
-        let taken = std::iter::repeat_with(|| None).take(PLACES).collect();
-        let free = (0..PLACES).map(|place| (place, Vec::new())).collect();
-        let aio = Self { context, bell, places: Mutex::new(Places { taken, free }) };
+        checked(unsafe { libc::syscall(libc::SYS_io_setup, QUEUE_DEPTH, &raw mut context) })?;
+        let taken = std::iter::repeat_with(|| None).take(QUEUE_DEPTH).collect();
+        let free = (0..QUEUE_DEPTH).map(|index| (index, Vec::new())).collect();
+        let aio = Self { context, event_fd, table: Mutex::new(ReadTable { taken, free }) };
         // A seccomp filter may allow one of these system calls and forbid another.
         aio.submit(&mut [])?;
         aio.take_events(&mut [Event::default()])?;
@@ -107,55 +107,55 @@ impl<T> Aio<T> {
     ///
     /// # Errors
     /// The task's runtime cannot poll the eventfd.
-    pub async fn watch(&self, tell: impl Fn()) -> io::Result<Infallible> {
+    pub async fn watch(&self, on_ready: impl Fn()) -> io::Result<Infallible> {
         // SAFETY: the descriptor is borrowed, so it stays open and the same for as long as it is registered.
-        let bell = unsafe { AsyncFd::register_with_interest(self.bell.as_fd(), Interest::READABLE) }?;
+        let event_fd = unsafe { AsyncFd::register_with_interest(self.event_fd.as_fd(), Interest::READABLE) }?;
         loop {
             // Each increment of an eventfd is a separate event, so there is no need to read it.
-            bell.readable().await?.clear_ready();
-            tell();
+            event_fd.readable().await?.clear_ready();
+            on_ready();
         }
     }
 
     /// When the oldest pending read started.
     pub fn oldest(&self) -> Option<Instant> {
-        self.places.lock().taken.iter().flatten().map(|read| read.began).min()
+        self.table.lock().taken.iter().flatten().map(|read| read.began).min()
     }
 
     /// Starts reads. Calls `refused` with the error for each read that cannot start without blocking.
-    pub fn begin(&self, reads: Vec<Wanted<T>>, mut refused: impl FnMut(T, io::Error)) {
+    pub fn begin(&self, reads: Vec<ReadRequest<T>>, mut refused: impl FnMut(T, io::Error)) {
         // The files stay open until their requests are submitted.
         let (mut requests, mut files) = (Vec::with_capacity(reads.len()), Vec::with_capacity(reads.len()));
         for read in reads {
             files.push(Arc::clone(&read.file));
-            match self.take_place(read) {
+            match self.reserve(read) {
                 Ok(request) => requests.push(request),
                 Err(purpose) => refused(purpose, io::ErrorKind::WouldBlock.into()),
             }
         }
         let mut left = requests.as_mut_slice();
-        while let Some(first_place) = left.first().map(|request| request.place) {
+        while let Some(first_index) = left.first().map(|request| request.index) {
             // An error refers to the first request, and means that none has started.
-            let passed = self.submit(left).unwrap_or_else(|error| {
-                self.free_place(first_place, |read| refused(read.purpose, error));
+            let consumed = self.submit(left).unwrap_or_else(|error| {
+                self.release(first_index, |read| refused(read.purpose, error));
                 1
             });
-            left = left.get_mut(passed..).unwrap_or_default();
+            left = left.get_mut(consumed..).unwrap_or_default();
         }
     }
 
     /// Calls `on_done` with the result of each completed read. Does not block.
-    pub fn finish(&self, mut ended: impl FnMut(T, io::Result<&[u8]>)) {
-        let mut events = [Event::default(); PLACES];
+    pub fn finish(&self, mut on_done: impl FnMut(T, io::Result<&[u8]>)) {
+        let mut events = [Event::default(); QUEUE_DEPTH];
         // After an error the events are still there for the next call.
         let count = self.take_events(&mut events).unwrap_or(0);
-        for Event { place, outcome, .. } in events.into_iter().take(count) {
-            self.free_place(place, |Ended { purpose, bytes, pages }| {
+        for Event { index, outcome, .. } in events.into_iter().take(count) {
+            self.release(index, |CompletedRead { purpose, bytes, pages }| {
                 let outcome = match usize::try_from(outcome) {
-                    Ok(read_bytes) => pages.wanted(bytes, read_bytes),
+                    Ok(read_bytes) => pages.requested(bytes, read_bytes),
                     Err(_) => Err(io::Error::from_raw_os_error(outcome.unsigned_abs() as i32)),
                 };
-                ended(purpose, outcome);
+                on_done(purpose, outcome);
             });
         }
     }
@@ -170,47 +170,47 @@ impl<T> Aio<T> {
     /// Collects completion events without blocking, and returns their number.
     fn take_events(&self, events: &mut [Event]) -> io::Result<usize> {
         let (least, most, to): (c_long, _, _) = (0, events.len(), events.as_mut_ptr());
-        let at_once = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        let no_wait = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         // SAFETY: the call writes `most` events at most, and reads one `timespec`.
-        checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, least, most, to, &raw const at_once) })
+        checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, least, most, to, &raw const no_wait) })
     }
 
     /// Reserves a table entry for a read and builds its request. Returns the purpose if the table is full.
-    fn take_place(&self, Wanted { file, offset, len, purpose }: Wanted<T>) -> Result<Request, T> {
-        let mut places = self.places.lock();
-        let Places { taken, free } = &mut *places;
-        let Some((place, mut buffer)) = free.pop() else { return Err(purpose) };
-        let Some(taken) = taken.get_mut(place) else { return Err(purpose) };
+    fn reserve(&self, ReadRequest { file, offset, len, purpose }: ReadRequest<T>) -> Result<Request, T> {
+        let mut table = self.table.lock();
+        let ReadTable { taken, free } = &mut *table;
+        let Some((index, mut buffer)) = free.pop() else { return Err(purpose) };
+        let Some(taken) = taken.get_mut(index) else { return Err(purpose) };
         let pages = Pages::around(offset, len, &mut buffer);
-        let to = pages.within(&mut buffer);
+        let to = pages.target(&mut buffer);
         let request = Request {
-            place: place as u64,
+            index: index as u64,
             // Otherwise one file that is being written would block the reads of all others.
             read_flags: libc::RWF_NOWAIT,
             file: file.as_raw_fd().cast_unsigned(),
             address: to.as_mut_ptr().expose_provenance() as u64,
             len: to.len() as u64,
             offset: pages.offset,
-            flags: RINGS_BELL,
-            bell: self.bell.as_raw_fd().cast_unsigned(),
+            flags: IOCB_FLAG_RESFD,
+            event_fd: self.event_fd.as_raw_fd().cast_unsigned(),
             ..Request::default()
         };
-        *taken = Some(UnderWay { purpose, buffer, pages, began: Instant::now() });
+        *taken = Some(PendingRead { purpose, buffer, pages, began: Instant::now() });
         Ok(request)
     }
 
     /// Passes a read that the kernel is done with to `inspect`, then frees its table entry.
-    fn free_place(&self, place: u64, look: impl FnOnce(Ended<'_, T>)) {
-        let place = place as usize;
-        let read = self.places.lock().taken.get_mut(place).and_then(Option::take);
-        if let Some(UnderWay { purpose, buffer, pages, .. }) = read {
-            look(Ended { purpose, bytes: &buffer, pages });
-            self.places.lock().free.push((place, buffer));
+    fn release(&self, index: u64, inspect: impl FnOnce(CompletedRead<'_, T>)) {
+        let index = index as usize;
+        let read = self.table.lock().taken.get_mut(index).and_then(Option::take);
+        if let Some(PendingRead { purpose, buffer, pages, .. }) = read {
+            inspect(CompletedRead { purpose, bytes: &buffer, pages });
+            self.table.lock().free.push((index, buffer));
         }
     }
 }
 
-struct Ended<'a, T> {
+struct CompletedRead<'a, T> {
     purpose: T,
     bytes: &'a [u8],
     pages: Pages,
@@ -228,7 +228,7 @@ impl<T> Drop for Aio<T> {
         // SAFETY: the call takes only a number. It returns once every read has completed.
         if checked(unsafe { libc::syscall(libc::SYS_io_destroy, self.context) }).is_err() {
             // The kernel may still write to the pending reads' pages, so leak them.
-            std::mem::forget(std::mem::take(&mut self.places.get_mut().taken));
+            std::mem::forget(std::mem::take(&mut self.table.get_mut().taken));
         }
     }
 }
@@ -248,7 +248,7 @@ mod tests {
     use crate::env::RealFiles;
 
     #[tokio::test]
-    async fn each_read_ends_once_with_its_bytes_or_with_the_reason() {
+    async fn each_read_completes_once_with_its_bytes_or_an_error() {
         let folder = std::env::temp_dir().join(format!("ringmaster-aio-{}", std::process::id()));
         let (files, aio) = (RealFiles::new(&folder), Aio::new().unwrap());
         let content: Vec<u8> = (0..1_u32 << 14).flat_map(u32::to_le_bytes).collect();
@@ -259,31 +259,31 @@ mod tests {
         let file = files.open_direct("file").unwrap();
         let unreadable = Arc::new(File::options().write(true).open(folder.join("file")).unwrap());
         let (refused, beyond_the_end, span) = (3, 5, |number: usize| number * 900..number * 990 + 1);
-        let wanted = |number: usize| Wanted {
+        let wanted = |number: usize| ReadRequest {
             file: Arc::clone(if number == refused { &unreadable } else { &file }),
             offset: if number == beyond_the_end { content.len() - 1 } else { span(number).start } as u64,
             len: span(number).len(),
             purpose: number,
         };
 
-        let (outcomes, are_all_there) = (Mutex::new(BTreeMap::new()), tokio::sync::Notify::new());
-        let note = |number, outcome: io::Result<&[u8]>| {
+        let (outcomes, all_done) = (Mutex::new(BTreeMap::new()), tokio::sync::Notify::new());
+        let record = |number, outcome: io::Result<&[u8]>| {
             assert!(outcomes.lock().insert(number, outcome.map(<[u8]>::to_vec)).is_none());
-            if outcomes.lock().len() > PLACES {
-                are_all_there.notify_one();
+            if outcomes.lock().len() > QUEUE_DEPTH {
+                all_done.notify_one();
             }
         };
-        aio.begin((0..=PLACES).map(wanted).collect(), |number, error| note(number, Err(error)));
+        aio.begin((0..=QUEUE_DEPTH).map(wanted).collect(), |number, error| record(number, Err(error)));
         tokio::select! {
-            Err(error) = aio.watch(|| aio.finish(note)) => panic!("{error}"),
+            Err(error) = aio.watch(|| aio.finish(record)) => panic!("{error}"),
             () = tokio::time::sleep(std::time::Duration::from_secs(60)) => panic!("the bell does not ring"),
-            () = are_all_there.notified() => {}
+            () = all_done.notified() => {}
         }
 
         let mut outcomes = outcomes.into_inner();
         let is_ext4 = rustix::fs::statfs(&folder).unwrap().f_type == libc::EXT4_SUPER_MAGIC;
         std::fs::remove_dir_all(folder).unwrap();
-        assert_eq!((aio.oldest(), aio.places.lock().free.len()), (None, PLACES));
+        assert_eq!((aio.oldest(), aio.table.lock().free.len()), (None, QUEUE_DEPTH));
         // Other file systems may not support these reads, and must then return `Unsupported`.
         if !is_ext4 && outcomes[&0].as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Unsupported) {
             return;
@@ -291,7 +291,7 @@ mod tests {
         let mut error = |number| outcomes.remove(&number).unwrap().unwrap_err();
         assert_eq!(error(refused).raw_os_error(), Some(libc::EBADF));
         assert_eq!(error(beyond_the_end).kind(), io::ErrorKind::UnexpectedEof);
-        assert_eq!(error(PLACES).kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(error(QUEUE_DEPTH).kind(), io::ErrorKind::WouldBlock);
         for (number, outcome) in outcomes {
             assert_eq!(outcome.unwrap(), content[span(number)], "read {number}");
         }

@@ -12,7 +12,7 @@ use rustix::fs::{Advice, OFlags, fcntl_setfl};
 use super::pages::{PAGE_BYTES, bytes_before_page};
 
 /// The most bytes that are buffered for one write.
-const GATHERED_BYTES_MAX: usize = 1 << 20;
+const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The shortest run that is written directly. Each direct write waits for the disk, which does not pay off for less.
 pub const DIRECT_BYTES_MIN: usize = 256 << 10;
 
@@ -24,14 +24,18 @@ pub(super) struct Appender {
     buffer: Vec<u8>,
     start: usize,
     /// A direct write has failed, so no other is tried on this file.
-    is_refused: bool,
+    is_direct_refused: bool,
 }
 
 impl Appender {
     /// The file must be empty.
     pub(super) fn new(file: File) -> Self {
-        let mut appender =
-            Self { file, buffer: Vec::with_capacity(GATHERED_BYTES_MAX + PAGE_BYTES), start: 0, is_refused: false };
+        let mut appender = Self {
+            file,
+            buffer: Vec::with_capacity(BUFFER_BYTES_MAX + PAGE_BYTES),
+            start: 0,
+            is_direct_refused: false,
+        };
         appender.begin_in_page(0);
         appender
     }
@@ -46,17 +50,17 @@ impl Appender {
         self.buffer.resize(self.start, 0);
     }
 
-    fn room(&self) -> usize {
-        self.first_page() + GATHERED_BYTES_MAX - self.buffer.len()
+    fn free_bytes(&self) -> usize {
+        self.first_page() + BUFFER_BYTES_MAX - self.buffer.len()
     }
 }
 
 impl Write for Appender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.room() == 0 {
+        if self.free_bytes() == 0 {
             self.flush()?;
         }
-        let taken = bytes.get(..self.room()).unwrap_or(bytes);
+        let taken = bytes.get(..self.free_bytes()).unwrap_or(bytes);
         self.buffer.extend_from_slice(taken);
         Ok(taken.len())
     }
@@ -65,10 +69,10 @@ impl Write for Appender {
         let mut left = self.buffer.get(self.start..).unwrap_or_default();
         let (before, pages) = left.split_at(bytes_before_page(left).min(left.len()));
         let run = pages.split_at(pages.len() - pages.len() % PAGE_BYTES).0;
-        if run.len() >= DIRECT_BYTES_MIN && !self.is_refused {
+        if run.len() >= DIRECT_BYTES_MIN && !self.is_direct_refused {
             self.file.write_all(before)?;
             let written = write_directly(&self.file, run)?;
-            self.is_refused = written.is_none();
+            self.is_direct_refused = written.is_none();
             left = pages.split_at(written.unwrap_or(0)).1;
         }
         self.file.write_all(left)?;
@@ -109,14 +113,8 @@ mod tests {
 
     /// Write lengths at and around every boundary, each with whether a flush follows.
     fn writes() -> impl Iterator<Item = (usize, bool)> {
-        let bounds = [
-            1,
-            PAGE_BYTES,
-            DIRECT_BYTES_MIN,
-            DIRECT_BYTES_MIN + PAGE_BYTES,
-            GATHERED_BYTES_MAX,
-            2 * GATHERED_BYTES_MAX,
-        ];
+        let bounds =
+            [1, PAGE_BYTES, DIRECT_BYTES_MIN, DIRECT_BYTES_MIN + PAGE_BYTES, BUFFER_BYTES_MAX, 2 * BUFFER_BYTES_MAX];
         let lengths = bounds.into_iter().flat_map(|bound| [bound, bound - 1, bound + 1, bound + 61]);
         [true, false].into_iter().flat_map(move |flushes| lengths.clone().map(move |length| (length, flushes)))
     }
@@ -143,11 +141,11 @@ mod tests {
             (std::fs::read(&path), rustix::fs::statfs(&path).unwrap().f_type == libc::EXT4_SUPER_MAGIC);
         std::fs::remove_file(path).unwrap();
         assert!(read.unwrap() == content);
-        assert!(!(is_ext4 && appender.is_refused), "a run did not begin at a page");
+        assert!(!(is_ext4 && appender.is_direct_refused), "a run did not begin at a page");
     }
 
     #[test]
-    fn an_error_of_a_long_write_is_told() {
+    fn an_error_in_a_long_write_is_reported() {
         let path = std::env::temp_dir().join(format!("ringmaster-unwritable-{}", std::process::id()));
         File::create(&path).unwrap();
         let mut appender = Appender::new(File::open(&path).unwrap());
@@ -166,7 +164,7 @@ mod tests {
         });
         let (mut appender, content) = (Appender::new(OwnedFd::from(to).into()), content());
         appender.write_all(&content).and_then(|()| appender.flush()).unwrap();
-        assert!(appender.is_refused);
+        assert!(appender.is_direct_refused);
         drop(appender);
         assert!(reader.join().unwrap().unwrap() == content);
     }

@@ -19,8 +19,8 @@ use super::pages::Pages;
 use super::quota::Quota;
 
 /// How long to wait for another process to unlock a directory, and how often to retry.
-const LOCK_LIMIT: Duration = Duration::from_secs(120);
-const LOCK_LOOK: Duration = Duration::from_millis(50);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A removed file above this size is closed on a separate thread.
 const LARGE_BYTES: u64 = 8 << 20;
@@ -40,7 +40,7 @@ static CLOSER: LazyLock<Sender<File>> = LazyLock::new(|| {
 });
 
 /// The process's limit on open files, including sockets.
-pub fn files_allowed() -> usize {
+pub fn open_files_limit() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
 }
 
@@ -55,12 +55,12 @@ pub struct RealFiles {
 
 impl RealFiles {
     pub fn new(directory: &Path) -> Self {
-        let open_max = (files_allowed() / OPEN_DIVISOR).clamp(OPEN_MIN, OPEN_MAX);
+        let open_max = (open_files_limit() / OPEN_DIVISOR).clamp(OPEN_MIN, OPEN_MAX);
         Self { directory: directory.to_owned(), direct: Mutex::default(), open_max, quota: None }
     }
 
     /// Limits the reported disk space to the quota.
-    pub fn within(self, quota: Option<Arc<Quota>>) -> Self {
+    pub fn with_quota(self, quota: Option<Arc<Quota>>) -> Self {
         Self { quota, ..self }
     }
 
@@ -111,18 +111,18 @@ impl Files for RealFiles {
     /// Bypasses the page cache if the file system allows it. Cached pages would count against the container's memory.
     fn read_at<'b>(&self, name: &str, offset: u64, len: usize, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
         let pages = Pages::around(offset, len, buffer);
-        let to = pages.within(buffer);
+        let to = pages.target(buffer);
         let read_bytes = to.len();
         let mut read = |file: &File| file.read_exact_at(to, pages.offset);
         match self.open_direct(name).and_then(|file| read(&file)) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(&File::open(self.directory.join(name))?)?,
             outcome => outcome?,
         }
-        pages.wanted(buffer, read_bytes)
+        pages.requested(buffer, read_bytes)
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileWriter>> {
-        make_directory(&self.directory)?;
+        create_directory(&self.directory)?;
         // Remove instead of truncating: after a power cut, another name may turn out to refer to the same file.
         match self.remove(name) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -159,17 +159,17 @@ impl Files for RealFiles {
         let blocks = volume.f_blocks.saturating_sub(volume.f_bfree).saturating_add(volume.f_bavail);
         let bytes = |blocks: u64| blocks.saturating_mul(volume.f_frsize);
         let space = DiskSpace { capacity_bytes: bytes(blocks), free_bytes: bytes(volume.f_bavail) };
-        Ok(self.quota.as_ref().map_or(space, |quota| quota.room(space)))
+        Ok(self.quota.as_ref().map_or(space, |quota| quota.limit_space(space)))
     }
 }
 
 /// Durably creates a directory and its missing parents.
-fn make_directory(directory: &Path) -> io::Result<()> {
+fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }
     let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    make_directory(parent)?;
+    create_directory(parent)?;
     fs::create_dir(directory)?;
     File::open(parent)?.sync_all()
 }
@@ -186,14 +186,14 @@ impl DirectoryLocks {
     /// The other process does not exit in time.
     pub fn take<'a>(directories: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
         // A directory that cannot be created needs no lock. The code that uses it reports the error.
-        let made = directories.filter_map(|path| make_directory(path).and_then(|()| path.canonicalize()).ok());
-        let distinct: std::collections::BTreeSet<PathBuf> = made.collect();
+        let created = directories.filter_map(|path| create_directory(path).and_then(|()| path.canonicalize()).ok());
+        let distinct: std::collections::BTreeSet<PathBuf> = created.collect();
         distinct.iter().map(|directory| lock(directory)).collect::<io::Result<_>>().map(Self)
     }
 }
 
 fn lock(directory: &Path) -> io::Result<File> {
-    let (file, began, mut is_told) = (File::open(directory)?, Instant::now(), false);
+    let (file, began, mut has_warned) = (File::open(directory)?, Instant::now(), false);
     let directory = directory.display();
     loop {
         match file.try_lock() {
@@ -202,14 +202,14 @@ fn lock(directory: &Path) -> io::Result<File> {
                 tracing::warn!(%directory, %error, "this file system has no locks: no two processes may use it");
                 return Ok(file);
             }
-            Err(TryLockError::WouldBlock) if began.elapsed() > LOCK_LIMIT => {
+            Err(TryLockError::WouldBlock) if began.elapsed() > LOCK_TIMEOUT => {
                 return Err(io::Error::other(format!("another process uses {directory}")));
             }
             Err(TryLockError::WouldBlock) => {
-                if !std::mem::replace(&mut is_told, true) {
+                if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%directory, "waits for another process that uses this directory");
                 }
-                std::thread::sleep(LOCK_LOOK);
+                std::thread::sleep(LOCK_POLL_INTERVAL);
             }
         }
     }

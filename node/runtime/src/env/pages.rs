@@ -29,13 +29,13 @@ impl Pages {
     }
 
     /// The part of the buffer to read into.
-    pub(super) fn within(self, buffer: &mut [u8]) -> &mut [u8] {
+    pub(super) fn target(self, buffer: &mut [u8]) -> &mut [u8] {
         let end = self.start + (self.before + self.len).next_multiple_of(PAGE_BYTES);
         buffer.get_mut(self.start..end).unwrap_or_default()
     }
 
     /// The requested bytes, after a read that returned `read_bytes`.
-    pub(super) fn wanted(self, buffer: &[u8], read_bytes: usize) -> io::Result<&[u8]> {
+    pub(super) fn requested(self, buffer: &[u8], read_bytes: usize) -> io::Result<&[u8]> {
         let read = buffer.get(self.start..self.start + read_bytes);
         read.and_then(|read| read.get(self.before..self.before + self.len)).ok_or(io::ErrorKind::UnexpectedEof.into())
     }

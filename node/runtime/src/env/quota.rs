@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 use ringmaster_store::DiskSpace;
 
 /// A pod's limit also covers the container's logs (50Mi by the kubelet's defaults) and the ring's log.
-const BESIDE_DATA_BYTES: u64 = 96 << 20;
+const RESERVED_BYTES: u64 = 96 << 20;
 /// The directory is measured again after this time, or once the file system's free space has changed by
 /// 1/`CHANGE_DIVISOR` of the quota. The result is cached because every log append checks the free space, and a tier may
 /// have thousands of files.
-const MEASURED_FOR: Duration = Duration::from_millis(250);
+const CACHE_TTL: Duration = Duration::from_millis(250);
 const CHANGE_DIVISOR: u64 = 256;
 
 #[derive(Debug)]
@@ -35,13 +35,13 @@ struct Measurement {
 impl Quota {
     /// The part of the pod's limit that is available for data. `None` for a limit of 0.
     pub fn new(directory: &Path, pod_limit: u64) -> Option<Self> {
-        let bytes = pod_limit - BESIDE_DATA_BYTES.min(pod_limit / 2);
+        let bytes = pod_limit - RESERVED_BYTES.min(pod_limit / 2);
         (bytes > 0).then(|| Self { directory: directory.to_owned(), bytes, last: Mutex::default() })
     }
 
     /// Limits a file system's space to the quota. Nothing is reserved for the kubelet's eviction threshold, because it
     /// differs between clusters and a member cannot read it.
-    pub(super) fn room(&self, disk: DiskSpace) -> DiskSpace {
+    pub(super) fn limit_space(&self, disk: DiskSpace) -> DiskSpace {
         let left_bytes = self.bytes.saturating_sub(self.used_bytes(disk.free_bytes));
         if disk.capacity_bytes == 0 {
             return DiskSpace { capacity_bytes: self.bytes, free_bytes: left_bytes };
@@ -51,7 +51,7 @@ impl Quota {
 
     fn used_bytes(&self, free_on_disk_bytes: u64) -> u64 {
         let is_current = |last: &Measurement| {
-            last.at.elapsed() < MEASURED_FOR
+            last.at.elapsed() < CACHE_TTL
                 && last.free_on_disk_bytes.abs_diff(free_on_disk_bytes) < self.bytes / CHANGE_DIVISOR
         };
         let last = self.last.lock().filter(is_current);
@@ -83,9 +83,9 @@ mod tests {
     #[test]
     fn only_the_pods_limit_and_a_full_disk_stop_a_member() {
         let disk = DiskSpace { capacity_bytes: 100 << 30, free_bytes: 5 << 30 };
-        let free = |limit| Quota::new(Path::new("missing"), limit).unwrap().room(disk).free_bytes;
+        let free = |limit| Quota::new(Path::new("missing"), limit).unwrap().limit_space(disk).free_bytes;
         assert_eq!(free(90 << 30), 5 << 30, "the node's disk is 95% full");
-        assert_eq!(free(1 << 30), (1 << 30) - BESIDE_DATA_BYTES);
+        assert_eq!(free(1 << 30), (1 << 30) - RESERVED_BYTES);
         assert!(Quota::new(Path::new("missing"), 0).is_none());
     }
 }

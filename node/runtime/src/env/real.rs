@@ -20,9 +20,9 @@ use super::{Disk, Env, Listener, RealStream, Side};
 use crate::peer::MemberKeys;
 
 /// A connection is closed when its peer has acknowledged nothing for this long.
-const PEER_GONE_AFTER: Duration = Duration::from_secs(12);
+const PEER_TIMEOUT: Duration = Duration::from_secs(12);
 /// How often a full disk is tried again.
-const SPACE_LOOK: Duration = Duration::from_millis(250);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The production environment. There is one per process, used by the control plane's threads.
 #[derive(Clone, Debug)]
@@ -145,7 +145,7 @@ impl Env for RealEnv {
 
     async fn connect(&self, host: &str, port: u16) -> io::Result<RealStream> {
         let stream = TcpStream::connect((host, port)).await?;
-        set_up(&stream)?;
+        configure_socket(&stream)?;
         Ok(RealStream::Plain(stream))
     }
 
@@ -174,7 +174,7 @@ impl Env for RealEnv {
         stream.encrypt(&tls.keys, side).await
     }
 
-    fn note_opened(&self, stream: &RealStream) {
+    fn record_opened(&self, stream: &RealStream) {
         let Some(tls) = &self.tls else { return };
         let count = if matches!(stream, RealStream::Tls(_)) { &tls.encrypted } else { &tls.plain };
         count.fetch_add(1, Ordering::Relaxed);
@@ -186,17 +186,17 @@ impl Listener for TcpListener {
 
     async fn accept(&mut self) -> io::Result<RealStream> {
         let (stream, _) = TcpListener::accept(self).await?;
-        set_up(&stream)?;
+        configure_socket(&stream)?;
         Ok(RealStream::Plain(stream))
     }
 }
 
 /// Sends small frames without delay, and detects a dead peer machine in seconds instead of a quarter of an hour.
-pub fn set_up(stream: &TcpStream) -> io::Result<()> {
+pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    socket.set_tcp_user_timeout(Some(PEER_GONE_AFTER))?;
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_GONE_AFTER / 2).with_interval(PEER_GONE_AFTER / 4))
+    socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_TIMEOUT / 2).with_interval(PEER_TIMEOUT / 4))
 }
 
 /// A directory. Each operation runs on a thread for blocking work.
@@ -279,7 +279,7 @@ impl Disk for RealDisk {
     }
 
     fn wait_for_space(&self) -> BoxFuture<'_, ()> {
-        Box::pin(tokio::time::sleep(SPACE_LOOK))
+        Box::pin(tokio::time::sleep(FULL_DISK_RETRY_INTERVAL))
     }
 }
 

@@ -10,7 +10,7 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Holder;
 use tokio::sync::watch;
 
-use super::{Announced, Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Kind, Namespace, Subscribers, Topic};
+use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Kind, Namespace, RequiredSession, Subscribers, Topic};
 
 /// Longer names are not announced, so that an announcement always fits a frame.
 const NAME_BYTES_MAX: usize = 64 << 10;
@@ -34,14 +34,14 @@ struct State {
     sessions: u64,
     topics: BTreeMap<(Namespace, Topic), usize>,
     counts: BTreeMap<Group, BTreeMap<Arc<[u8]>, usize>>,
-    links: BTreeMap<Holder, Link>,
+    peer_states: BTreeMap<Holder, PeerState>,
     barriers: Barriers,
     /// Barriers that wait only for members with a filter lease.
     delivery_barriers: Barriers,
 }
 
 #[derive(Default)]
-struct Link {
+struct PeerState {
     session: Option<u64>,
     /// The names whose counts are still to be sent in this session.
     unsent: BTreeSet<(Group, Arc<[u8]>)>,
@@ -83,7 +83,7 @@ impl Drop for Interest {
             Some(count) if *count > 1 => *count -= 1,
             _ => {
                 state.topics.remove(&self.topic);
-                self.announcer.note_change(&mut state);
+                self.announcer.record_change(&mut state);
             }
         }
     }
@@ -96,7 +96,7 @@ impl Announcer {
         let count = state.topics.entry((namespace, topic)).or_default();
         *count += 1;
         if *count == 1 {
-            self.note_change(&mut state);
+            self.record_change(&mut state);
         }
         Interest { announcer: Arc::clone(self), topic: (namespace, topic) }
     }
@@ -113,10 +113,10 @@ impl Announcer {
         if counts.is_empty() {
             state.counts.remove(&group);
         }
-        for link in state.links.values_mut().filter(|link| link.session.is_some()) {
+        for link in state.peer_states.values_mut().filter(|link| link.session.is_some()) {
             link.unsent.insert((group, Arc::clone(&name)));
         }
-        self.note_change(&mut state);
+        self.record_change(&mut state);
         if before.is_none() && count > 0 {
             state.added = state.version;
         }
@@ -126,33 +126,33 @@ impl Announcer {
     pub fn barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
         let mut state = self.state.lock();
         let version = state.version;
-        (state.acknowledged(Link::is_awaited) < version).then(|| enqueue(&mut state.barriers, version, Box::new(wake)))
+        (state.acknowledged(PeerState::is_awaited) < version)
+            .then(|| enqueue(&mut state.barriers, version, Box::new(wake)))
     }
 
     /// Like [`Self::barrier`], but opens as soon as no member filters out messages for the current subscriptions.
     pub fn delivery_barrier(&self, wake: impl FnOnce() + Send + 'static) -> Option<Barrier> {
         let mut state = self.state.lock();
         let added = state.added;
-        (state.acknowledged(Link::filters) < added)
+        (state.acknowledged(PeerState::has_filter_lease) < added)
             .then(|| enqueue(&mut state.delivery_barriers, added, Box::new(wake)))
     }
 
     /// Grants a filter lease to a member that has acknowledged all subscriptions. Until it expires, barriers wait for
     /// that member even if it is down.
-    pub fn let_filter(&self, peer: Holder, until: Mono) -> Option<Announced> {
+    pub fn grant_filter_lease(&self, peer: Holder, until: Mono) -> Option<RequiredSession> {
         let state = &mut *self.state.lock();
-        let link = state.links.get_mut(&peer).filter(|link| !link.is_down && link.acknowledged >= state.added)?;
+        let link = state.peer_states.get_mut(&peer).filter(|link| !link.is_down && link.acknowledged >= state.added)?;
         link.filters_until = Some(until);
-        Some(
-            link.session
-                .map_or(Announced::NothingThrough { session: state.sessions }, |session| Announced::In { session }),
-        )
+        Some(link.session.map_or(RequiredSession::NothingThrough { session: state.sessions }, |session| {
+            RequiredSession::In { session }
+        }))
     }
 
     /// Ends the filter leases that have run out.
     pub fn expire_filters(&self, now: Mono) {
         let mut state = self.state.lock();
-        for link in state.links.values_mut() {
+        for link in state.peer_states.values_mut() {
             link.filters_until.take_if(|until| *until <= now);
         }
         state.open_barriers();
@@ -173,9 +173,9 @@ impl Announcer {
     /// Sets the members to which the listeners are announced.
     pub fn set_peers(&self, peers: &BTreeSet<Holder>) {
         let mut state = self.state.lock();
-        state.links.retain(|peer, _| peers.contains(peer));
+        state.peer_states.retain(|peer, _| peers.contains(peer));
         for peer in peers {
-            state.links.entry(*peer).or_default();
+            state.peer_states.entry(*peer).or_default();
         }
         state.open_barriers();
     }
@@ -184,10 +184,10 @@ impl Announcer {
     pub fn begin(&self, peer: Holder) -> Option<Announcement> {
         let state = &mut *self.state.lock();
         let is_idle = state.is_idle();
-        let link = state.links.get_mut(&peer)?;
+        let link = state.peer_states.get_mut(&peer)?;
         // A member that is down is retried until it answers, so that the next listener knows whether to wait for it.
         if is_idle && !link.is_down {
-            *link = Link { acknowledged: state.version, ..link.without_session() };
+            *link = PeerState { acknowledged: state.version, ..link.without_session() };
             state.open_barriers();
             return None;
         }
@@ -206,7 +206,7 @@ impl Announcer {
     /// Records that the last announcement was acknowledged. Returns whether the session is still needed.
     pub fn acknowledge(&self, peer: Holder) -> bool {
         let mut state = self.state.lock();
-        let Some(link) = state.links.get_mut(&peer) else { return false };
+        let Some(link) = state.peer_states.get_mut(&peer) else { return false };
         let sent = link.sent;
         (link.acknowledged, link.is_down) = (sent, false);
         state.open_barriers();
@@ -216,27 +216,27 @@ impl Announcer {
     /// Ends the session with a member that does not answer.
     pub fn fail(&self, peer: Holder) {
         let mut state = self.state.lock();
-        state.links.entry(peer).and_modify(|link| *link = Link { is_down: true, ..link.without_session() });
+        state.peer_states.entry(peer).and_modify(|link| *link = PeerState { is_down: true, ..link.without_session() });
         state.open_barriers();
     }
 
-    fn note_change(&self, state: &mut State) {
+    fn record_change(&self, state: &mut State) {
         state.version += 1;
         self.changed.send_replace(());
     }
 }
 
-impl Link {
+impl PeerState {
     fn without_session(&self) -> Self {
         Self { filters_until: self.filters_until, ..Self::default() }
     }
 
-    fn filters(&self) -> bool {
+    fn has_filter_lease(&self) -> bool {
         self.filters_until.is_some()
     }
 
     fn is_awaited(&self) -> bool {
-        !self.is_down || self.filters()
+        !self.is_down || self.has_filter_lease()
     }
 }
 
@@ -259,21 +259,21 @@ impl State {
         self.topics.is_empty() && self.counts.is_empty()
     }
 
-    fn acknowledged(&self, by: fn(&Link) -> bool) -> u64 {
-        self.links.values().filter(|link| by(link)).map(|link| link.acknowledged).min().unwrap_or(u64::MAX)
+    fn acknowledged(&self, by: fn(&PeerState) -> bool) -> u64 {
+        self.peer_states.values().filter(|link| by(link)).map(|link| link.acknowledged).min().unwrap_or(u64::MAX)
     }
 
     fn open_barriers(&mut self) {
         if !self.barriers.is_empty() {
-            open_through(self.acknowledged(Link::is_awaited), &mut self.barriers);
+            open_through(self.acknowledged(PeerState::is_awaited), &mut self.barriers);
         }
         if !self.delivery_barriers.is_empty() {
-            open_through(self.acknowledged(Link::filters), &mut self.delivery_barriers);
+            open_through(self.acknowledged(PeerState::has_filter_lease), &mut self.delivery_barriers);
         }
     }
 
     fn announcement(&mut self, peer: Holder, is_first: bool) -> Option<Announcement> {
-        let link = self.links.get_mut(&peer).filter(|link| link.sent < self.version)?;
+        let link = self.peer_states.get_mut(&peer).filter(|link| link.sent < self.version)?;
         let session = link.session?;
         let (mut changes, mut bytes) = (BTreeMap::new(), 0);
         while bytes < BATCH_BYTES_MAX

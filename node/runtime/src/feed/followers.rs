@@ -10,7 +10,7 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Holder;
 use tokio::sync::Notify;
 
-use super::{Announced, Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, Subscribers, Topic};
+use super::{Announcement, BATCH_BYTES_MAX, ENTRY_BYTES, Event, Kind, Namespace, RequiredSession, Subscribers, Topic};
 
 /// The limit for one follower's queue. Queues share their events, so it is also roughly the limit for all queues
 /// together.
@@ -53,7 +53,7 @@ struct Queue {
     bytes: usize,
     /// Namespaces that lost an invalidation because the queue was full.
     overflowed: BTreeSet<Namespace>,
-    heard_at: Mono,
+    last_contact: Mono,
 }
 
 impl Followers {
@@ -70,7 +70,7 @@ impl Followers {
             return false;
         };
         let (queue, topics) = (follower.queue.get_mut(), BTreeSet::from_iter(topics));
-        queue.heard_at = now;
+        queue.last_contact = now;
         if !follower.topics.is_subset(&topics) {
             queue.events.retain(|(namespace, event)| topics.contains(&(*namespace, event.topic())));
             queue.bytes = queue.events.iter().map(|(_, event)| event.bytes()).sum();
@@ -87,10 +87,10 @@ impl Followers {
     }
 
     /// Removes followers that have been silent for `timeout`. Returns whether there were any.
-    pub fn expire(&self, now: Mono, limit: Duration) -> bool {
+    pub fn expire(&self, now: Mono, timeout: Duration) -> bool {
         let mut followers = self.followers.write();
         let before = followers.len();
-        followers.retain(|_, follower| now.since(follower.queue.get_mut().heard_at) < limit);
+        followers.retain(|_, follower| now.since(follower.queue.get_mut().last_contact) < timeout);
         followers.len() < before
     }
 
@@ -129,7 +129,7 @@ impl Followers {
     pub fn take(&self, from: Holder, session: u64, now: Mono) -> Option<Vec<(Namespace, Event)>> {
         let followers = self.followers.read();
         let mut queue = followers.get(&from).filter(|follower| follower.session == session)?.queue.lock();
-        queue.heard_at = now;
+        queue.last_contact = now;
         let flush = |namespace| (namespace, Arc::new(Event::Invalidation { key: None, writer: 0 }));
         let mut events: Vec<_> = std::mem::take(&mut queue.overflowed).into_iter().map(flush).collect();
         let rest_bytes = queue.bytes.saturating_sub(BATCH_BYTES_MAX);
@@ -168,14 +168,14 @@ impl Followers {
 
     /// Returns false only if `member`'s announcements prove that it has no subscriber for the channel in any namespace.
     #[must_use]
-    pub fn may_hear(&self, member: Holder, announced: Announced, channel: &[u8]) -> bool {
+    pub fn may_have_subscriber(&self, member: Holder, announced: RequiredSession, channel: &[u8]) -> bool {
         let followers = self.followers.read();
         match (announced, followers.get(&member)) {
-            (Announced::NothingThrough { session }, follower) => follower.is_some_and(|it| it.session > session),
-            (Announced::In { session }, Some(follower)) if follower.session == session => {
+            (RequiredSession::NothingThrough { session }, follower) => follower.is_some_and(|it| it.session > session),
+            (RequiredSession::In { session }, Some(follower)) if follower.session == session => {
                 follower.tables.iter().any(|((_, kind), table)| table.may_match(*kind, channel))
             }
-            (Announced::In { .. }, _) => true,
+            (RequiredSession::In { .. }, _) => true,
         }
     }
 
@@ -189,13 +189,13 @@ impl Followers {
 impl Table {
     /// Compares only the literal prefix of each pattern, which bounds the cost.
     fn may_match(&self, kind: Kind, channel: &[u8]) -> bool {
-        let begins_alike = |pattern: &Vec<u8>| {
+        let has_same_prefix = |pattern: &Vec<u8>| {
             channel.starts_with(pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())
         };
         match kind {
             _ if self.had_gaps => true,
             Kind::Channel | Kind::ShardChannel => self.counts.contains_key(channel),
-            Kind::Pattern => self.counts.len() > PATTERNS_COMPARED_MAX || self.counts.keys().any(begins_alike),
+            Kind::Pattern => self.counts.len() > PATTERNS_COMPARED_MAX || self.counts.keys().any(has_same_prefix),
         }
     }
 

@@ -74,7 +74,7 @@ fn replaced_and_expired_sessions_are_refused() {
 }
 
 #[test]
-fn counts_beyond_the_limit_are_known_to_be_missing_and_spare_neighbours() {
+fn counts_over_the_limit_are_marked_missing_and_do_not_affect_other_tables() {
     let (announcer, followers) = pair();
     let names = || (0..COUNTS_BYTES_MAX >> 15).map(|number| (number as u64).to_be_bytes().repeat(1 << 12));
     names().for_each(|name| announcer.set_count(None, Kind::Channel, &name, 1));
@@ -89,33 +89,33 @@ fn counts_beyond_the_limit_are_known_to_be_missing_and_spare_neighbours() {
 const LEASE_END: Mono = Mono(100);
 
 #[test]
-fn a_publisher_leaves_out_only_what_no_confirmed_subscription_matches() {
+fn a_publisher_skips_only_messages_that_match_no_confirmed_subscription() {
     let (announcer, followers) = pair();
-    let nothing = announcer.let_filter(PEER, LEASE_END).unwrap();
-    assert!(!followers.may_hear(PEER, nothing, b"a"));
+    let nothing = announcer.grant_filter_lease(PEER, LEASE_END).unwrap();
+    assert!(!followers.may_have_subscriber(PEER, nothing, b"a"));
     announcer.set_count(None, Kind::Channel, b"a", 1);
     announcer.set_count(SHOP, Kind::Pattern, b"b?x", 1);
     let barrier = announcer.delivery_barrier(|| {}).unwrap();
-    assert_eq!(announcer.let_filter(PEER, LEASE_END), None);
+    assert_eq!(announcer.grant_filter_lease(PEER, LEASE_END), None);
     send_all(&announcer, announcer.begin(PEER), &followers);
-    assert!(barrier.is_open() && followers.may_hear(PEER, nothing, b"a"));
-    let announced = announcer.let_filter(PEER, LEASE_END).unwrap();
-    let hears = |channel: &str| followers.may_hear(PEER, announced, channel.as_bytes());
-    assert_eq!(["a", "ab", "box", "c"].map(hears), [true, false, true, false]);
+    assert!(barrier.is_open() && followers.may_have_subscriber(PEER, nothing, b"a"));
+    let announced = announcer.grant_filter_lease(PEER, LEASE_END).unwrap();
+    let is_sent = |channel: &str| followers.may_have_subscriber(PEER, announced, channel.as_bytes());
+    assert_eq!(["a", "ab", "box", "c"].map(is_sent), [true, false, true, false]);
     announcer.set_count(None, Kind::Channel, b"a", 2);
     assert!(announcer.delivery_barrier(|| {}).is_none(), "the channel is known");
     let too_long = "c".repeat(1 << 17);
     announcer.set_count(None, Kind::Channel, too_long.as_bytes(), 1);
     send_all(&announcer, None, &followers);
-    assert!(hears(&too_long));
+    assert!(is_sent(&too_long));
     followers.expire(LEASE_END, Duration::ZERO);
-    assert!(hears("a"));
+    assert!(is_sent("a"));
 }
 
 #[test]
-fn a_subscription_outwaits_the_filter_lease_of_an_unreachable_publisher() {
+fn a_subscription_waits_out_the_filter_lease_of_an_unreachable_publisher() {
     let (announcer, _) = pair();
-    announcer.let_filter(PEER, LEASE_END).unwrap();
+    announcer.grant_filter_lease(PEER, LEASE_END).unwrap();
     announcer.set_count(None, Kind::Channel, b"a", 1);
     let barriers = [announcer.barrier(|| {}).unwrap(), announcer.delivery_barrier(|| {}).unwrap()];
     announcer.fail(PEER);
@@ -123,5 +123,5 @@ fn a_subscription_outwaits_the_filter_lease_of_an_unreachable_publisher() {
     assert!(!barriers.iter().any(Barrier::is_open));
     announcer.expire_filters(LEASE_END);
     assert!(barriers.iter().all(Barrier::is_open));
-    assert_eq!(announcer.let_filter(PEER, Mono(200)), None);
+    assert_eq!(announcer.grant_filter_lease(PEER, Mono(200)), None);
 }

@@ -61,7 +61,7 @@ pub fn give_up_pages() {
 /// Runs `work` with each page returned to the system as soon as it is free. Otherwise all pages freed by a
 /// defragmentation pass would be returned together, which stalls the thread. While `work` runs, [`purge`] skips whole
 /// segments that were freed earlier.
-pub fn purging_at_once<T>(work: impl FnOnce() -> T) -> T {
+pub fn with_immediate_purge<T>(work: impl FnOnce() -> T) -> T {
     /// How many threads are inside this function, and the purge delay from before the first one entered.
     static INSIDE: Mutex<(usize, c_long)> = Mutex::new((0, 0));
     {
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_tell_their_free_cells_and_are_filled_in_the_order_of_the_list() {
+    fn pages_report_their_free_cells_and_are_filled_in_list_order() {
         const BYTES: usize = 5 << 10;
         let of_size = || pages_with_room().into_iter().filter(|page| page.cell_bytes == BYTES).collect::<Vec<_>>();
         let mut held: Vec<_> = (0..1_200).map(|_| Some(vec![1u8; BYTES])).collect();
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn the_purge_delay_is_restored() {
         let usual = mi_option_get(PURGE_DELAY);
-        assert_eq!((usual, purging_at_once(|| mi_option_get(PURGE_DELAY))), (10, 0));
+        assert_eq!((usual, with_immediate_purge(|| mi_option_get(PURGE_DELAY))), (10, 0));
         assert_eq!(mi_option_get(PURGE_DELAY), usual);
     }
 }

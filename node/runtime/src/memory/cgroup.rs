@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_may_have_no_limit_and_a_system_no_group() {
+    fn a_missing_limit_or_cgroup_is_tolerated() {
         assert_eq!(read("max", "0::/\n", &[("memory.max", "max\n")]), Some((None, None)));
         let v1 = [("memory/memory.limit_in_bytes", "9223372036854771712\n")];
         assert_eq!(read("huge", "4:memory:/\n", &v1), Some((None, None)));

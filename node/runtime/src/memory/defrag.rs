@@ -24,8 +24,8 @@ const CHECKS_PER_HOLD: usize = 256;
 const BUSY_STEPS_MAX: u32 = 10;
 /// `(divisor, bytes)`: a pass is worthwhile if all threads together can free the data's size divided by `divisor`, and
 /// at least `bytes`.
-const WORTH: (u64, u64) = (20, 4 << 20);
-const WORTH_UNDER_PRESSURE: (u64, u64) = (128, 1 << 20);
+const GAIN_MIN: (u64, u64) = (20, 4 << 20);
+const GAIN_MIN_UNDER_PRESSURE: (u64, u64) = (128, 1 << 20);
 /// The share of its time that a thread spends defragmenting is this factor times the fragmented share of the data,
 /// within the bounds below.
 const EFFORT: f64 = 3.0;
@@ -72,7 +72,7 @@ struct Report {
 
 /// The statistics for INFO and metrics.
 #[derive(Clone, Copy, Debug)]
-pub struct Figures {
+pub struct DefragStats {
     /// The bytes that passes could free, according to each thread's last count.
     pub fragmented_bytes: u64,
     pub is_running: bool,
@@ -80,9 +80,9 @@ pub struct Figures {
     pub moved: u64,
 }
 
-pub fn figures() -> Figures {
+pub fn stats() -> DefragStats {
     let reports = REPORTS.lock();
-    Figures {
+    DefragStats {
         fragmented_bytes: reports.values().map(|report| report.fragmented_bytes).sum(),
         is_running: reports.values().any(|report| report.is_running),
         moved: MOVED.load(Ordering::Relaxed),
@@ -121,7 +121,7 @@ pub fn finish() {
 }
 
 /// Defragments the calling thread's heap between its other tasks, whenever a round starts.
-pub async fn work_when_asked() {
+pub async fn run_on_request() {
     let mut rounds = ROUND.subscribe();
     while rounds.changed().await.is_ok() {
         while let Some(pause) = step() {
@@ -177,7 +177,7 @@ impl Worker {
         };
         let began = Instant::now();
         match self.pass.take() {
-            Some(pass) => self.pass = heap::purging_at_once(|| self.advance(pass, &engine, began)),
+            Some(pass) => self.pass = heap::with_immediate_purge(|| self.advance(pass, &engine, began)),
             None => self.count(&round, engine.used_bytes()),
         }
         self.report(|report| (report.is_running, report.worked_at) = (self.pass.is_some(), Instant::now()));
@@ -224,11 +224,11 @@ impl Worker {
         }
         self.pinned_bytes = self.pinned_bytes.min(own);
         self.report(|report| report.fragmented_bytes = own);
-        let (all, threads) = (figures().fragmented_bytes, REPORTS.lock().len() as u64);
-        let (divisor, least) = if round.urgency == Urgency::Pressure { WORTH_UNDER_PRESSURE } else { WORTH };
-        let worth = (used_bytes / divisor).max(least);
+        let (all, threads) = (stats().fragmented_bytes, REPORTS.lock().len() as u64);
+        let (divisor, least) = if round.urgency == Urgency::Pressure { GAIN_MIN_UNDER_PRESSURE } else { GAIN_MIN };
+        let gain_min = (used_bytes / divisor).max(least);
         let gain = own - self.pinned_bytes;
-        if round.urgency != Urgency::Off && all - self.pinned_bytes >= worth && gain >= worth / threads.max(1) {
+        if round.urgency != Urgency::Off && all - self.pinned_bytes >= gain_min && gain >= gain_min / threads.max(1) {
             self.share = EFFORT * all as f64 / used_bytes.max(1) as f64;
             (self.pass, self.last_chosen) = (Some(DefragPass::new(&sparse)), Some(sparse));
         } else {

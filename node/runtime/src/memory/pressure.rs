@@ -23,7 +23,7 @@ const WAIT_PERCENT_MAX: u64 = 95;
 /// doubles while writes are refused.
 const TRIAL_DIVISOR: u64 = 8;
 /// Eviction is assumed to have reached the lowered limit once the data has not shrunk for this long.
-const FALLS_WITHIN_MS: u64 = 1_000;
+const SHRINK_TIMEOUT_MS: u64 = 1_000;
 
 /// The restrictions that a copy asks its primary to apply, so that the copy stays within its container. Replicas send
 /// it, so its fields are part of the members' protocol.
@@ -100,7 +100,7 @@ pub struct Pressure {
     /// The data size and the occupied memory when the limit was first lowered. Cleared once enough is free again.
     before: Option<(u64, u64)>,
     /// When the data last shrank towards a lowered limit, and to what size.
-    fell: (u64, u64),
+    last_shrink: (u64, u64),
 }
 
 pub fn margin_of(limit_bytes: u64) -> u64 {
@@ -109,7 +109,7 @@ pub fn margin_of(limit_bytes: u64) -> u64 {
 
 /// A reading expressed as occupied memory and margins.
 #[derive(Clone, Copy)]
-struct Room {
+struct Headroom {
     limit: u64,
     /// Includes `for_clients`.
     occupied: u64,
@@ -117,7 +117,7 @@ struct Room {
     margin: u64,
 }
 
-impl Room {
+impl Headroom {
     fn of(reading: &Reading) -> Self {
         let (limit, margin) = (reading.limit_bytes, margin_of(reading.limit_bytes));
         let for_clients = reading.client_bytes_left.min(limit / CLIENTS_DIVISOR);
@@ -125,32 +125,33 @@ impl Room {
     }
 
     /// How many more bytes would have to be freed to have `margins` margins free.
-    fn lacks(self, margins: u64) -> u64 {
+    fn shortfall(self, margins: u64) -> u64 {
         self.occupied.saturating_add(margins * self.margin).saturating_sub(self.limit)
     }
 
     fn refuses_writes(self) -> bool {
-        self.lacks(1) > self.for_clients / 2
+        self.shortfall(1) > self.for_clients / 2
     }
 }
 
 impl Pressure {
     pub fn decide(&mut self, reading: &Reading) -> Decision {
-        let room = Room::of(reading);
-        if room.lacks(3) <= room.margin / 2 {
+        let room = Headroom::of(reading);
+        if room.shortfall(3) <= room.margin / 2 {
             self.before = None;
         }
         let spare = room.limit.saturating_sub(room.occupied.saturating_add(3 * room.margin));
         if spare > 0 {
             self.data_bytes_max = self.data_bytes_max.map(|most| most.max(reading.data_bytes + spare));
         }
-        let (awaits_defrag, slows) = if room.lacks(2) > 0 { self.make_room(reading, room) } else { (false, false) };
-        let wait_percent = if slows { (room.lacks(2) * 100).div_ceil(room.margin).min(WAIT_PERCENT_MAX) } else { 0 };
+        let (awaits_defrag, slows) = if room.shortfall(2) > 0 { self.make_room(reading, room) } else { (false, false) };
+        let wait_percent =
+            if slows { (room.shortfall(2) * 100).div_ceil(room.margin).min(WAIT_PERCENT_MAX) } else { 0 };
         let is_limited = self.data_bytes_max.is_some_and(|most| reading.data_bytes >= most - most / 16);
         let level = match wait_percent {
-            _ if is_limited && room.lacks(4) > 0 || room.refuses_writes() => Level::Limited,
+            _ if is_limited && room.shortfall(4) > 0 || room.refuses_writes() => Level::Limited,
             1.. => Level::Slowed,
-            0 if room.lacks(4) > 0 => Level::Compacting,
+            0 if room.shortfall(4) > 0 => Level::Compacting,
             0 => Level::None,
         };
         let demand = Demand {
@@ -164,30 +165,30 @@ impl Pressure {
 
     /// Lowers the limit if that is due. Returns whether lowering waits for defragmentation, and whether to slow
     /// writers, which helps only while memory is about to be freed.
-    fn make_room(&mut self, reading: &Reading, room: Room) -> (bool, bool) {
+    fn make_room(&mut self, reading: &Reading, room: Headroom) -> (bool, bool) {
         let Reading { now_ms, data_bytes, evicts, is_compact, .. } = *reading;
         let noticeable = room.margin / 8;
-        let kept = self.data_bytes_max.map_or(data_bytes, |most| most.min(data_bytes));
-        if data_bytes > kept + noticeable {
-            if data_bytes + noticeable < self.fell.1 {
-                self.fell = (now_ms, data_bytes);
+        let retained = self.data_bytes_max.map_or(data_bytes, |most| most.min(data_bytes));
+        if data_bytes > retained + noticeable {
+            if data_bytes + noticeable < self.last_shrink.1 {
+                self.last_shrink = (now_ms, data_bytes);
             }
             // A replica's data may take more memory than its primary's, and then stays above a limit that the primary
             // has reached.
-            if !evicts || now_ms < self.fell.0 + FALLS_WITHIN_MS {
+            if !evicts || now_ms < self.last_shrink.0 + SHRINK_TIMEOUT_MS {
                 return (false, evicts);
             }
         }
-        let (data_before, occupied_before) = self.before.unwrap_or((kept, room.occupied));
+        let (data_before, occupied_before) = self.before.unwrap_or((retained, room.occupied));
         let trial = data_before / TRIAL_DIVISOR * if room.refuses_writes() { 2 } else { 1 };
         let allowed = trial + 2 * occupied_before.saturating_sub(room.occupied);
-        let may_go = allowed.saturating_sub(data_before.saturating_sub(kept));
-        if self.before.is_some() && may_go <= noticeable {
+        let evictable = allowed.saturating_sub(data_before.saturating_sub(retained));
+        if self.before.is_some() && evictable <= noticeable {
             return (false, false);
         }
         if is_compact {
-            (self.before, self.fell) = (Some((data_before, occupied_before)), (now_ms, data_bytes));
-            self.data_bytes_max = Some(kept.saturating_sub(room.lacks(3).min(may_go)).max(room.margin));
+            (self.before, self.last_shrink) = (Some((data_before, occupied_before)), (now_ms, data_bytes));
+            self.data_bytes_max = Some(retained.saturating_sub(room.shortfall(3).min(evictable)).max(room.margin));
         }
         (!is_compact, true)
     }
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn eviction_that_frees_nothing_takes_an_eighth_and_a_quarter_at_the_very_limit() {
+    fn eviction_that_frees_nothing_stops_at_an_eighth_or_at_a_quarter_if_writes_are_refused() {
         let (data_mib, decision) = settle(&mut Pressure::default(), 1_024, |_| 1_440);
         assert_eq!((data_mib, decision.demand.writers_wait_percent, decision.demand.refuses_writes), (896, 0, false));
         let (data_mib, decision) = settle(&mut Pressure::default(), 1_024, |_| 1_590);
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_whose_data_takes_more_than_its_primarys_asks_for_more_and_remembers_it_without_data() {
+    fn a_replica_that_uses_more_memory_than_its_primary_lowers_the_limit_further_and_keeps_it_when_empty() {
         let (mut pressure, mut primary_mib, mut decision) = (Pressure::default(), 1_000, Decision::default());
         for now_ms in (0..10_000).step_by(100) {
             decision = pressure.decide(&Reading { now_ms, ..reading(primary_mib + 460, primary_mib + 60) });

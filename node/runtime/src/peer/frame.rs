@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_numbered_frame_is_that_of_a_pair() {
+    async fn a_numbered_frame_is_encoded_like_a_pair() {
         for length in [0, 127, 128, COPIED_BYTES_MAX + 1] {
             let (mut written, body) = (Vec::new(), vec![200; length]);
             write_numbered(&mut written, 300, &body).await.unwrap();

@@ -21,7 +21,7 @@ use crate::wire::{self, WireError};
 /// The versions of frames and streams that this build speaks.
 const VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
 /// How long a handshake may take.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This process's identity and secrets.
 #[derive(Clone, Debug)]
@@ -63,7 +63,7 @@ pub enum Purpose {
 pub enum HandshakeError {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("no answer within {} s", HANDSHAKE_LIMIT.as_secs())]
+    #[error("no answer within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     TimedOut,
     #[error(transparent)]
     Wire(#[from] WireError),
@@ -167,10 +167,10 @@ pub async fn connect<E: Env>(
     identity: &Identity,
     purpose: Purpose,
 ) -> Result<Peer, HandshakeError> {
-    connect_speaking(VERSIONS, env, stream, identity, purpose).await
+    connect_with_versions(VERSIONS, env, stream, identity, purpose).await
 }
 
-async fn connect_speaking<E: Env>(
+async fn connect_with_versions<E: Env>(
     versions: Versions,
     env: &E,
     stream: &mut E::Stream,
@@ -189,10 +189,10 @@ async fn connect_speaking<E: Env>(
         }
         encrypt_if_agreed(env, stream, &theirs, Side::Caller).await?;
         send(stream, &identity.secrets.prove(b"caller", &transcript)).await?;
-        env.note_opened(stream);
+        env.record_opened(stream);
         Ok(peer)
     };
-    within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
+    within(env, HANDSHAKE_TIMEOUT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
 }
 
 /// Performs the callee's side of the handshake.
@@ -204,10 +204,10 @@ pub async fn accept<E: Env>(
     stream: &mut E::Stream,
     identity: &Identity,
 ) -> Result<(Peer, Purpose), HandshakeError> {
-    accept_speaking(VERSIONS, env, stream, identity).await
+    accept_with_versions(VERSIONS, env, stream, identity).await
 }
 
-async fn accept_speaking<E: Env>(
+async fn accept_with_versions<E: Env>(
     versions: Versions,
     env: &E,
     stream: &mut E::Stream,
@@ -226,10 +226,10 @@ async fn accept_speaking<E: Env>(
         if !identity.secrets.verify(b"caller", &transcript, &proof) {
             return Err(HandshakeError::Unproven);
         }
-        env.note_opened(stream);
+        env.record_opened(stream);
         Ok((peer, theirs.purpose))
     };
-    within(env, HANDSHAKE_LIMIT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
+    within(env, HANDSHAKE_TIMEOUT, opening).await.unwrap_or(Err(HandshakeError::TimedOut))
 }
 
 async fn encrypt_if_agreed<E: Env>(
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tls_goes_on_while_a_secret_is_rotated_and_lets_no_other_in() {
+    async fn tls_works_during_a_secret_rotation_and_rejects_other_secrets() {
         let with = |secrets| (secrets, Some(true));
         assert_eq!(encrypts([with("old\nnew"), with("new\nold")]).await, [Some(true); 2]);
         assert_eq!(encrypts([with("other"), with("old")]).await, [None; 2]);
@@ -311,12 +311,12 @@ mod tests {
     }
 
     /// Runs a handshake with these version ranges. Returns each side's agreed version or error.
-    async fn meet(caller: Versions, callee: Versions) -> [Result<u16, String>; 2] {
+    async fn negotiate(caller: Versions, callee: Versions) -> [Result<u16, String>; 2] {
         let (env, identity) = (env(), identity());
         let [mut near, mut far] = connection().await;
         let (called, answered) = tokio::join!(
-            connect_speaking(caller, &env, &mut near, &identity, Purpose::Stream),
-            accept_speaking(callee, &env, &mut far, &identity),
+            connect_with_versions(caller, &env, &mut near, &identity, Purpose::Stream),
+            accept_with_versions(callee, &env, &mut far, &identity),
         );
         let called = called.map(|peer| peer.version).map_err(|error| error.to_string());
         [called, answered.map(|(peer, _)| peer.version).map_err(|error| error.to_string())]
@@ -331,11 +331,11 @@ mod tests {
             (versions(1, 9), versions(4, 6), 6),
             (versions(1, 2), versions(2, 3), 2),
         ] {
-            assert_eq!(meet(one, other).await, [Ok(agreed), Ok(agreed)], "{one}, {other}");
-            assert_eq!(meet(other, one).await, [Ok(agreed), Ok(agreed)], "{other}, {one}");
+            assert_eq!(negotiate(one, other).await, [Ok(agreed), Ok(agreed)], "{one}, {other}");
+            assert_eq!(negotiate(other, one).await, [Ok(agreed), Ok(agreed)], "{other}, {one}");
         }
         let refused = |theirs: &str, ours: &str| Err(format!("it speaks versions {theirs}, this process {ours}"));
         let (older, newer) = (versions(1, 2), versions(3, 4));
-        assert_eq!(meet(older, newer).await, [refused("3 to 4", "1 to 2"), refused("1 to 2", "3 to 4")]);
+        assert_eq!(negotiate(older, newer).await, [refused("3 to 4", "1 to 2"), refused("1 to 2", "3 to 4")]);
     }
 }

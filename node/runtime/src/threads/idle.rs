@@ -19,8 +19,8 @@ static PROCESS: Activity = Activity::new();
 
 /// Wakes the threads that sleep because the process was idle. Reads the clock, so do not call it for every request.
 #[cold]
-pub fn note_activity() {
-    PROCESS.note(boot_now());
+pub fn record_activity() {
+    PROCESS.record(boot_now());
 }
 
 #[must_use]
@@ -46,7 +46,7 @@ impl Activity {
         Self { last_at: AtomicU64::new(0), sleepers: Mutex::new(()), resumed: Condvar::new() }
     }
 
-    fn note(&self, now: Mono) {
+    fn record(&self, now: Mono) {
         // Use half of `IDLE_AFTER`, because a sleeper may have read the clock later than the caller did.
         if now.since(Mono(self.last_at.fetch_max(now.0, Ordering::Relaxed))) > IDLE_AFTER / 2 {
             let _sleepers = self.sleepers.lock();
@@ -58,11 +58,11 @@ impl Activity {
         now.since(Mono(self.last_at.load(Ordering::Relaxed))) > IDLE_AFTER
     }
 
-    fn wait_if_idle(&self, now: Mono, limit: Duration) -> bool {
+    fn wait_if_idle(&self, now: Mono, timeout: Duration) -> bool {
         let mut sleepers = self.sleepers.lock();
         let is_idle = self.is_idle(now);
         if is_idle {
-            self.resumed.wait_for(&mut sleepers, limit);
+            self.resumed.wait_for(&mut sleepers, timeout);
         }
         is_idle
     }
@@ -80,7 +80,7 @@ mod tests {
         let (wake, woke) = std::sync::mpsc::channel();
         std::thread::spawn(move || wake.send(ACTIVITY.wait_if_idle(now, hour)));
         assert!(woke.recv_timeout(Duration::from_millis(20)).is_err());
-        ACTIVITY.note(now);
+        ACTIVITY.record(now);
         woke.recv_timeout(Duration::from_secs(60)).unwrap();
         assert!(!ACTIVITY.wait_if_idle(now.plus(IDLE_AFTER), Duration::ZERO));
     }

@@ -14,7 +14,7 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::Bucket;
 use ringmaster_runtime::batch;
 use ringmaster_runtime::env::boot_now;
-use ringmaster_runtime::heap::{Returns, look_when_asked_and};
+use ringmaster_runtime::heap::{Purger, collect_on_request_then};
 use ringmaster_runtime::memory::defrag;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -284,18 +284,18 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
 
 /// Records this thread's heartbeat, releases its heap's free memory once the data has shrunk, and defragments the heap.
 async fn keep_house(thread: Rc<Thread>) {
-    let returns = RefCell::new(Returns::default());
+    let returns = RefCell::new(Purger::default());
     let used_bytes = || thread.shared.engine.used_bytes();
     let now_and_then = async {
         loop {
             tokio::time::sleep(HOUSEKEEPING).await;
             thread.counters.pulse.add(1);
             thread.counters.longest_writes.put_by(thread.waiters.oldest_write(), boot_now());
-            returns.borrow_mut().look(used_bytes());
+            returns.borrow_mut().poll(used_bytes());
         }
     };
-    let after_drops = look_when_asked_and(|| returns.borrow_mut().keep_up(used_bytes()));
-    tokio::join!(now_and_then, after_drops, defrag::work_when_asked());
+    let after_drops = collect_on_request_then(|| returns.borrow_mut().keep_up(used_bytes()));
+    tokio::join!(now_and_then, after_drops, defrag::run_on_request());
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -342,7 +342,7 @@ mod tests {
 
     #[test]
     fn a_part_for_a_shard_follows_the_shard_and_no_other_is_changed_in_its_place() {
-        let mut ring = ringmaster_runtime::fixture::ring_that_moves(ShardId(0));
+        let mut ring = ringmaster_runtime::fixture::ring_with_slot_migration(ShardId(0));
         let (slot, shard) = (Target::Slot(Slot::FIRST), Target::Shard(ShardId(0), Slot::FIRST));
         let parts = [Part::new(slot, &[], false), Part::new(shard, &[], true), Part::new(shard, &[], false)];
         ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![ringmaster_ring::SlotRange::new(100, 200).unwrap()];

@@ -16,7 +16,7 @@ use std::time::Duration;
 use ringmaster_engine::Protocol;
 use ringmaster_ring::frames::{InvalidReply, ReplyFramer};
 use ringmaster_ring::{Holder, Ring, TlsUse};
-use ringmaster_runtime::env::set_up;
+use ringmaster_runtime::env::configure_socket;
 use ringmaster_runtime::peer::keys::MemberConnector;
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
@@ -160,7 +160,7 @@ impl Upstream {
             let there = async {
                 let connecting = TcpStream::connect((host.as_str(), port));
                 let stream = tokio::time::timeout(connect_limit, connecting).await??;
-                set_up(&stream)?;
+                configure_socket(&stream)?;
                 let Some(tls) = tls else { return Ok(ClientStream::Plain(stream)) };
                 let (stream, session) = tls.connect(stream).await?;
                 Ok(ClientStream::over_tls(stream, session))

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, Engine, Tag};
 use ringmaster_ring::Database;
-use ringmaster_runtime::control_plane::Flushed;
+use ringmaster_runtime::control_plane::OnFlushed;
 
 use super::Shared;
 use super::registry::Client;
@@ -24,7 +24,7 @@ pub(crate) struct Flushing(Mutex<Option<bool>>);
 
 impl Flushing {
     /// Creates a pending flush, and the callback that stores its outcome and pokes the client.
-    fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, Flushed) {
+    fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, OnFlushed) {
         let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
         let answered = Arc::clone(&flushing);
         let note = move |is_done| {

@@ -135,7 +135,7 @@ mod tests {
     use ringmaster_engine::{Engine, EngineConfig};
     use ringmaster_replica::{GateState, Phase};
     use ringmaster_ring::{FollowRequests, ShardId};
-    use ringmaster_runtime::fixture::{ME, ring_that_moves};
+    use ringmaster_runtime::fixture::{ME, ring_with_slot_migration};
 
     use super::*;
 
@@ -148,7 +148,7 @@ mod tests {
 
     fn primary(stage: FollowStage) -> (Arc<Shared>, Version) {
         let shared = Shared::new(ME, Arc::new(Engine::new(EngineConfig::default())), Arc::default());
-        let mut ring = ring_that_moves(ShardId(0));
+        let mut ring = ring_with_slot_migration(ShardId(0));
         let (url, wanted, version) = (String::new(), FollowRequests::default(), ring.settings_version);
         ring.settings.following = Some(Box::new(ringmaster_ring::FollowSettings { url, stage, wanted }));
         shared.follow_ring(watch::channel(Some(Arc::new(ring))).1);

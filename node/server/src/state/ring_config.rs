@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use ringmaster_ring::{
     Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
 };
-use ringmaster_runtime::control_plane::Proposed;
+use ringmaster_runtime::control_plane::ProposalOutcome;
 use tokio::sync::Notify;
 pub(crate) use users::hand_over_users;
 
@@ -60,7 +60,7 @@ struct InForce {
 #[derive(Debug)]
 pub(crate) struct Proposal {
     command: Command,
-    outcome: Mutex<Option<Proposed>>,
+    outcome: Mutex<Option<ProposalOutcome>>,
 }
 
 /// The status of a change.
@@ -80,18 +80,20 @@ impl InForce {
         let outcome = proposal.outcome.lock();
         let waits_for_ring = match &*outcome {
             None => false,
-            Some(Proposed::Applied(epoch)) if self.ring.is_some_and(|(_, seen)| seen >= *epoch) => {
+            Some(ProposalOutcome::Applied(epoch)) if self.ring.is_some_and(|(_, seen)| seen >= *epoch) => {
                 return Some(Standing::Holds);
             }
-            Some(Proposed::Applied(_)) => true,
+            Some(ProposalOutcome::Applied(_)) => true,
             // A concurrent change won. Evaluate this one again once the ring with that change has arrived.
-            Some(Proposed::Rejected(Rejection::StaleVersion { now, .. })) if self.version(&proposal.command) < *now => {
+            Some(ProposalOutcome::Rejected(Rejection::StaleVersion { now, .. }))
+                if self.version(&proposal.command) < *now =>
+            {
                 true
             }
-            Some(Proposed::Rejected(Rejection::StaleVersion { .. })) => return None,
-            Some(Proposed::Rejected(rejection)) => return Some(Standing::Refused(rejection.to_string())),
-            Some(Proposed::Unknown) if self.holds(&proposal.command) => return Some(Standing::Holds),
-            Some(Proposed::Unknown) => {
+            Some(ProposalOutcome::Rejected(Rejection::StaleVersion { .. })) => return None,
+            Some(ProposalOutcome::Rejected(rejection)) => return Some(Standing::Refused(rejection.to_string())),
+            Some(ProposalOutcome::Unknown) if self.holds(&proposal.command) => return Some(Standing::Holds),
+            Some(ProposalOutcome::Unknown) => {
                 return Some(Standing::Refused("the ring has no leader at present: try again".to_owned()));
             }
         };
@@ -247,12 +249,12 @@ impl std::fmt::Debug for RingConfig {
 impl Shared {
     /// Whether changes go through the ring. An older ring cannot store them, so each member then has its own settings.
     pub(crate) fn shares_config(&self, ring: &Ring) -> bool {
-        self.control().takes_proposals() && ring.has(Feature::SharedConfig)
+        self.control().accepts_proposals() && ring.has(Feature::SharedConfig)
     }
 
     fn propose(&self, command: Command, client: &Arc<Client>) -> Arc<Proposal> {
         let proposal = Arc::new(Proposal { command: command.clone(), outcome: Mutex::default() });
-        if self.control().takes_proposals() {
+        if self.control().accepts_proposals() {
             let (proposal, client) = (Arc::clone(&proposal), Arc::clone(client));
             let answer = move |proposed| {
                 *proposal.outcome.lock() = Some(proposed);

@@ -23,7 +23,7 @@ impl ClientStats for Shared {
         self.tls.get().map(|_| self.registry.over_tls() as u64)
     }
 
-    fn clients_lately_over_tls(&self, within_ms: u64) -> u64 {
+    fn recent_clients_over_tls(&self, within_ms: u64) -> u64 {
         self.tls.get().map_or(0, |_| self.registry.lately_over_tls(within_ms) as u64)
     }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, Group, Lookups, commands};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{CommandWork, LongestWrite, Work, log_time};
-use ringmaster_runtime::stats::{CommandTotals, TIMES, Times};
+use ringmaster_runtime::stats::{CommandTotals, TIME_BUCKETS, TimeHistogram};
 
 use super::acl::CommandId;
 use super::longest::LongestWrites;
@@ -187,7 +187,7 @@ impl Stats {
     }
 
     fn sum(&self, name: &'static str, ids: impl Iterator<Item = CommandId>) -> Option<CommandTotals> {
-        let times = Times::default();
+        let times = TimeHistogram::default();
         let mut sum = CommandTotals { name, calls: 0, execution_us: 0, timed_ns: 0, rejected: 0, failed: 0, times };
         for counted in self.counters_of(ids).filter(|counted| counted.all_calls() > 0 || counted.rejected.read() > 0) {
             sum.calls = sum.calls.saturating_add(counted.all_calls());
@@ -326,7 +326,7 @@ pub(crate) struct CommandCounters {
     /// How many of `calls` the timed samples represent.
     timed_calls: Counter,
     timed_ns: Counter,
-    times: [Counter; TIMES],
+    times: [Counter; TIME_BUCKETS],
 }
 
 impl CommandCounters {
@@ -378,7 +378,7 @@ impl CommandCounters {
         let stands_for = calls.saturating_sub(self.timed_calls.read());
         self.timed_calls.set(calls);
         self.timed_ns.add(nanos.saturating_mul(stands_for));
-        if let Some(count) = self.times.get(Times::place(nanos)) {
+        if let Some(count) = self.times.get(TimeHistogram::bucket_of(nanos)) {
             count.add(stands_for);
         }
     }
@@ -455,14 +455,14 @@ mod tests {
 
     #[test]
     fn times_are_told_by_powers_of_two_and_scaled_to_all_calls() {
-        let mut times = Times::default();
+        let mut times = TimeHistogram::default();
         for us in [0, 1, 2, 3, 4, 5, 70_000_000, u64::MAX / 1_000] {
-            times.0[Times::place(us * 1_000)] += 1;
+            times.0[TimeHistogram::bucket_of(us * 1_000)] += 1;
         }
-        let steps: Vec<_> = times.steps(80).collect();
+        let steps: Vec<_> = times.cumulative(80).collect();
         assert_eq!(steps, [(1, 20), (2, 30), (4, 50), (8, 60), (1 << 26, 80)]);
         assert_eq!([50.0, 75.0, 100.0].map(|percent| times.percentile(percent)), [4, 8, 1 << 26]);
-        assert_eq!(Times::default().percentile(99.0), 0);
+        assert_eq!(TimeHistogram::default().percentile(99.0), 0);
     }
 
     #[test]

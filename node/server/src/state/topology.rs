@@ -313,7 +313,7 @@ pub(crate) async fn ring_changes(rings: &mut Option<watch::Receiver<Option<Arc<R
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_runtime::fixture::{ME, ring_that_moves};
+    use ringmaster_runtime::fixture::{ME, ring_with_slot_migration};
 
     use super::*;
 
@@ -323,7 +323,7 @@ mod tests {
         for range in ends.iter().flat_map(|first| ends.iter().filter_map(|last| SlotRange::new(*first, *last))) {
             let rest = SlotRange::difference(&[SlotRange::ALL], &[range]);
             for mine in [ShardId(0), ShardId(1)] {
-                let mut ring = ring_that_moves(mine);
+                let mut ring = ring_with_slot_migration(mine);
                 ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![range];
                 ring.shards.get_mut(&ShardId(1)).unwrap().slots.clone_from(&rest);
                 let topology = Topology::new(Arc::new(ring), ME.member);

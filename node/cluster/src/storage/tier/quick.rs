@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use ringmaster_engine::Fetch;
-use ringmaster_runtime::env::{Aio, RealFiles, Wanted};
+use ringmaster_runtime::env::{Aio, ReadRequest, RealFiles};
 use ringmaster_store::SegmentReader;
 
 use super::reads::Reads;
@@ -115,12 +115,12 @@ impl QuickReads {
     }
 
     /// Opening a file can be slow, so the first read of each file goes to the blocking threads.
-    fn locate(&self, fetch: Fetch) -> Option<Wanted<Fetch>> {
+    fn locate(&self, fetch: Fetch) -> Option<ReadRequest<Fetch>> {
         let Some(file) = self.files.opened_direct(&SegmentReader::file_of(&fetch.locator)) else {
             self.others.ask(fetch);
             return None;
         };
-        Some(Wanted { file, offset: fetch.locator.offset.into(), len: fetch.locator.len as usize, purpose: fetch })
+        Some(ReadRequest { file, offset: fetch.locator.offset.into(), len: fetch.locator.len as usize, purpose: fetch })
     }
 
     fn finish_ended(&self, count: &AtomicU64) {

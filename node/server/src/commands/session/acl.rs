@@ -89,7 +89,7 @@ fn cat(call: &Call<'_>, reply: &mut ReplyBuf) {
 fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let name = call.arg(2);
     let shared = call.shared();
-    if call.thread.rings.newest().is_none() && shared.control().takes_proposals() && !shared.acl.has_file() {
+    if call.thread.rings.newest().is_none() && shared.control().accepts_proposals() && !shared.acl.has_file() {
         // A client that connects this early has not had to authenticate, and must not create a user that persists.
         reply.error(WITHOUT_RING);
         return RequestOutcome::Replied;

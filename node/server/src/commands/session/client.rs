@@ -121,7 +121,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             // Forwarded connections may use only half of the spare file descriptors, since the member needs some
             // itself.
             let spare_files =
-                ringmaster_runtime::env::files_allowed().saturating_sub(call.thread.limits().connections_max) / 2;
+                ringmaster_runtime::env::open_files_limit().saturating_sub(call.thread.limits().connections_max) / 2;
             shared.registry.introduce(&call.session.client, addr, spare_files);
         }
         None if !call.session.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),

@@ -196,7 +196,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add("used_memory_startup", startup);
     lines.add("used_memory_dataset", used);
     lines.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(used, used)));
-    let defrag = defrag::figures();
+    let defrag = defrag::stats();
     lines.add("allocator_allocated", used);
     lines.add("allocator_active", used.saturating_add(defrag.fragmented_bytes));
     lines.add("allocator_resident", resident);
@@ -267,7 +267,7 @@ fn stats(call: &Call<'_>, lines: &mut Lines) {
         "latest_fork_usec total_forks migrate_cached_sockets slave_expires_tracked_keys active_defrag_misses \
          active_defrag_key_hits active_defrag_key_misses unexpected_error_replies",
     );
-    lines.add("active_defrag_hits", defrag::figures().moved);
+    lines.add("active_defrag_hits", defrag::stats().moved);
     lines.add("total_error_replies", totals.errors);
     lines.add("acl_access_denied_auth", totals.auth_failures);
     for (name, reason) in [("cmd", "command"), ("key", "key"), ("channel", "channel"), ("db", "database")] {

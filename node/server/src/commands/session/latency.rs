@@ -73,7 +73,7 @@ fn histogram(call: &Call<'_>, reply: &mut ReplyBuf) {
         reply.bulk(b"calls");
         reply.count(to_usize(command.calls));
         reply.bulk(b"histogram_usec");
-        let steps: Vec<(u64, u64)> = command.times.steps(command.calls).collect();
+        let steps: Vec<(u64, u64)> = command.times.cumulative(command.calls).collect();
         reply.map(steps.len());
         for (within_us, calls) in steps {
             reply.count(to_usize(within_us));

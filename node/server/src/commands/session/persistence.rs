@@ -38,7 +38,7 @@ pub(super) fn bgsave(call: &Call<'_>, reply: &mut ReplyBuf) {
         }
         _ => match storage {
             None => reply.error(NO_SNAPSHOTS),
-            Some(storage) if storage.ask_for_snapshot() => reply.simple("Background saving started"),
+            Some(storage) if storage.request_snapshot() => reply.simple("Background saving started"),
             Some(_) if is_running => reply.error("ERR Background save already in progress"),
             Some(_) => reply.error("ERR this member does not write to its disk now: see INFO persistence"),
         },
@@ -70,7 +70,7 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
         lines.add(ringmaster_source::FOLLOWS_FIELD, 1);
     }
     lines.add_all(0, "async_loading rdb_changes_since_last_save");
-    lines.add("rdb_bgsave_in_progress", u8::from(facts.is_snapshotting || facts.is_snapshot_asked_for));
+    lines.add("rdb_bgsave_in_progress", u8::from(facts.is_snapshotting || facts.is_snapshot_requested));
     lines.add("rdb_last_save_time", last_save_s(call));
     lines.add("rdb_last_bgsave_status", outcome(facts.has_snapshot_failed));
     lines.add_all(-1, "rdb_last_bgsave_time_sec rdb_current_bgsave_time_sec");

@@ -37,7 +37,7 @@ impl RingConfig {
             return standing;
         }
         let bucket = in_force.buckets.buckets.values().find(|bucket| bucket.db == number);
-        let Some(bucket) = bucket.filter(|_| shared.control().takes_proposals()) else {
+        let Some(bucket) = bucket.filter(|_| shared.control().accepts_proposals()) else {
             return Standing::Refused("the bucket belongs to no cluster".to_owned());
         };
         let settings = [(format!("{PREFIX}{number}"), format!("{} {letters}", bucket.uid))].into();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ringmaster_ring::{Author, Command, ConfigChange, Rejection, Ring};
-use ringmaster_runtime::control_plane::Proposed;
+use ringmaster_runtime::control_plane::ProposalOutcome;
 use tokio::sync::oneshot;
 
 use super::{InForce, RingConfig, Standing, WITHOUT_LEADER};
@@ -91,7 +91,7 @@ pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
     loop {
         rings.mark_unchanged();
         super::take_newest(&thread);
-        let Some(change) = ring_config.owed().filter(|_| thread.shared.control().takes_proposals()) else {
+        let Some(change) = ring_config.owed().filter(|_| thread.shared.control().accepts_proposals()) else {
             ring_config.owes_more.notified().await;
             continue;
         };
@@ -102,7 +102,7 @@ pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
             .propose(Command::Config(change.clone()), Box::new(move |proposed| drop(answered.send(proposed))));
         match answer.await {
             // The next ring to arrive may already have a later client's value, which must not be undone.
-            Ok(Proposed::Applied(epoch)) => {
+            Ok(ProposalOutcome::Applied(epoch)) => {
                 while thread.rings.newest().is_none_or(|topology| topology.ring.epoch < epoch) {
                     if rings.changed().await.is_err() {
                         return;
@@ -111,16 +111,16 @@ pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
                 super::take_newest(&thread);
                 ring_config.release(&thread, &change.settings);
             }
-            Ok(Proposed::Rejected(Rejection::StaleVersion { .. })) => {
+            Ok(ProposalOutcome::Rejected(Rejection::StaleVersion { .. })) => {
                 if rings.changed().await.is_err() {
                     return;
                 }
             }
-            Ok(Proposed::Rejected(rejection)) => {
+            Ok(ProposalOutcome::Rejected(rejection)) => {
                 tracing::warn!(%rejection, "what a transaction has set with CONFIG SET is taken back");
                 ring_config.release(&thread, &change.settings);
             }
-            Ok(Proposed::Unknown) | Err(_) => tokio::time::sleep(WITHOUT_LEADER).await,
+            Ok(ProposalOutcome::Unknown) | Err(_) => tokio::time::sleep(WITHOUT_LEADER).await,
         }
     }
 }

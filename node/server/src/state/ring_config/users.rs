@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ringmaster_ring::{Author, Command, Feature, Rejection, Ring, Users, UsersChange};
-use ringmaster_runtime::control_plane::Proposed;
+use ringmaster_runtime::control_plane::ProposalOutcome;
 use tokio::sync::oneshot;
 
 use super::{InForce, Proposal, RingConfig, Standing, WITHOUT_LEADER};
@@ -18,7 +18,7 @@ impl Shared {
     /// Whether user changes go through the ring. An older ring cannot store users, and a member with an ACL file has
     /// its own.
     pub(crate) fn shares_users(&self, ring: &Ring) -> bool {
-        self.control().takes_proposals() && ring.has(Feature::SharedUsers) && !self.acl.has_file()
+        self.control().accepts_proposals() && ring.has(Feature::SharedUsers) && !self.acl.has_file()
     }
 }
 
@@ -70,17 +70,17 @@ pub(crate) async fn hand_over_users(thread: Rc<Thread>) {
         super::take_newest(&thread);
         let ring_config = &thread.shared.ring_config;
         if let Some(command) =
-            ring_config.handover_of_users(&thread).filter(|_| thread.shared.control().takes_proposals())
+            ring_config.handover_of_users(&thread).filter(|_| thread.shared.control().accepts_proposals())
         {
             let (answered, answer) = oneshot::channel();
             thread.shared.control().propose(command, Box::new(move |proposed| drop(answered.send(proposed))));
             match answer.await {
-                Ok(Proposed::Applied(_) | Proposed::Rejected(Rejection::StaleVersion { .. })) => {}
-                Ok(Proposed::Rejected(rejection)) => {
+                Ok(ProposalOutcome::Applied(_) | ProposalOutcome::Rejected(Rejection::StaleVersion { .. })) => {}
+                Ok(ProposalOutcome::Rejected(rejection)) => {
                     tracing::warn!(%rejection, "users that clients made at this member are not known to others");
                     return;
                 }
-                Ok(Proposed::Unknown) | Err(_) => {
+                Ok(ProposalOutcome::Unknown) | Err(_) => {
                     tokio::time::sleep(WITHOUT_LEADER).await;
                     continue;
                 }
