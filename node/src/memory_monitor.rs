@@ -140,7 +140,7 @@ impl Monitor {
         let decision = reading.map(|reading| self.pressure.decide(&reading)).unwrap_or_default();
         reading.iter().for_each(|reading| log_change(self.decision, decision, reading));
         (self.decision, *LEVEL.lock()) = (decision, decision.level);
-        driver.note_memory(decision.demand, decision.is_exhausted);
+        driver.report_memory(decision.demand, decision.is_exhausted);
         self.begin_round_if_due(driver, shared, resident, data_bytes);
         self.choose_pages(resident, data_bytes);
         let free_bytes = self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(held_bytes));

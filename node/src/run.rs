@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use ringmaster_cluster::bus::{Bus, Outgoing};
 use ringmaster_cluster::consensus::{RaftTiming, leave_former_generation};
-use ringmaster_cluster::control::{Control, ControlHandle, MemberConfig, MemberParts, begin_to_leave};
+use ringmaster_cluster::control::{Control, ControlHandle, MemberConfig, MemberParts, start_leaving};
 use ringmaster_cluster::orphan;
 use ringmaster_cluster::peer::{Identity, MemberKeys, Secrets};
-use ringmaster_cluster::restart::{self, FormerRing, Legacy};
+use ringmaster_cluster::restart::{self, Carryover, FormerRing};
 use ringmaster_cluster::storage::{Storage, StorageConfig};
 use ringmaster_engine::{Engine, EngineConfig};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
@@ -190,7 +190,7 @@ impl Signals {
 
 impl Member {
     /// After an in-process restart, `carryover` has the data and state of the previous generation.
-    fn start(options: &Options, storage: Option<&StorageConfig>, legacy: Option<&Legacy>) -> anyhow::Result<Self> {
+    fn start(options: &Options, storage: Option<&StorageConfig>, legacy: Option<&Carryover>) -> anyhow::Result<Self> {
         let control_runtime = Builder::new_current_thread().enable_all().build()?;
         // Register signal handlers first: PID 1 of a container ignores signals that it has no handler for, and a pod
         // may be deleted while it starts.
@@ -242,7 +242,7 @@ impl Member {
             lead: LeaderCore::default(),
             wake: Box::new(move || wake_shared.wake()),
             hold_writes: Box::new(move |span| held.hold_writes(span)),
-            graveyard: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),
+            free_data: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),
             fatal: Box::new(|why| {
                 tracing::error!(why, "this process cannot go on");
                 std::process::exit(1);
@@ -302,7 +302,7 @@ impl Member {
 
     /// Serves until the process may exit or must restart in-process. For a restart, returns the new generation and the
     /// state to carry over.
-    fn run(mut self) -> Option<(Generation, Legacy)> {
+    fn run(mut self) -> Option<(Generation, Carryover)> {
         let next = self.control_runtime.block_on(serve_on(
             &self.control,
             &self.shared,
@@ -331,22 +331,22 @@ impl Member {
         let Some(generation) = next else {
             // Do not wait for the tasks: one may be blocked by a command that never finishes.
             control_runtime.shutdown_background();
-            storage.into_iter().for_each(Storage::close_for_good);
+            storage.into_iter().for_each(Storage::close_for_exit);
             tracing::info!("ended");
             return None;
         };
         // Stop every task, so that nothing is left that could change the data or that has another ring.
         threads.stop();
         drop(control_runtime);
-        storage.into_iter().for_each(Storage::close_to_begin_anew);
-        let held = control.driver().end();
+        storage.into_iter().for_each(Storage::close_for_restart);
+        let held = control.driver().shut_down();
         tracing::info!(%generation, end = %held.end, "begins anew with the data that it holds");
         let boot = control.identity().boot;
         let former_ring =
             [control.logged_ring(), control.view().ring()].into_iter().flatten().max_by_key(|ring| ring.epoch);
         let former = former_ring.map(|ring| FormerRing { ring, boot }).or(former);
         let engine = Arc::clone(control.driver().engine());
-        Some((generation, Legacy { engine, held, former, is_leaving: control.is_leaving() }))
+        Some((generation, Carryover { engine, held, former, is_leaving: control.is_leaving() }))
     }
 }
 
@@ -370,12 +370,12 @@ async fn serve_on(
                 }
                 order => take_order(control, order),
             },
-            _ = asked_to_end.terminate.recv() => begin_to_leave(control),
-            _ = asked_to_end.interrupt.recv() => begin_to_leave(control),
+            _ = asked_to_end.terminate.recv() => start_leaving(control),
+            _ = asked_to_end.interrupt.recv() => start_leaving(control),
             () = tokio::time::sleep(if control.is_leaving() { LEAVING_LOOK } else { LOOK }) => {
                 // A ring that has not been formed yet needs this member's data.
                 let is_awaited = has_begun_anew && control.view().ring().is_none() && !control.is_disbanded();
-                if control.is_leaving() && !is_awaited && control.may_end(shared) {
+                if control.is_leaving() && !is_awaited && control.may_exit(shared) {
                     if !control.is_disbanded() {
                         tokio::time::sleep(shared.send_subscribers_on()).await;
                     }
@@ -387,7 +387,7 @@ async fn serve_on(
                 }
                 if watchdog.is_any_stuck(shared) && !control.is_leaving() {
                     tracing::error!("a serving thread does not come back from a command: another member has to take over");
-                    begin_to_leave(control);
+                    start_leaving(control);
                 }
             }
         }
@@ -405,7 +405,7 @@ async fn begin_anew(
     let disk = control.driver().env().disk();
     let begins = match control.may_leave_ring(generation) {
         // Store the generation before restarting: if that fails now, it would also fail later.
-        Ok(()) if is_new => restart::note_generation(&*disk, generation).await.map_err(|error| error.to_string()),
+        Ok(()) if is_new => restart::store_generation(&*disk, generation).await.map_err(|error| error.to_string()),
         Ok(()) => Ok(()),
         Err(_) if !is_new => Ok(()),
         Err(error) => Err(error.to_string()),
@@ -423,7 +423,7 @@ async fn begin_anew(
 /// deletes the Raft log of any earlier generation.
 async fn settle_generation(disk: &RealDisk, options: &Options) -> anyhow::Result<Generation> {
     let generation = restart::generation_of(disk, options.generation).await?;
-    if restart::is_noted(disk).await? {
+    if restart::has_stored_generation(disk).await? {
         leave_former_generation(disk, options.cluster, generation).await?;
     }
     Ok(generation)

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote};
 use ringmaster_node::consensus::{AppendRequest, Proposal};
 use ringmaster_node::peer::{
-    FlushSlots, LeaseAsk, ProbeReport, ProposalOutcome, RaftRequest, RaftResponse, Request, Response, RingDelta,
-    RingNews, ToVoter,
+    FlushSlots, LeaseRequest, ProbeReport, ProposalOutcome, RaftRequest, RaftResponse, Request, Response, RingDelta,
+    RingUpdate, VoterRequest,
 };
 use ringmaster_node::wire;
 use ringmaster_replica::Suspicion;
@@ -55,8 +55,8 @@ fn formation() -> Formation {
     }
 }
 
-fn news() -> RingNews {
-    RingNews { ring: Arc::new(Ring::form(&formation()).unwrap()), leader: Some(HOLDER.member) }
+fn news() -> RingUpdate {
+    RingUpdate { ring: Arc::new(Ring::form(&formation()).unwrap()), leader: Some(HOLDER.member) }
 }
 
 fn requests() -> Vec<Request> {
@@ -64,7 +64,7 @@ fn requests() -> Vec<Request> {
         Request::News(news()),
         Request::Pull { known: Some((Generation(1), RingEpoch(5))) },
         Request::Propose(Command::Leave(HOLDER)),
-        Request::AskLease(LeaseAsk { shard: ShardId(0), epoch: ShardEpoch(2), holder: HOLDER }),
+        Request::AskLease(LeaseRequest { shard: ShardId(0), epoch: ShardEpoch(2), holder: HOLDER }),
         Request::Identify,
         Request::Probe,
         Request::ProbeFor { member: MemberId(2) },
@@ -91,7 +91,7 @@ fn responses() -> Vec<Response> {
 }
 
 /// The Raft log on disk stores entries in the same encoding.
-fn to_voters() -> Vec<ToVoter> {
+fn to_voters() -> Vec<VoterRequest> {
     let log_id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
     let entry = |index, payload| Entry { log_id: log_id(index), payload };
     let proposal = Proposal { command: Command::Form(Box::new(formation())), if_term: Some(3) };
@@ -102,7 +102,7 @@ fn to_voters() -> Vec<ToVoter> {
         leader_commit: Some(log_id(2)),
     };
     let confirm = RaftRequest::Confirm { leader: VoterId(7), term: 3 };
-    [RaftRequest::Append(append), confirm].map(|request| ToVoter { voter: VoterId(8), request }).into()
+    [RaftRequest::Append(append), confirm].map(|request| VoterRequest { voter: VoterId(8), request }).into()
 }
 
 /// Asserts that the golden file decodes to `sample`.

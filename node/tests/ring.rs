@@ -110,7 +110,7 @@ async fn start_at(
         lead: LeaderCore::default(),
         wake: Box::new(|| {}),
         hold_writes: Box::new(move |span| *held.lock().unwrap() = Instant::now() + span),
-        graveyard: Box::new(drop),
+        free_data: Box::new(drop),
         fatal: Box::new(move |why| {
             eprintln!("member {member} ends: {why}");
             *failed.lock().unwrap() = Some(why.to_owned());
@@ -422,12 +422,12 @@ async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_th
     // Fill the leader's disk. This is the hardest case, because another voter has to take over.
     full.disk_is_full.store(true, Ordering::SeqCst);
     place(others[0], "without").await;
-    assert!(full.control.consensus().disk_is_full(), "it says so");
+    assert!(full.control.consensus().is_disk_full(), "it says so");
     until("it learns of the ring all the same", || zone_known_to(full) == "without").await;
     until("it knows who leads", || full.control.ring_leader().is_some_and(|id| id != full.control.identity().member))
         .await;
     full.disk_is_full.store(false, Ordering::SeqCst);
-    until("it writes again", || !full.control.consensus().disk_is_full()).await;
+    until("it writes again", || !full.control.consensus().is_disk_full()).await;
     // Fill another disk, so that the first member's vote is needed.
     others[0].disk_is_full.store(true, Ordering::SeqCst);
     place(others[1], "needed").await;
@@ -447,7 +447,7 @@ async fn a_member_alone_leads_on_while_its_disk_is_full() {
     let control = Arc::clone(&members[0].control);
     let placement = Placement { zone: "a".into(), node: "node".into() };
     tokio::spawn(async move { control.propose(Command::Place { member: MemberId(1), placement }).await });
-    until("a change waits for space", || members[0].control.consensus().disk_is_full()).await;
+    until("a change waits for space", || members[0].control.consensus().is_disk_full()).await;
     // Check for longer than any lease lasts.
     for _ in 0..100 {
         assert!(leads());

@@ -289,7 +289,7 @@ async fn run_member(
                 bell.notify_waiters();
             });
         }),
-        graveyard: Box::new(drop),
+        free_data: Box::new(drop),
         fatal: Box::new(move |why| {
             if let Some(dying) = dying.upgrade() {
                 *dying.failed.lock() = Some(why.to_owned());
@@ -376,7 +376,7 @@ impl Process {
     #[must_use]
     pub fn may_end(&self) -> bool {
         let Some(control) = self.control() else { return false };
-        self.turns.enter(|| control.is_leaving() && control.may_end(&self.node.clients))
+        self.turns.enter(|| control.is_leaving() && control.may_exit(&self.node.clients))
     }
 
     /// Runs a task in the process.

@@ -9,7 +9,7 @@ mod restore;
 mod snapshot;
 
 pub use follow::{follow, positions};
-pub use restore::{PieceError, Restoring};
+pub use restore::{PieceError, RestoreState};
 use ringmaster_ring::{ShardEpoch, ShardId, SlotRange};
 use serde::{Deserialize, Serialize};
 pub use snapshot::Snapshot;
@@ -25,7 +25,7 @@ pub const WHOLE: &str = "whole";
 /// The body of `POST /v1/snapshot`. The snapshot fails unless the member's shard owns exactly these slots for the whole
 /// transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WantedSnapshot {
+pub struct SnapshotSpec {
     pub shard: ShardId,
     pub slots: Vec<SlotRange>,
 }
@@ -33,7 +33,7 @@ pub struct WantedSnapshot {
 /// The query of `POST /v1/restore`, which identifies a piece. No piece may be applied twice, or after a later attempt
 /// has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PiecePlace {
+pub struct PieceId {
     /// Must equal [`Settings::restoring`](ringmaster_ring::Settings::restoring).
     pub run: u32,
     /// The number of the attempt to restore this shard, within this run.
@@ -52,7 +52,7 @@ pub struct PieceFence {
     pub epoch: ShardEpoch,
 }
 
-impl PiecePlace {
+impl PieceId {
     fn fence(self) -> PieceFence {
         PieceFence { run: self.run, epoch: self.epoch }
     }

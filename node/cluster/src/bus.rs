@@ -31,7 +31,7 @@ use crate::peer::{Handler, Identity, Peer, Pool, Purpose};
 const BATCH_MAX: usize = 4 << 10;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a member may take to accept a batch.
-const CALL_LIMIT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a filter lease lasts. It must be shorter than the time for which the feed keeps a silent member's tables.
 const FILTER_LEASE: Duration = Duration::from_secs(2);
 /// The publisher treats its lease as expired this much earlier, to allow for clock drift.
@@ -73,8 +73,8 @@ pub async fn run<E: Env>(
         for (member, present) in receivers(&ring, me, &message) {
             let link = members.entry(member).or_insert_with(|| Link::open(&env, &pool, Arc::clone(&dropped)));
             let holder = Holder { member, boot: present.boot };
-            let may_hear = |announced| listeners.followers().may_have_subscriber(holder, announced, &message.channel);
-            if link.announced(present.boot, now).is_none_or(may_hear) {
+            let may_listen = |announced| listeners.followers().may_have_subscriber(holder, announced, &message.channel);
+            if link.announced(present.boot, now).is_none_or(may_listen) {
                 sent.fetch_add(1, Ordering::Relaxed);
                 link.send(present.address.clone(), Arc::clone(&message), &dropped);
             }
@@ -106,7 +106,7 @@ impl Link {
     fn open<E: Env>(env: &E, pool: &Links<E>, dropped: Arc<AtomicU64>) -> Self {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
         let (waiting, lease) = (QueuedBytes::default(), HeldLease::default());
-        env.spawn(empty(pool.clone(), queued, waiting.clone(), dropped, Arc::clone(&lease)));
+        env.spawn(drain_queue(pool.clone(), queued, waiting.clone(), dropped, Arc::clone(&lease)));
         Self { queue, waiting, lease }
     }
 
@@ -125,7 +125,7 @@ impl Link {
 }
 
 /// Sends queued messages in batches, one batch at a time, so that they arrive in the order of publication.
-async fn empty<E: Env>(
+async fn drain_queue<E: Env>(
     pool: Links<E>,
     mut queued: mpsc::Receiver<(Address, Arc<Message>)>,
     waiting: QueuedBytes,
@@ -144,7 +144,7 @@ async fn empty<E: Env>(
         let until = pool.env.now().plus(FILTER_LEASE.saturating_sub(FILTER_MARGIN));
         let (count, encoded) = (batch.len(), wire::encode_into(Vec::with_capacity(size), &batch));
         drop(batch);
-        let call = async { pool.call_encoded(&address, encoded?, CALL_LIMIT).await };
+        let call = async { pool.call_encoded(&address, encoded?, CALL_TIMEOUT).await };
         match call.await {
             Ok(Some(granted)) => *lease.lock() = Some((granted, until)),
             Ok(None) => {}

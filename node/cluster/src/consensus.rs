@@ -44,7 +44,7 @@ openraft::declare_raft_types!(
         Node = RaftNode,
         Entry = openraft::Entry<Types>,
         SnapshotData = Cursor<Vec<u8>>,
-        AsyncRuntime = runtime::PatientTokio,
+        AsyncRuntime = runtime::RaftRuntime,
 );
 
 pub type LogId = openraft::LogId<u64>;

@@ -28,9 +28,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 pub use driver::{Driver, DriverParts, RingRequest};
-pub(crate) use driver::{Following, LogKept};
-pub use handle::{ControlHandle, begin_to_leave};
-pub(crate) use moves::{Importing, Imports, Piece, is_whole};
+pub(crate) use driver::{LogGuard, Upstream};
+pub use handle::{ControlHandle, start_leaving};
+pub(crate) use moves::{ImportRequest, Imports, Piece, is_scan_done};
 use ringmaster_engine::{Engine, GarbageBatch};
 use ringmaster_replica::{Gate, Input, LeaderCore, MemberCore, Mono};
 use ringmaster_ring::{
@@ -83,7 +83,7 @@ pub struct MemberParts<E: Env> {
     pub wake: Box<dyn Fn() + Send + Sync>,
     /// Delays client writes for the given duration.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
-    pub graveyard: Box<dyn Fn(GarbageBatch) + Send + Sync>,
+    pub free_data: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     /// Exits the process after an unrecoverable error, so that a new process starts from a clean state.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
 }
@@ -97,16 +97,16 @@ pub struct Control<E: Env> {
     driver: Arc<Driver<E>>,
     consensus: Consensus<E>,
     peers: Pool<E, Request, Response>,
-    leader: leader::LeaderDuty,
+    leader: leader::LeaderState,
     broadcast: parking_lot::Mutex<broadcast::Broadcast>,
-    flush_turns: tags::FlushTurns,
+    flush_limits: tags::FlushLimits,
     /// Whether the process was asked to shut down.
     leaving: watch::Sender<bool>,
     /// The cluster is being deleted, so members need not wait for replacements.
     disbanded: AtomicBool,
     /// The epoch of a ring that listed this boot, once there has been one.
     announced_in: OnceLock<RingEpoch>,
-    moved: parking_lot::Mutex<BTreeMap<MemberId, route::Moved>>,
+    address_overrides: parking_lot::Mutex<BTreeMap<MemberId, route::DiscoveredAddress>>,
     is_stopping: AtomicBool,
     /// When this process learned that it is retired.
     retired_at: OnceLock<Mono>,
@@ -141,12 +141,12 @@ impl<E: Env> Control<E> {
     pub async fn start(
         parts: MemberParts<E>,
     ) -> Result<(Arc<Self>, mpsc::UnboundedReceiver<AcceptedStream<E>>), ControlError> {
-        let MemberParts { env, identity, config, engine, gate, replica, lead, wake, hold_writes, graveyard, fatal } =
+        let MemberParts { env, identity, config, engine, gate, replica, lead, wake, hold_writes, free_data, fatal } =
             parts;
         let port = config.address.peer_port;
         let listener = env.listen(port).await.map_err(|error| ControlError::Listen { port, error })?;
         let consensus = Consensus::open(env.clone(), &identity, config.raft, config.feature_level).await?;
-        let (errands, errands_due) = mpsc::unbounded_channel();
+        let (requests, request_queue) = mpsc::unbounded_channel();
         let view = KnownRing::default();
         let driver = Driver::new(DriverParts {
             env: env.clone(),
@@ -157,19 +157,19 @@ impl<E: Env> Control<E> {
             view: view.clone(),
             wake,
             hold_writes,
-            errands,
-            graveyard,
+            requests,
+            free_data,
             fatal,
         });
         let control = Arc::new_cyclic(|myself| Self {
             peers: Pool::new(env.clone(), identity.clone(), Purpose::Requests),
-            leader: leader::LeaderDuty::new(lead),
+            leader: leader::LeaderState::new(lead),
             broadcast: parking_lot::Mutex::default(),
             leaving: watch::Sender::new(false),
             disbanded: AtomicBool::new(false),
-            flush_turns: tags::FlushTurns::new(),
+            flush_limits: tags::FlushLimits::new(),
             announced_in: OnceLock::new(),
-            moved: parking_lot::Mutex::default(),
+            address_overrides: parking_lot::Mutex::default(),
             is_stopping: AtomicBool::new(false),
             retired_at: OnceLock::new(),
             message_connections: OnceLock::new(),
@@ -183,11 +183,11 @@ impl<E: Env> Control<E> {
         });
         let (streams, accepted_streams) = mpsc::unbounded_channel();
         env.spawn(Arc::clone(&control).accept_peers(listener, streams));
-        env.spawn(Arc::clone(&control).run_errands(errands_due));
+        env.spawn(Arc::clone(&control).run_ring_requests(request_queue));
         env.spawn(Arc::clone(&control).watch_consensus());
         env.spawn(Arc::clone(&control).watch_view());
         env.spawn(Arc::clone(&control).watch_leadership());
-        env.spawn(Arc::clone(&control).take_part());
+        env.spawn(Arc::clone(&control).run_membership());
         env.spawn(Arc::clone(&control).move_votes());
         env.spawn(Arc::clone(&control).tick());
         Ok((control, accepted_streams))
@@ -260,7 +260,7 @@ impl<E: Env> Control<E> {
                     Ok((peer, Purpose::Requests)) => serve_connection(&env, stream, peer, control).await,
                     Ok((peer, Purpose::Raft)) => {
                         serve_connection(&env, stream, peer, raft).await;
-                        control.look_after(peer).await;
+                        control.on_raft_disconnect(peer).await;
                     }
                     // The receiver lives as long as the process.
                     Ok((peer, purpose @ (Purpose::Stream | Purpose::Slots))) => {
@@ -294,17 +294,17 @@ impl<E: Env> Control<E> {
 
     /// Passes each new ring in the view to the replica core.
     async fn watch_view(self: Arc<Self>) {
-        let (mut rings, mut own_part) = (self.view.subscribe(), None);
+        let (mut rings, mut work_versions) = (self.view.subscribe(), None);
         loop {
             let ring = rings.borrow_and_update().clone();
             if let Some(ring) = ring {
-                if own_part.replace(self.own_part(&ring)) != own_part {
+                if work_versions.replace(self.work_versions(&ring)) != work_versions {
                     idle::record_activity();
                 }
-                self.note_announced(&ring);
-                self.note_retirement(&ring);
+                self.record_announced(&ring);
+                self.record_retirement(&ring);
                 self.limit_hold(&ring);
-                self.driver.keep_log();
+                self.driver.update_log_retention();
                 self.driver.engine().set_feature_level(ring.feature_level);
                 self.driver.handle(Input::Ring(ring));
             }
@@ -315,7 +315,7 @@ impl<E: Env> Control<E> {
     }
 
     /// The versions of the parts of the ring whose changes create work for this member's background threads.
-    fn own_part(&self, ring: &Ring) -> impl PartialEq + use<E> {
+    fn work_versions(&self, ring: &Ring) -> impl PartialEq + use<E> {
         let shard = self.config.shard.and_then(|id| ring.shards.get(&id)).map(|shard| (shard.epoch, shard.version));
         (shard, ring.settings_version, ring.config.version, ring.buckets.version)
     }
@@ -338,11 +338,11 @@ impl<E: Env> Control<E> {
             // A long command can keep its batch open. Send the batch's writes anyway, or replicas would count as
             // lagging for writes that they were never sent.
             self.driver.announce_batch();
-            self.driver.tell_log_end();
+            self.driver.report_log_end();
             self.driver.handle(Input::Tick);
             self.driver.pace_writers(TICK);
-            self.consensus.mind_clock();
-            self.consensus.mind_elections();
+            self.consensus.update_ticking();
+            self.consensus.poll_elections();
             self.lead_tick(TICK);
         }
     }
@@ -356,12 +356,12 @@ impl<E: Env> Control<E> {
         if mine != Some((self.consensus.voter(), self.identity.boot)) || formation.cluster != self.identity.cluster {
             return Err(ConsensusError::NotFounder);
         }
-        self.found(Command::Form(Box::new(formation))).await
+        self.bootstrap(Command::Form(Box::new(formation))).await
     }
 
     /// Makes this process the only voter, and proposes the command that creates the first ring.
-    async fn found(&self, command: Command) -> Result<ProposalOutcome, ConsensusError> {
-        self.consensus.found(&self.config.address).await?;
+    async fn bootstrap(&self, command: Command) -> Result<ProposalOutcome, ConsensusError> {
+        self.consensus.initialize(&self.config.address).await?;
         for _ in 0..100 {
             match self.consensus.propose(command.clone()).await {
                 // This process has only just become a voter, and may not lead yet.
@@ -394,8 +394,8 @@ impl<E: Env> Control<E> {
             if let (true, Some(presence)) = (*id != self.identity.member, &member.present) {
                 let (control, address) = (Arc::clone(self), presence.address.clone());
                 self.env.spawn(async move {
-                    let told = control.peers.call(&address, &Request::Disband, Duration::from_secs(2)).await;
-                    if let Err(error) = told {
+                    let result = control.peers.call(&address, &Request::Disband, Duration::from_secs(2)).await;
+                    if let Err(error) = result {
                         tracing::info!(%error, "a member was not told of the end");
                     }
                 });
@@ -409,7 +409,7 @@ impl<E: Env> Control<E> {
 
     /// Whether the process may exit: it is not in the ring, or its cluster is being deleted, or it is retired, has
     /// finished lingering and holds no vote.
-    pub fn may_end(&self, clients: &dyn ClientStats) -> bool {
+    pub fn may_exit(&self, clients: &dyn ClientStats) -> bool {
         let Some(ring) = self.view.ring() else { return true };
         if self.is_disbanded() {
             return true;
@@ -434,7 +434,7 @@ impl<E: Env> Control<E> {
         Some(u64::try_from(ago_ms).unwrap_or(u64::MAX))
     }
 
-    fn note_retirement(&self, ring: &Ring) {
+    fn record_retirement(&self, ring: &Ring) {
         if self.is_retired(ring) {
             self.retired_at.get_or_init(|| self.env.now());
         }

@@ -29,8 +29,8 @@ const CHUNK_BYTES: usize = 128 << 10;
 const CHUNKS_WAITING: usize = 8;
 /// The thread alternates between working and sleeping for this long, so that it uses at most half a core.
 const SLICE: Duration = Duration::from_millis(2);
-const BLOCKED_MAX: Duration = Duration::from_secs(15);
-const READER_SILENT_MAX: Duration = Duration::from_secs(120);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(15);
+const READER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Exports RDB entries without the file's header and footer. The result names the last slot that they cover. The client
 /// decides whether to [`check_serving`].
@@ -74,7 +74,7 @@ fn spawn<T: Send + 'static>(
     let (sender, events) = mpsc::channel(CHUNKS_WAITING);
     let refusal = sender.clone();
     let run = move |permit| {
-        let _log = driver.keep_log_for_reader();
+        let _log = driver.retain_log();
         let mut export = Export::new(&driver, sender);
         let result = export.await_sync().and_then(|()| work(&mut export));
         let result = result.and_then(|result| export.send_chunk().map(|()| result));
@@ -96,14 +96,14 @@ struct Export<'a, T> {
     sender: Sender<ExportEvent<T>>,
     chunk: Vec<u8>,
     file: Option<RdbFile>,
-    rested_at: Instant,
+    slept_at: Instant,
     blocked_since: Option<Instant>,
 }
 
 impl<'a, T> Export<'a, T> {
     fn new(driver: &'a Driver<RealEnv>, sender: Sender<ExportEvent<T>>) -> Self {
         let lineage = driver.gate().ticket(Access::ReplicaRead).lineage;
-        Self { driver, lineage, sender, chunk: Vec::new(), file: None, rested_at: Instant::now(), blocked_since: None }
+        Self { driver, lineage, sender, chunk: Vec::new(), file: None, slept_at: Instant::now(), blocked_since: None }
     }
 
     /// Waits until this member may serve reads, which it cannot during a handover.
@@ -164,7 +164,7 @@ impl<'a, T> Export<'a, T> {
         loop {
             match self.sender.try_send(event) {
                 Ok(()) => return Ok(()),
-                Err(TrySendError::Full(unsent)) if began.elapsed() < READER_SILENT_MAX => event = unsent,
+                Err(TrySendError::Full(unsent)) if began.elapsed() < READER_TIMEOUT => event = unsent,
                 Err(_) => return Err(ExportError::ReaderGone),
             }
             thread::sleep(SLICE);
@@ -186,9 +186,9 @@ impl<T> ExportHost for Export<'_, T> {
                 self.send_chunk()?;
             }
         }
-        if self.rested_at.elapsed() >= SLICE {
+        if self.slept_at.elapsed() >= SLICE {
             thread::sleep(SLICE);
-            self.rested_at = Instant::now();
+            self.slept_at = Instant::now();
         }
         self.check()
     }
@@ -197,7 +197,7 @@ impl<T> ExportHost for Export<'_, T> {
         let blocked = self.blocked_since.get_or_insert_with(Instant::now).elapsed();
         // Most commands hold a lane for microseconds.
         thread::sleep(blocked.min(SLICE));
-        if blocked > BLOCKED_MAX { Err(ExportError::Blocked) } else { self.check() }
+        if blocked > BLOCKED_TIMEOUT { Err(ExportError::Blocked) } else { self.check() }
     }
 
     fn copy_bytes_max(&self) -> usize {

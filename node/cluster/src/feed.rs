@@ -19,12 +19,12 @@ use crate::peer::{Handler, Identity, Peer, Pool, Purpose};
 /// A long poll without events returns after this time, which shows that the connection works.
 const POLL_WAIT: Duration = Duration::from_secs(1);
 /// How long a member may take to answer, on top of `POLL_WAIT`.
-const CALL_LIMIT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a poll with events, so that a busy member sends batches.
 const POLL_PAUSE: Duration = Duration::from_millis(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A member that follows this one's events is dropped after this long without a request.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Roughly how many polls per second a member sends in total, while its listeners need no key events.
 const QUIET_POLLS_PER_S: usize = 8;
 
@@ -63,7 +63,7 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
         }
         within(&env, POLL_WAIT, rings.changed()).await;
         listeners.announcer().expire_filters(env.now());
-        if listeners.followers().expire(env.now(), SILENCE_MAX + quiet_pause(&view)) {
+        if listeners.followers().expire(env.now(), FOLLOWER_TIMEOUT + quiet_pause(&view)) {
             listeners.followers_changed();
         }
     }
@@ -138,7 +138,7 @@ impl<E: Env> Link<E> {
     /// Runs until this member has no listeners left. Returns `None` if the session breaks.
     async fn session(&self, first: Announcement, has_gap: bool) -> Option<()> {
         let session = first.session;
-        self.call(Request::Announce(first), CALL_LIMIT).await?;
+        self.call(Request::Announce(first), CALL_TIMEOUT).await?;
         if has_gap {
             self.flush_if_primary();
         }
@@ -154,7 +154,7 @@ impl<E: Env> Link<E> {
         let mut changes = announcer.changes();
         while announcer.acknowledge(self.peer) {
             match announcer.pending(self.peer) {
-                Some(announcement) => drop(self.call(Request::Announce(announcement), CALL_LIMIT).await?),
+                Some(announcement) => drop(self.call(Request::Announce(announcement), CALL_TIMEOUT).await?),
                 None => changes.changed().await.ok()?,
             }
         }
@@ -163,7 +163,7 @@ impl<E: Env> Link<E> {
 
     async fn poll(&self, session: u64) -> Option<()> {
         loop {
-            let events = self.call(Request::Poll { session }, POLL_WAIT + CALL_LIMIT).await?;
+            let events = self.call(Request::Poll { session }, POLL_WAIT + CALL_TIMEOUT).await?;
             if !events.is_empty() {
                 self.listeners.deliver_events(events);
                 self.pool.env.sleep(POLL_PAUSE).await;
@@ -178,8 +178,8 @@ impl<E: Env> Link<E> {
         while !announcer.wants_events() && changes.changed().await.is_ok() {}
     }
 
-    async fn call(&self, request: Request, limit: Duration) -> Response {
-        let response = self.pool.call(&self.address, &request, limit).await;
+    async fn call(&self, request: Request, timeout: Duration) -> Response {
+        let response = self.pool.call(&self.address, &request, timeout).await;
         response.inspect_err(|error| tracing::debug!(%error, peer = ?self.peer, "the event feed broke")).ok()?
     }
 

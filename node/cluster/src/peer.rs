@@ -11,7 +11,8 @@ mod server;
 
 pub use delta::RingDelta;
 pub use message::{
-    FlushSlots, FlushTag, LeaseAsk, ProbeReport, RaftRequest, RaftResponse, Request, Response, RingNews, ToVoter,
+    FlushSlots, FlushTag, LeaseRequest, ProbeReport, RaftRequest, RaftResponse, Request, Response, RingUpdate,
+    VoterRequest,
 };
 pub use pool::{CallError, Pool};
 pub use ringmaster_runtime::control_plane::ProposalOutcome;

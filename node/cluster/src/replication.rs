@@ -17,11 +17,11 @@ mod receive;
 mod sender;
 
 pub use check::CheckCounters;
-pub(crate) use disk::{Appended, DiskLink, primary_history};
+pub(crate) use disk::{DiskLink, DiskProgress, primary_history};
 pub use follower::follow;
 pub(crate) use frame::ReplicaFrame;
 pub use limiter::Bandwidth;
 pub use moves::{import_slots, serve_slots};
-pub(crate) use pace::{Reached, Stage, Writers};
+pub(crate) use pace::{Stage, StreamPosition, Writers};
 pub use sender::serve_stream;
 pub(crate) use sender::{Order, ReplicaStream};

@@ -21,7 +21,7 @@ const FILE: &str = "generation";
 
 /// The state that survives an in-process restart.
 #[derive(Clone, Debug)]
-pub struct Legacy {
+pub struct Carryover {
     pub engine: Arc<Engine>,
     pub held: HeldLog,
     pub former: Option<FormerRing>,
@@ -43,16 +43,16 @@ pub struct FormerRing {
 ///
 /// # Errors
 /// The disk cannot be read, or the file does not contain a generation.
-pub async fn generation_of(disk: &dyn Disk, made_for: Generation) -> io::Result<Generation> {
-    let Some(bytes) = disk.read(FILE).await? else { return Ok(made_for) };
+pub async fn generation_of(disk: &dyn Disk, initial: Generation) -> io::Result<Generation> {
+    let Some(bytes) = disk.read(FILE).await? else { return Ok(initial) };
     let text = String::from_utf8_lossy(&bytes);
     let later: Generation =
         text.trim().parse().map_err(|_| io::Error::other(format!("{FILE}: {text:?} is no generation")))?;
-    Ok(made_for.max(later))
+    Ok(initial.max(later))
 }
 
 /// Whether this disk stores a generation, which means that its member has restarted into a later one.
-pub async fn is_noted(disk: &dyn Disk) -> io::Result<bool> {
+pub async fn has_stored_generation(disk: &dyn Disk) -> io::Result<bool> {
     Ok(disk.read(FILE).await?.is_some())
 }
 
@@ -60,7 +60,7 @@ pub async fn is_noted(disk: &dyn Disk) -> io::Result<bool> {
 ///
 /// # Errors
 /// The write failed, and the disk is unchanged.
-pub async fn note_generation(disk: &dyn Disk, generation: Generation) -> io::Result<()> {
+pub async fn store_generation(disk: &dyn Disk, generation: Generation) -> io::Result<()> {
     disk.replace(FILE, generation.to_string().into_bytes()).await
 }
 
@@ -71,11 +71,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_member_takes_part_in_the_latest_generation_that_its_disk_or_its_option_says() {
+    async fn the_later_of_the_stored_and_the_configured_generation_wins() {
         let directory = std::env::temp_dir().join(format!("ringmaster-generation-{}", std::process::id()));
         let disk = RealDisk::open(&directory).unwrap();
         assert_eq!(generation_of(&disk, Generation(2)).await.unwrap(), Generation(2));
-        note_generation(&disk, Generation(3)).await.unwrap();
+        store_generation(&disk, Generation(3)).await.unwrap();
         assert_eq!(generation_of(&disk, Generation(2)).await.unwrap(), Generation(3));
         assert_eq!(generation_of(&disk, Generation(4)).await.unwrap(), Generation(4));
         std::fs::write(directory.join(FILE), "many").unwrap();

@@ -44,19 +44,19 @@ use tier::Tier;
 
 use crate::control::Driver;
 use crate::peer::Identity;
-use crate::replication::{Appended, primary_history};
+use crate::replication::{DiskProgress, primary_history};
 
 /// The maximum size of one log file.
 const LOG_FILE_BYTES: u64 = 64 << 20;
 /// How often the storage thread polls the log when no fsync is awaited.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The poll interval in an idle process, where the next record wakes the thread.
-const IDLE_LOOK: Duration = Duration::from_millis(200);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an exiting process waits for its disk.
-const CLOSE_LIMIT: Duration = Duration::from_secs(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long an in-process restart waits for the disk. This is short, because the process answers no probes meanwhile,
 /// and may hold the shard's last copy in memory.
-const ANEW_LIMIT: Duration = Duration::from_secs(2);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where and how a member keeps its data on a disk.
 #[derive(Clone, Debug)]
@@ -117,20 +117,20 @@ trait Host: Send + Sync + 'static {
     /// The core's current requirements for the disk. `None` once nothing may be written any more.
     fn duty(&self) -> Option<DiskDuty>;
     /// The lineage and log history of the data. `None` during a full sync or while the data is being discarded.
-    fn whole(&self) -> Option<(u64, HeldLog)>;
+    fn complete_data(&self) -> Option<(u64, HeldLog)>;
     /// The last record that no later primary will replace.
     fn committed(&self) -> Seq;
     /// Fetches the history of the shard's primary, if one answers in time.
     fn primary_history(&self) -> Option<History>;
-    fn tell(&self, input: Input);
+    fn send_input(&self, input: Input);
     /// Makes the log files of a lineage available for catching up replicas.
     fn offer(&self, logs: Option<(u64, Logs)>);
     /// Publishes the disk's progress, for throttling writers. `None` while the disk does not follow the log.
-    fn note_appended(&self, appended: Option<Appended>);
+    fn set_progress(&self, appended: Option<DiskProgress>);
     /// Makes the log writer run its next step immediately.
     fn wake(&self);
     /// Sleeps for `duration`, or until [`Host::wake`].
-    fn pause(&self, span: Duration);
+    fn pause(&self, duration: Duration);
 }
 
 /// The storage thread, which owns a member's files.
@@ -168,67 +168,67 @@ impl Storage {
             driver: Arc::clone(driver),
             identity: identity.clone(),
             runtime,
-            last_word: Mutex::default(),
-            closes: AtomicBool::new(false),
+            final_state: Mutex::default(),
+            is_closing: AtomicBool::new(false),
         });
         let woken = Arc::downgrade(driver);
         driver.on_disk_duty(Box::new(move || woken.upgrade().iter().for_each(|driver| driver.disk_link().wake())));
         let link = Arc::clone(driver.disk_link());
-        driver.engine().log().on_append(Box::new(move |_| link.note_records()));
-        let (of_thread, is_abandoned) = (Arc::clone(&host), config.is_abandoned.load(Ordering::Acquire));
+        driver.engine().log().on_append(Box::new(move |_| link.notify_append()));
+        let (thread_host, is_abandoned) = (Arc::clone(&host), config.is_abandoned.load(Ordering::Acquire));
         let thread = thread::Builder::new().name("storage".into()).spawn(move || {
-            of_thread.driver.disk_link().attach();
-            let host = Arc::clone(&of_thread) as Arc<dyn Host>;
+            thread_host.driver.disk_link().attach();
+            let host = Arc::clone(&thread_host) as Arc<dyn Host>;
             if is_abandoned {
                 let message = "a call to the disk has not returned".to_owned();
-                load::go_without(&*host, &report, StorageProblem { cause: StorageCause::Failing, message }, held);
-            } else if let Some(keeper) = load::load(host, store, report, held) {
-                of_thread.keep(keeper);
+                load::run_without_disk(&*host, &report, StorageProblem { cause: StorageCause::Failing, message }, held);
+            } else if let Some(writer) = load::load(host, store, report, held) {
+                thread_host.run(writer);
             }
         })?;
         Ok(Self { host, thread, is_abandoned: Arc::clone(&config.is_abandoned) })
     }
 
     /// Stops the member's acknowledgements and replies, and then closes the files cleanly. Gives up on a stuck disk.
-    pub fn close_for_good(self) {
+    pub fn close_for_exit(self) {
         // Until `close` stores the final state, the storage thread has no duty and waits.
-        let core = self.host.driver.fall_silent();
-        self.close(core.as_ref().and_then(last_word), CLOSE_LIMIT);
+        let core = self.host.driver.stop_serving();
+        self.close(core.as_ref().and_then(final_state), CLOSE_TIMEOUT);
     }
 
     /// Closes the files for an in-process restart, after all tasks have stopped. Gives up on a stuck disk.
-    pub fn close_to_begin_anew(self) {
-        self.close(self.host.driver.inspect(last_word).flatten(), ANEW_LIMIT);
+    pub fn close_for_restart(self) {
+        self.close(self.host.driver.inspect(final_state).flatten(), RESTART_TIMEOUT);
         // Without a duty, the thread exits as soon as its current system call returns.
-        if !self.ends_within(ANEW_LIMIT) {
+        if !self.exits_within(RESTART_TIMEOUT) {
             self.is_abandoned.store(true, Ordering::Release);
         }
     }
 
-    fn close(&self, last_word: Option<LastWord>, limit: Duration) {
-        *self.host.last_word.lock() = Some(last_word);
-        self.host.closes.store(true, Ordering::Release);
+    fn close(&self, final_state: Option<FinalState>, timeout: Duration) {
+        *self.host.final_state.lock() = Some(final_state);
+        self.host.is_closing.store(true, Ordering::Release);
         self.host.wake();
-        if !self.ends_within(limit) {
+        if !self.exits_within(timeout) {
             tracing::warn!("the disk is too slow to be closed in good order");
         }
-        *self.host.last_word.lock() = Some(None);
+        *self.host.final_state.lock() = Some(None);
     }
 
-    fn ends_within(&self, limit: Duration) -> bool {
+    fn exits_within(&self, timeout: Duration) -> bool {
         let began = Instant::now();
-        while !self.thread.is_finished() && began.elapsed() < limit {
-            thread::sleep(LOOK / 5);
+        while !self.thread.is_finished() && began.elapsed() < timeout {
+            thread::sleep(POLL_INTERVAL / 5);
         }
         self.thread.is_finished()
     }
 }
 
 /// The core's disk duty and data state after it acknowledged its last write.
-type LastWord = (DiskDuty, Option<(u64, HeldLog)>);
+type FinalState = (DiskDuty, Option<(u64, HeldLog)>);
 
 /// Returns `None` while the files are still loading, because there is nothing to close then.
-fn last_word(core: &MemberCore) -> Option<LastWord> {
+fn final_state(core: &MemberCore) -> Option<FinalState> {
     Some((core.disk_duty().filter(|_| !core.is_loading())?, core.whole()))
 }
 
@@ -237,25 +237,25 @@ struct RealHost {
     identity: Identity,
     runtime: tokio::runtime::Handle,
     /// Once set, this is used instead of the core's state.
-    last_word: Mutex<Option<Option<LastWord>>>,
-    closes: AtomicBool,
+    final_state: Mutex<Option<Option<FinalState>>>,
+    is_closing: AtomicBool,
 }
 
 impl RealHost {
-    fn keep(&self, mut keeper: LogWriter) {
+    fn run(&self, mut writer: LogWriter) {
         let link = self.driver.disk_link();
-        while !self.closes.load(Ordering::Acquire) {
+        while !self.is_closing.load(Ordering::Acquire) {
             let idle_at = idle::is_idle().then(|| self.engine().log().end().seq);
-            let awaited_after = keeper.step().or(idle_at);
+            let awaited_after = writer.step().or(idle_at);
             link.await_records(awaited_after.is_some());
             if awaited_after.is_none_or(|after| self.engine().log().end().seq == after) {
-                thread::park_timeout(if idle_at.is_some() { IDLE_LOOK } else { LOOK });
+                thread::park_timeout(if idle_at.is_some() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL });
             }
             link.await_records(false);
         }
         let end = self.engine().log().end().seq;
-        while keeper.close(end).is_continue() {
-            thread::park_timeout(LOOK);
+        while writer.close(end).is_continue() {
+            thread::park_timeout(POLL_INTERVAL);
         }
     }
 }
@@ -274,13 +274,13 @@ impl Host for RealHost {
     }
 
     fn duty(&self) -> Option<DiskDuty> {
-        let last_word = self.last_word.lock().clone();
-        last_word.map_or_else(|| self.driver.disk_duty(), |word| Some(word?.0))
+        let final_state = self.final_state.lock().clone();
+        final_state.map_or_else(|| self.driver.disk_duty(), |state| Some(state?.0))
     }
 
-    fn whole(&self) -> Option<(u64, HeldLog)> {
-        let last_word = self.last_word.lock().clone();
-        last_word.map_or_else(|| self.driver.inspect(MemberCore::whole).flatten(), |word| word?.1)
+    fn complete_data(&self) -> Option<(u64, HeldLog)> {
+        let final_state = self.final_state.lock().clone();
+        final_state.map_or_else(|| self.driver.inspect(MemberCore::whole).flatten(), |state| state?.1)
     }
 
     fn committed(&self) -> Seq {
@@ -289,13 +289,13 @@ impl Host for RealHost {
 
     fn primary_history(&self) -> Option<History> {
         let (driver, identity) = (Arc::clone(&self.driver), self.identity.clone());
-        let (tell, told) = std::sync::mpsc::channel();
-        self.runtime.spawn(async move { drop(tell.send(primary_history(&driver, &identity).await)) });
-        told.recv().ok().flatten()
+        let (sender, receiver) = std::sync::mpsc::channel();
+        self.runtime.spawn(async move { drop(sender.send(primary_history(&driver, &identity).await)) });
+        receiver.recv().ok().flatten()
     }
 
-    fn tell(&self, input: Input) {
-        self.driver.tell_log_end();
+    fn send_input(&self, input: Input) {
+        self.driver.report_log_end();
         self.driver.handle(input);
     }
 
@@ -303,12 +303,12 @@ impl Host for RealHost {
         self.driver.disk_link().offer(logs);
     }
 
-    fn note_appended(&self, appended: Option<Appended>) {
-        self.driver.disk_link().note_appended(appended);
+    fn set_progress(&self, appended: Option<DiskProgress>) {
+        self.driver.disk_link().set_progress(appended);
     }
 
-    fn pause(&self, span: Duration) {
-        thread::park_timeout(span);
+    fn pause(&self, duration: Duration) {
+        thread::park_timeout(duration);
     }
 
     fn wake(&self) {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use ringmaster_cluster::backup::{
-    self, FRAMED, OUTCOME, PieceError, PieceFence, PiecePlace, Restoring, Snapshot, WHOLE, WantedSnapshot,
+    self, FRAMED, OUTCOME, PieceError, PieceFence, PieceId, RestoreState, Snapshot, SnapshotSpec, WHOLE,
 };
 use ringmaster_engine::{FollowError, SourceProgress};
 use ringmaster_ring::SlotRange;
@@ -48,19 +48,19 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct Backups {
     snapshots: Arc<Semaphore>,
-    restoring: Restoring,
+    restoring: RestoreState,
 }
 
 impl Default for Backups {
     fn default() -> Self {
-        Self { snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), restoring: Restoring::default() }
+        Self { snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)), restoring: RestoreState::default() }
     }
 }
 
 pub(super) async fn snapshot(
     State(http): State<Http>,
     headers: HeaderMap,
-    Json(wanted): Json<WantedSnapshot>,
+    Json(wanted): Json<SnapshotSpec>,
 ) -> Response {
     if let Some(refused) = refuse_stranger(&http, &headers) {
         return refused;
@@ -136,11 +136,11 @@ impl Write for &Socket {
 pub(super) async fn restore(
     State(http): State<Http>,
     headers: HeaderMap,
-    Query(place): Query<PiecePlace>,
+    Query(place): Query<PieceId>,
     body: Body,
 ) -> Result<StatusCode, Response> {
     let backups = Arc::clone(&http.backups);
-    take_piece(&http, &headers, body, move |reporter, piece| backups.restoring.take(reporter.driver(), place, piece))
+    take_piece(&http, &headers, body, move |reporter, piece| backups.restoring.apply(reporter.driver(), place, piece))
         .await
 }
 

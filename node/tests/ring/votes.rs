@@ -21,7 +21,7 @@ async fn three_voters(members: &[TestMember]) -> (&TestMember, [VoterId; 2]) {
 
 fn cut_off(leader: &TestMember, voter: VoterId) {
     let nowhere = Address { peer_port: free_port(), ..leader.control.config().address.clone() };
-    leader.control.consensus().found_at(voter, nowhere);
+    leader.control.consensus().override_address(voter, nowhere);
 }
 
 #[tokio::test]

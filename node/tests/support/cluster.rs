@@ -122,7 +122,7 @@ impl Member {
             lead: LeaderCore::default(),
             wake: Box::new(move || wake.wake()),
             hold_writes: Box::new(move |span| hold.hold_writes(span)),
-            graveyard: Box::new(drop),
+            free_data: Box::new(drop),
             fatal: Box::new(move |why| {
                 eprintln!("member {id} ends: {why}");
                 *failed.lock().unwrap() = Some(why.to_owned());

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
-use ringmaster_node::backup::PiecePlace;
+use ringmaster_node::backup::PieceId;
 use ringmaster_ring::{Ring, ShardId};
 
 use super::{Failure, Reach};
@@ -17,7 +17,7 @@ static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
 pub(crate) struct ShardWriter {
     pub(crate) shard: ShardId,
     primary: Endpoint,
-    next: PiecePlace,
+    next: PieceId,
 }
 
 impl ShardWriter {
@@ -25,7 +25,7 @@ impl ShardWriter {
         check_run(ring, run)?;
         let primary = reach.primary(ring, shard)?;
         let epoch = ring.shards.get(&shard).map(|shard| shard.epoch).unwrap_or_default();
-        let next = PiecePlace { run, attempt: ATTEMPTS.fetch_add(1, Ordering::Relaxed), epoch, piece: 0 };
+        let next = PieceId { run, attempt: ATTEMPTS.fetch_add(1, Ordering::Relaxed), epoch, piece: 0 };
         let mut writer = Self { shard, primary, next };
         writer.send(reach, Bytes::new()).await?;
         Ok(writer)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use ringmaster_engine::PieceBuilder;
-use ringmaster_node::backup::WantedSnapshot;
+use ringmaster_node::backup::SnapshotSpec;
 use ringmaster_plan::Timestamp;
 use ringmaster_plan::backups::{Figures, Location};
 use ringmaster_ring::{Database, Feature, Ring};
@@ -130,7 +130,7 @@ async fn copy_all(
     reach: &Reach,
     folder: &Folder,
     ring: &Arc<Ring>,
-) -> Result<Vec<(WantedSnapshot, Vec<BackupPart>)>, Failure> {
+) -> Result<Vec<(SnapshotSpec, Vec<BackupPart>)>, Failure> {
     if !ring.has(Feature::Backups) {
         return Err(Failure::new("MembersTooOld", "some members are too old for backups: use a newer image"));
     }
@@ -139,7 +139,7 @@ async fn copy_all(
     }
     let with_slots = ring.shards.iter().filter(|(_, shard)| !shard.slots.is_empty());
     let wanted: Vec<_> =
-        with_slots.map(|(id, shard)| WantedSnapshot { shard: *id, slots: shard.slots.clone() }).collect();
+        with_slots.map(|(id, shard)| SnapshotSpec { shard: *id, slots: shard.slots.clone() }).collect();
     let copies = stream::iter(wanted).map(|wanted| async move {
         let parts = with_attempts(|attempt| copy(reach, folder, &wanted, attempt)).await?;
         Ok((wanted, parts))
@@ -149,12 +149,7 @@ async fn copy_all(
 
 /// Copies one shard. Replicas are tried first, so that the primary's clients are not affected. Each attempt uses the
 /// next in-sync copy.
-async fn copy(
-    reach: &Reach,
-    folder: &Folder,
-    wanted: &WantedSnapshot,
-    attempt: u32,
-) -> Result<Vec<BackupPart>, Failure> {
+async fn copy(reach: &Reach, folder: &Folder, wanted: &SnapshotSpec, attempt: u32) -> Result<Vec<BackupPart>, Failure> {
     let (ring, id) = (reach.ring().await?, wanted.shard);
     let shard = ring.shards.get(&id).filter(|shard| shard.slots == wanted.slots && ring.moves.is_empty());
     let shard = shard.ok_or_else(|| Failure::new(SLOTS_MOVE, "waiting for slot migration to finish"))?;
@@ -172,7 +167,7 @@ async fn copy(
 /// Reads a shard's snapshot back to verify it. Returns its index entry, and the databases that have keys.
 async fn read_back(
     folder: &Folder,
-    WantedSnapshot { shard, slots }: WantedSnapshot,
+    SnapshotSpec { shard, slots }: SnapshotSpec,
     parts: Vec<BackupPart>,
 ) -> Result<(ShardBackup, BTreeSet<u8>), Failure> {
     let (end, cut) =
@@ -186,7 +181,7 @@ pub(super) async fn verify(credentials: &Credentials, at: &Location) -> Result<B
     let folder = Folder::open(at, credentials, RETRIED_BRIEFLY_FOR)?;
     let index = folder.index().await?;
     for ShardBackup { shard, slots, parts, .. } in index.shards.iter().cloned() {
-        read_back(&folder, WantedSnapshot { shard, slots }, parts).await?;
+        read_back(&folder, SnapshotSpec { shard, slots }, parts).await?;
     }
     Ok(index)
 }

@@ -10,7 +10,7 @@ use frames::Frames;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Frame, Incoming};
 use hyper::{Method, Request, header};
-use ringmaster_node::backup::{FRAMED, OUTCOME, PiecePlace, WHOLE, WantedSnapshot};
+use ringmaster_node::backup::{FRAMED, OUTCOME, PieceId, SnapshotSpec, WHOLE};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -66,7 +66,7 @@ impl Members {
         &self,
         endpoint: &Endpoint,
         token: &str,
-        wanted: &WantedSnapshot,
+        wanted: &SnapshotSpec,
     ) -> Result<SnapshotBody, MemberError> {
         let from = endpoint.address.clone();
         let unreachable = |why: String| MemberError::Unreachable { endpoint: from.clone(), why };
@@ -94,10 +94,10 @@ impl Members {
         &self,
         endpoint: &Endpoint,
         token: &str,
-        place: PiecePlace,
+        place: PieceId,
         bytes: Bytes,
     ) -> Result<(), MemberError> {
-        let PiecePlace { run, attempt, epoch, piece } = place;
+        let PieceId { run, attempt, epoch, piece } = place;
         let path = format!("/v1/restore?run={run}&attempt={attempt}&epoch={epoch}&piece={piece}");
         let (status, body) = self.send(endpoint, Method::POST, &path, Some(token), bytes, PIECE_TIMEOUT).await?;
         if status.is_success() { Ok(()) } else { Err(unexpected(endpoint, status, &body)) }
@@ -150,7 +150,7 @@ mod tests {
             ))
         };
         tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
-        let wanted = WantedSnapshot { shard: ringmaster_ring::ShardId(0), slots: Vec::new() };
+        let wanted = SnapshotSpec { shard: ringmaster_ring::ShardId(0), slots: Vec::new() };
         let (mut snapshot, mut all) = (Members::new().snapshot(&endpoint, "token", &wanted).await.unwrap(), Vec::new());
         while let Some(bytes) = snapshot.next().await.map_err(|error| error.to_string())? {
             all.extend(bytes);

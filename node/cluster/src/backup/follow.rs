@@ -5,7 +5,7 @@ use ringmaster_engine::{BadPiece, FollowPiece, SourceProgress, UnixMs};
 use ringmaster_ring::{FollowStage, SlotRange};
 use ringmaster_runtime::env::{RealEnv, wall_now_ms};
 
-use super::restore::{await_commit, is_full, may_write, patiently};
+use super::restore::{await_commit, is_full, may_write, with_retries};
 use super::{PieceError, PieceFence};
 use crate::control::Driver;
 
@@ -16,7 +16,7 @@ pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Resu
     // While a cut-over holds client requests, it relies on the data that it found here, so erasing is not permitted.
     let is_holding = || driver.ring().is_none_or(|ring| ring.settings.stage() == Some(&FollowStage::Holding));
     let permit = |_| !(piece.starts_full_copy() && is_holding()) && may_write(driver, fence);
-    let seq = patiently(driver, fence, || {
+    let seq = with_retries(driver, fence, || {
         // A member that is about to serve may not know its slots yet.
         if !may_write(driver, fence) {
             return Err(PieceError::NotPrimary);
@@ -35,7 +35,7 @@ pub fn positions(
     fence: PieceFence,
     counted: &[SlotRange],
 ) -> Result<SourceProgress, PieceError> {
-    let (progress, seq) = patiently(driver, fence, || {
+    let (progress, seq) = with_retries(driver, fence, || {
         may_write(driver, fence).then(|| driver.engine().source_progress(counted)).ok_or(PieceError::NotPrimary)
     })?;
     await_commit(driver, fence, seq).map(|()| progress)

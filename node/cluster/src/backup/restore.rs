@@ -8,13 +8,13 @@ use ringmaster_engine::{BadPiece, Engine, FollowError};
 use ringmaster_ring::Seq;
 use ringmaster_runtime::env::RealEnv;
 
-use super::{PieceFence, PiecePlace};
+use super::{PieceFence, PieceId};
 use crate::control::Driver;
 
 /// How long a piece may wait for a lease, for free memory, or for the replicas.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_AGAIN_MIN: Duration = Duration::from_micros(50);
-const LOOK_AGAIN_MAX: Duration = Duration::from_millis(1);
+const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MIN: Duration = Duration::from_micros(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(1);
 /// A restore may exceed `memory.max` by the limit divided by this, so that a backup of a full cache fits the same
 /// limit. Keys are evicted once the restore is over.
 const OVERSHOOT_DIVISOR: u64 = 8;
@@ -39,29 +39,29 @@ pub enum PieceError {
 
 /// Tracks the last piece that this member restored.
 #[derive(Debug, Default)]
-pub struct Restoring(Mutex<Option<PiecePlace>>);
+pub struct RestoreState(Mutex<Option<PieceId>>);
 
-impl Restoring {
+impl RestoreState {
     /// Applies a piece, and blocks until every in-sync copy holds it. After an error, the restore can only continue
     /// with a new attempt.
-    pub fn take(&self, driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<(), PieceError> {
+    pub fn apply(&self, driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<(), PieceError> {
         let mut last = self.0.lock();
-        let follows = match place.piece.checked_sub(1) {
-            None => last.is_none_or(|last| (last.run, last.attempt) < (place.run, place.attempt)),
-            Some(before) => *last == Some(PiecePlace { piece: before, ..place }),
+        let follows = match id.piece.checked_sub(1) {
+            None => last.is_none_or(|last| (last.run, last.attempt) < (id.run, id.attempt)),
+            Some(before) => *last == Some(PieceId { piece: before, ..id }),
         };
         if !follows {
             return Err(PieceError::OutOfOrder);
         }
-        let seq = patiently(driver, place.fence(), || write(driver, place, piece))?;
-        *last = Some(place);
-        await_commit(driver, place.fence(), seq)
+        let seq = with_retries(driver, id.fence(), || write(driver, id, piece))?;
+        *last = Some(id);
+        await_commit(driver, id.fence(), seq)
     }
 }
 
 pub(super) fn await_commit(driver: &Driver<RealEnv>, fence: PieceFence, seq: Seq) -> Result<(), PieceError> {
-    driver.tell_log_end();
-    patiently(driver, fence, || match driver.committed() >= seq && driver.serves_in(fence.epoch) {
+    driver.report_log_end();
+    with_retries(driver, fence, || match driver.committed() >= seq && driver.serves_in(fence.epoch) {
         true => Ok(()),
         false => Err(PieceError::NotCommitted),
     })
@@ -71,10 +71,10 @@ pub(super) fn may_write(driver: &Driver<RealEnv>, fence: PieceFence) -> bool {
     driver.serves_in(fence.epoch) && check_ring(driver, fence).is_ok()
 }
 
-fn write(driver: &Driver<RealEnv>, place: PiecePlace, piece: &[u8]) -> Result<Seq, PieceError> {
-    let permit = |_| may_write(driver, place.fence());
+fn write(driver: &Driver<RealEnv>, id: PieceId, piece: &[u8]) -> Result<Seq, PieceError> {
+    let permit = |_| may_write(driver, id.fence());
     let engine = driver.engine();
-    let written = match place.piece {
+    let written = match id.piece {
         0 => engine.begin_restore(&permit)?,
         _ if is_full(engine) => return Err(PieceError::NoRoom(engine.maxmemory_bytes())),
         _ => engine.restore(piece, &permit)?,
@@ -92,7 +92,7 @@ pub(super) fn is_full(engine: &Engine) -> bool {
 
 /// Retries `work` until it succeeds or times out. Fails at once if the piece cannot be applied or the fence is
 /// outdated.
-pub(super) fn patiently<T>(
+pub(super) fn with_retries<T>(
     driver: &Driver<RealEnv>,
     fence: PieceFence,
     work: impl Fn() -> Result<T, PieceError>,
@@ -102,9 +102,9 @@ pub(super) fn patiently<T>(
         check_ring(driver, fence)?;
         match work() {
             Err(error)
-                if !matches!(error, PieceError::Bad(_) | PieceError::Follow(_)) && began.elapsed() < PATIENCE =>
+                if !matches!(error, PieceError::Bad(_) | PieceError::Follow(_)) && began.elapsed() < PIECE_TIMEOUT =>
             {
-                thread::sleep((began.elapsed() / 4).clamp(LOOK_AGAIN_MIN, LOOK_AGAIN_MAX))
+                thread::sleep((began.elapsed() / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX))
             }
             done => return done,
         }

@@ -12,18 +12,18 @@ use ringmaster_ring::{Holder, Position, Ring};
 use ringmaster_runtime::env::{Env, RealEnv};
 use ringmaster_store::{Origin, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep, SnapshotWriter};
 
-use super::WantedSnapshot;
-use crate::control::{Driver, LogKept};
+use super::SnapshotSpec;
+use crate::control::{Driver, LogGuard};
 
 /// Roughly how many bytes are read per lock of a lane.
 const CHUNK_BYTES: usize = 128 << 10;
 /// The scan alternates between working and sleeping for this long, so that it uses at most half a core.
 const SLICE: Duration = Duration::from_millis(2);
 /// How long the last record of a snapshot may take to be committed.
-const COMMITTED_WITHIN: Duration = Duration::from_secs(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
-pub enum Broken {
+pub enum SnapshotFailure {
     #[error("this member is no copy in sync of that shard")]
     NotInSync,
     #[error("the slots of the shard have changed, or are on their way")]
@@ -43,44 +43,44 @@ pub enum Broken {
 /// A snapshot request that this member has accepted.
 pub struct Snapshot {
     driver: Arc<Driver<RealEnv>>,
-    wanted: WantedSnapshot,
+    spec: SnapshotSpec,
     origin: Origin,
     lineage: u64,
-    _log: LogKept<RealEnv>,
+    _log: LogGuard<RealEnv>,
 }
 
 impl Snapshot {
-    pub fn begin(driver: Arc<Driver<RealEnv>>, wanted: WantedSnapshot) -> Result<Self, Broken> {
+    pub fn begin(driver: Arc<Driver<RealEnv>>, spec: SnapshotSpec) -> Result<Self, SnapshotFailure> {
         let (gate, holder @ Holder { member, boot }) = (driver.gate(), driver.holder());
         // Read the lineage first, so that it changes if the data is discarded after the checks below.
         let lineage = gate.ticket(Access::ReplicaRead).lineage;
         let is_current = gate.may_execute(Access::ReplicaRead, driver.env().now()) == Admission::Yes;
-        let holds = |ring: &Arc<Ring>| ring.shards.get(&wanted.shard).is_some_and(|shard| shard.has_in_sync(holder));
-        let ring = driver.ring().filter(|ring| is_current && holds(ring)).ok_or(Broken::NotInSync)?;
-        let origin = Origin { cluster: ring.cluster, generation: ring.generation, shard: wanted.shard, member, boot };
-        let snapshot = Self { _log: driver.keep_log_for_reader(), driver, wanted, origin, lineage };
+        let holds = |ring: &Arc<Ring>| ring.shards.get(&spec.shard).is_some_and(|shard| shard.has_in_sync(holder));
+        let ring = driver.ring().filter(|ring| is_current && holds(ring)).ok_or(SnapshotFailure::NotInSync)?;
+        let origin = Origin { cluster: ring.cluster, generation: ring.generation, shard: spec.shard, member, boot };
+        let snapshot = Self { _log: driver.retain_log(), driver, spec, origin, lineage };
         snapshot.check()?;
         Ok(snapshot)
     }
 
     /// Writes the whole snapshot, blocking. The final summary, which makes the snapshot valid, is written only once
     /// every in-sync copy holds all writes in the snapshot.
-    pub fn write(&self, to: impl Write) -> Result<(), Broken> {
+    pub fn write(&self, to: impl Write) -> Result<(), SnapshotFailure> {
         let engine = self.driver.engine();
         let mut writer = SnapshotWriter::new(to, &self.origin)?;
-        let (mut walk, mut rested_at) = (SnapshotScan::begin(engine), Instant::now());
+        let (mut scan, mut slept_at) = (SnapshotScan::begin(engine), Instant::now());
         let position = loop {
-            let step = walk.step(engine, CHUNK_BYTES, &mut writer);
+            let step = scan.step(engine, CHUNK_BYTES, &mut writer);
             self.check()?;
             match step {
                 Ok(SnapshotStep::Done(position)) => break position,
-                Ok(SnapshotStep::Continue) if rested_at.elapsed() < SLICE => continue,
+                Ok(SnapshotStep::Continue) if slept_at.elapsed() < SLICE => continue,
                 Ok(SnapshotStep::Continue | SnapshotStep::Busy) => thread::sleep(SLICE),
-                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(Broken::Outrun),
-                Err(SnapshotError::Scan(error)) => return Err(Broken::Walk(error)),
+                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(SnapshotFailure::Outrun),
+                Err(SnapshotError::Scan(error)) => return Err(SnapshotFailure::Walk(error)),
                 Err(SnapshotError::Io(error)) => return Err(error.into()),
             }
-            rested_at = Instant::now();
+            slept_at = Instant::now();
         };
         let (keys, wall_ms) = (engine.key_count(), self.driver.env().wall_ms());
         self.await_commit(position)?;
@@ -94,27 +94,27 @@ impl Snapshot {
 
     /// Waits until `position` is committed. A replica may receive a migration's records before the ring that they refer
     /// to, so this also waits for that ring.
-    fn await_commit(&self, position: Position) -> Result<(), Broken> {
+    fn await_commit(&self, position: Position) -> Result<(), SnapshotFailure> {
         let (gate, began) = (self.driver.gate(), Instant::now());
         while gate.committed().max(gate.replica_mark()) < position.seq || !self.driver.engine().slots().is_current() {
             self.check()?;
-            if began.elapsed() > COMMITTED_WITHIN {
-                return Err(Broken::NotCommitted);
+            if began.elapsed() > COMMIT_TIMEOUT {
+                return Err(SnapshotFailure::NotCommitted);
             }
             thread::sleep(SLICE);
         }
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Broken> {
+    fn check(&self) -> Result<(), SnapshotFailure> {
         if self.driver.gate().ticket(Access::ReplicaRead).lineage != self.lineage {
-            return Err(Broken::Dropped);
+            return Err(SnapshotFailure::Dropped);
         }
-        let WantedSnapshot { shard, slots } = &self.wanted;
-        let stands_still = self.driver.ring().is_some_and(|ring| {
+        let SnapshotSpec { shard, slots } = &self.spec;
+        let is_stable = self.driver.ring().is_some_and(|ring| {
             ring.shards.get(shard).is_some_and(|now| now.slots == *slots)
                 && ring.moves.iter().all(|moved| moved.from != *shard && moved.to != *shard)
         });
-        if stands_still { Ok(()) } else { Err(Broken::SlotsMove) }
+        if is_stable { Ok(()) } else { Err(SnapshotFailure::SlotsMove) }
     }
 }

@@ -24,16 +24,16 @@ use ringmaster_runtime::env::Env;
 
 use super::LogId;
 use super::ring::{Consensus, Leadership, RaftTiming};
-use super::runtime::ANSWER_LIMIT;
+use super::runtime::REPLY_TIMEOUT;
 use crate::peer::RaftRequest;
 
 /// How long a voter may take to answer a pre-vote request.
-const CANVASS_LIMIT: Duration = Duration::from_millis(200);
+const CANVASS_TIMEOUT: Duration = Duration::from_millis(200);
 /// A leader that waits for its disk still sends quorum confirmations. After this long without a Raft message from it,
 /// they no longer count as heartbeats, so that it is replaced.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 /// How often a resigning leader checks whether it has been replaced.
-const RESIGN_LOOK: Duration = Duration::from_millis(10);
+const RESIGN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// This voter's election timing and state.
 #[derive(Debug)]
@@ -41,10 +41,10 @@ pub(super) struct Elections {
     /// For this long after the leader's last message, a voter refuses its vote to other processes.
     lease: Duration,
     /// The minimum election timeout. It grows if the leader's messages arrive with long gaps.
-    silence: Duration,
+    timeout: Duration,
     /// For this long after an entry or heartbeat from the leader, openraft itself refuses votes.
     refusal: Duration,
-    heard: Mutex<Heard>,
+    timers: Mutex<Timers>,
     /// This process leads, and is having a successor elected.
     is_resigning: AtomicBool,
     /// A round of [`Consensus::stand_in_for_heartbeats`] is in progress.
@@ -52,7 +52,7 @@ pub(super) struct Elections {
 }
 
 #[derive(Debug)]
-struct Heard {
+struct Timers {
     /// When the last Raft message arrived: entries, a snapshot or a heartbeat.
     log_at: Mono,
     /// When the last message of any kind arrived from a leader, or from a candidate that is about to lead.
@@ -62,32 +62,32 @@ struct Heard {
     /// A random addition to the timeout. Two voters that always started elections together would split the vote.
     jitter: Duration,
     /// Set when the leader's process is known to be gone, and cleared by the next message from any leader.
-    gone: Option<Gone>,
+    gone: Option<LeaderLoss>,
     /// No pre-vote starts before this time.
     next_at: Mono,
-    is_asking: bool,
+    is_canvassing: bool,
     /// When this process last checked whether to start an election, and whether that check was late.
-    looked_at: Mono,
+    checked_at: Mono,
     was_late: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Gone {
+struct LeaderLoss {
     known_at: Mono,
     /// How long this voter waits so that preferred voters can be elected first.
-    leaves_to_others: Duration,
+    delay: Duration,
 }
 
 /// A decision to start a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Canvass {
     /// When the last message from a leader arrived.
-    last_sign: Mono,
+    last_contact: Mono,
     leader_is_gone: bool,
 }
 
-impl Heard {
-    fn sign(&mut self, now: Mono) {
+impl Timers {
+    fn record_contact(&mut self, now: Mono) {
         self.gone = None;
         match &mut self.gaps {
             Some(gaps) => gaps.record(now.since(self.any_at), now),
@@ -97,36 +97,36 @@ impl Heard {
     }
 
     /// The election timeout, adapted to the observed gaps between messages.
-    fn patience(&self, least: Duration, now: Mono) -> Duration {
-        self.gaps.map_or(least, |gaps| gaps.timeout(least, now))
+    fn timeout(&self, min: Duration, now: Mono) -> Duration {
+        self.gaps.map_or(min, |gaps| gaps.timeout(min, now))
     }
 }
 
 impl Elections {
     pub(super) fn new(timing: RaftTiming, now: Mono, random: u64) -> Self {
         let lease = Duration::from_millis(timing.election_ms_max);
-        let heard = Heard {
+        let timers = Timers {
             log_at: now,
             any_at: now,
             gaps: None,
             jitter: Duration::ZERO,
             gone: None,
             next_at: now,
-            is_asking: false,
-            looked_at: now,
+            is_canvassing: false,
+            checked_at: now,
             was_late: false,
         };
-        let silence = lease + Duration::from_millis(timing.election_ms_min);
+        let timeout = lease + Duration::from_millis(timing.election_ms_min);
         let refusal = Duration::from_millis(timing.vote_refusal_ms());
         let elections = Self {
             lease,
-            silence,
+            timeout,
             refusal,
-            heard: Mutex::new(heard),
+            timers: Mutex::new(timers),
             is_resigning: AtomicBool::new(false),
             is_confirming: AtomicBool::new(false),
         };
-        elections.wait_again(now, random);
+        elections.rearm(now, random);
         elections
     }
 
@@ -135,116 +135,117 @@ impl Elections {
     }
 
     /// Records that an entry or heartbeat arrived from the leader.
-    pub(super) fn heard_log(&self, now: Mono) {
-        let mut heard = self.heard.lock();
-        heard.log_at = now;
-        heard.sign(now);
+    pub(super) fn record_append(&self, now: Mono) {
+        let mut timers = self.timers.lock();
+        timers.log_at = now;
+        timers.record_contact(now);
     }
 
     /// Records that Raft has processed the message passed to [`Self::record_append`]. Raft's period of refusing votes
     /// starts now, and not when the message arrived.
-    pub(super) fn log_is_done(&self, now: Mono) {
-        let mut heard = self.heard.lock();
-        heard.log_at = heard.log_at.max(now);
+    pub(super) fn record_append_done(&self, now: Mono) {
+        let mut timers = self.timers.lock();
+        timers.log_at = timers.log_at.max(now);
     }
 
     /// Records that this voter cast a vote, possibly for itself. Resets the timers, so that the candidate has time to
     /// win.
-    pub(super) fn votes(&self, now: Mono) {
-        let mut heard = self.heard.lock();
-        heard.gone = None;
-        heard.log_at = now;
-        heard.any_at = now;
+    pub(super) fn record_vote(&self, now: Mono) {
+        let mut timers = self.timers.lock();
+        timers.gone = None;
+        timers.log_at = now;
+        timers.any_at = now;
     }
 
     /// Records that the leader asked this voter to confirm its leadership.
-    pub(super) fn heard_confirm(&self, now: Mono) {
-        let mut heard = self.heard.lock();
-        if now.since(heard.log_at) < STUCK_AFTER {
-            heard.sign(now);
+    pub(super) fn record_confirm(&self, now: Mono) {
+        let mut timers = self.timers.lock();
+        if now.since(timers.log_at) < STUCK_AFTER {
+            timers.record_contact(now);
         }
     }
 
     /// Records that the leader's process is gone. `turn` other voters get to start an election before this one.
-    fn leader_is_gone(&self, turn: u32, now: Mono) {
+    fn record_leader_gone(&self, turn: u32, now: Mono) {
         // Give each of those voters enough time to be elected.
-        let leaves_to_others = self.refusal.saturating_mul(turn);
-        self.heard.lock().gone = Some(Gone { known_at: now, leaves_to_others });
+        let delay = self.refusal.saturating_mul(turn);
+        self.timers.lock().gone = Some(LeaderLoss { known_at: now, delay });
     }
 
-    fn hears_leader(&self, now: Mono) -> bool {
-        let heard = self.heard.lock();
-        now.since(heard.any_at) < heard.patience(self.silence, now) + self.lease
+    fn has_leader_contact(&self, now: Mono) -> bool {
+        let timers = self.timers.lock();
+        now.since(timers.any_at) < timers.timeout(self.timeout, now) + self.lease
     }
 
     /// Whether this voter would vote for another process. If the leader is resigning, its quorum confirmations do not
     /// count as heartbeats.
     fn may_vote(&self, leader_resigns: bool, now: Mono) -> bool {
-        let heard = self.heard.lock();
-        match (heard.gone, leader_resigns) {
-            (Some(_), _) => now.since(heard.log_at) > self.refusal,
-            (None, true) => now.since(heard.log_at) > self.lease,
-            (None, false) => now.since(heard.any_at) > self.lease,
+        let timers = self.timers.lock();
+        match (timers.gone, leader_resigns) {
+            (Some(_), _) => now.since(timers.log_at) > self.refusal,
+            (None, true) => now.since(timers.log_at) > self.lease,
+            (None, false) => now.since(timers.any_at) > self.lease,
         }
     }
 
     /// Decides whether to start a pre-vote now. If so, the caller must call [`Self::rearm`] afterwards. A sole voter
     /// does not wait for the timeout.
-    fn begin_canvass(&self, votes_alone: bool, now: Mono) -> Option<Canvass> {
-        let mut heard = self.heard.lock();
-        let is_late = now.since(heard.looked_at) > self.lease / 2;
-        if is_late && !heard.was_late {
+    fn begin_canvass(&self, is_sole_voter: bool, now: Mono) -> Option<Canvass> {
+        let mut timers = self.timers.lock();
+        let is_late = now.since(timers.checked_at) > self.lease / 2;
+        if is_late && !timers.was_late {
             // This process was paused, so messages from the leader may still be waiting to be read.
-            heard.next_at = heard.next_at.max(now.plus(self.lease));
+            timers.next_at = timers.next_at.max(now.plus(self.lease));
         }
-        heard.looked_at = now;
-        heard.was_late = is_late;
-        let is_silent = now.since(heard.any_at) >= heard.patience(self.silence, now) + heard.jitter;
+        timers.checked_at = now;
+        timers.was_late = is_late;
+        let is_silent = now.since(timers.any_at) >= timers.timeout(self.timeout, now) + timers.jitter;
         // Use the shortcut for one election timeout only. If there is still no leader, the other voters have not
         // noticed the loss, or too few are left.
-        let gone = heard.gone.filter(|gone| now.since(gone.known_at) < self.silence);
-        let votes_given = now.since(heard.log_at).saturating_sub(self.refusal);
-        let is_first = gone.is_some_and(|gone| votes_given > gone.leaves_to_others);
-        let begins = !heard.is_asking && (votes_alone || is_first || now >= heard.next_at && is_silent);
-        heard.is_asking |= begins;
-        begins.then_some(Canvass { last_sign: heard.any_at, leader_is_gone: is_first })
+        let gone = timers.gone.filter(|gone| now.since(gone.known_at) < self.timeout);
+        let since_refusal = now.since(timers.log_at).saturating_sub(self.refusal);
+        let is_first = gone.is_some_and(|gone| since_refusal > gone.delay);
+        let begins = !timers.is_canvassing && (is_sole_voter || is_first || now >= timers.next_at && is_silent);
+        timers.is_canvassing |= begins;
+        begins.then_some(Canvass { last_contact: timers.any_at, leader_is_gone: is_first })
     }
 
-    fn heard_nothing_since(&self, sign: Mono) -> bool {
-        self.heard.lock().any_at == sign
+    fn is_silent_since(&self, last_contact: Mono) -> bool {
+        self.timers.lock().any_at == last_contact
     }
 
-    fn wait_again(&self, now: Mono, random: u64) {
+    fn rearm(&self, now: Mono, random: u64) {
         let spread_ms = u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX).max(1);
-        let mut heard = self.heard.lock();
-        heard.jitter = Duration::from_millis(random % spread_ms);
-        heard.next_at = now.plus(heard.jitter);
-        heard.is_asking = false;
+        let mut timers = self.timers.lock();
+        timers.jitter = Duration::from_millis(random % spread_ms);
+        timers.next_at = now.plus(timers.jitter);
+        timers.is_canvassing = false;
     }
 }
 
 impl<E: Env> Consensus<E> {
     /// Starts an election if there is no leader and this voter can win. Call this periodically.
-    pub fn mind_elections(&self) {
+    pub fn poll_elections(&self) {
         let now = self.env.now();
-        let (leads, votes_alone) = {
+        let (leads, is_sole_voter) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
-            (metrics.state == ServerState::Leader, self.votes_alone(&metrics))
+            (metrics.state == ServerState::Leader, self.is_sole_voter(&metrics))
         };
         if leads {
-            self.elections.heard_log(now);
+            self.elections.record_append(now);
             self.stand_in_for_heartbeats();
-        } else if let Some(Canvass { last_sign, leader_is_gone }) = self.elections.begin_canvass(votes_alone, now) {
+        } else if let Some(Canvass { last_contact, leader_is_gone }) = self.elections.begin_canvass(is_sole_voter, now)
+        {
             let consensus = self.clone();
             self.env.spawn(async move {
                 // The other voters treat a dead leader like one that resigned.
-                if consensus.would_win(leader_is_gone).await && consensus.elections.heard_nothing_since(last_sign) {
-                    consensus.stand().await;
+                if consensus.would_win(leader_is_gone).await && consensus.elections.is_silent_since(last_contact) {
+                    consensus.start_election().await;
                     // The others may have to wait for their disks before they answer.
-                    consensus.env.sleep(ANSWER_LIMIT).await;
+                    consensus.env.sleep(REPLY_TIMEOUT).await;
                 }
-                consensus.elections.wait_again(consensus.env.now(), consensus.env.random());
+                consensus.elections.rearm(consensus.env.now(), consensus.env.random());
             });
         }
     }
@@ -266,14 +267,14 @@ impl<E: Env> Consensus<E> {
 
     /// Records that the current leader's process is gone, so that another voter is elected soon. `turn` other voters go
     /// first. A false report is harmless: a leader that still reaches a majority stays.
-    pub fn leader_is_gone(&self, turn: u32) {
-        self.elections.leader_is_gone(turn, self.env.now());
+    pub fn record_leader_gone(&self, turn: u32) {
+        self.elections.record_leader_gone(turn, self.env.now());
     }
 
     /// Whether a message from a leader arrived recently.
     #[must_use]
-    pub fn hears_leader(&self) -> bool {
-        self.elections.hears_leader(self.env.now())
+    pub fn has_leader_contact(&self) -> bool {
+        self.elections.has_leader_contact(self.env.now())
     }
 
     /// Whether a majority would vote for this voter now.
@@ -283,15 +284,15 @@ impl<E: Env> Consensus<E> {
             let metrics = metrics.borrow();
             metrics.membership_config.membership().voter_ids().any(|id| id == self.voter.0)
         };
-        if !has_vote || self.disk_is_full() {
+        if !has_vote || self.is_disk_full() {
             return false;
         }
         let question = RaftRequest::Canvass { last_log: self.store.last_log(), leader_resigns };
-        self.quorum_agrees(&question, CANVASS_LIMIT).await
+        self.quorum_agrees(&question, CANVASS_TIMEOUT).await
     }
 
-    async fn stand(&self) {
-        self.elections.votes(self.env.now());
+    async fn start_election(&self) {
+        self.elections.record_vote(self.env.now());
         // This fails only if Raft has stopped, which is handled elsewhere.
         drop(self.raft.trigger().elect().await);
     }
@@ -302,17 +303,17 @@ impl<E: Env> Consensus<E> {
         let may_vote = match state {
             // A restarted leader resumes leading. If the voters in its membership are gone by then, it never learns of
             // a later term. So a leader that reaches no majority may vote for another.
-            ServerState::Leader => leader_resigns && self.elections.is_resigning() || !self.hears_majority(),
+            ServerState::Leader => leader_resigns && self.elections.is_resigning() || !self.can_reach_majority(),
             _ => self.elections.may_vote(leader_resigns, self.env.now()),
         };
         may_vote && last_log >= self.store.last_log()
     }
 
     /// Answers [`RaftRequest::Stand`]: the leader resigns in favour of this voter.
-    pub(super) async fn stand_for_resigning(&self) -> bool {
+    pub(super) async fn succeed_leader(&self) -> bool {
         let would_win = self.would_win(true).await;
         if would_win {
-            self.stand().await;
+            self.start_election().await;
         }
         would_win
     }
@@ -335,12 +336,12 @@ impl<E: Env> Consensus<E> {
         // Reject new proposals meanwhile, because replicating an entry would count as a heartbeat.
         self.elections.is_resigning.store(true, Ordering::Release);
         self.raft.runtime_config().heartbeat(false);
-        self.env.sleep(self.elections.lease + RESIGN_LOOK * 2).await;
-        let stands = self.network.other(successor, &node).agrees(RaftRequest::Stand, CANVASS_LIMIT).await.is_some();
+        self.env.sleep(self.elections.lease + RESIGN_POLL_INTERVAL * 2).await;
+        let stands = self.network.other(successor, &node).agrees(RaftRequest::Stand, CANVASS_TIMEOUT).await.is_some();
         let leads = || self.raft.metrics().borrow().state == ServerState::Leader;
-        let patience = self.env.now().plus(CANVASS_LIMIT);
-        while stands && leads() && self.env.now() < patience {
-            self.env.sleep(RESIGN_LOOK).await;
+        let deadline = self.env.now().plus(CANVASS_TIMEOUT);
+        while stands && leads() && self.env.now() < deadline {
+            self.env.sleep(RESIGN_POLL_INTERVAL).await;
         }
         self.raft.runtime_config().heartbeat(true);
         self.elections.is_resigning.store(false, Ordering::Release);
@@ -359,75 +360,79 @@ mod tests {
     }
 
     /// Polls every 20 ms, and returns when the voter first started a pre-vote.
-    fn asks_at(elections: &Elections, ms: std::ops::Range<u64>) -> Option<u64> {
+    fn first_canvass(elections: &Elections, ms: std::ops::Range<u64>) -> Option<u64> {
         ms.step_by(20).find(|ms| elections.begin_canvass(false, at(*ms)).is_some())
     }
 
     #[test]
-    fn a_voter_asks_for_votes_once_it_heard_nothing_for_long_enough() {
+    fn a_voter_starts_a_pre_vote_after_the_election_timeout() {
         let elections = Elections::new(TIMING, at(0), 100);
-        elections.heard_log(at(40));
-        elections.heard_confirm(at(80));
-        assert_eq!(asks_at(&elections, 80..1_000), Some(380), "a leader that waits for its disk confirms its leases");
-        assert_eq!(asks_at(&elections, 400..1_000), None, "one at a time");
-        elections.wait_again(at(1_000), 50);
-        assert_eq!(asks_at(&elections, 1_000..2_000), Some(1_060));
+        elections.record_append(at(40));
+        elections.record_confirm(at(80));
+        assert_eq!(
+            first_canvass(&elections, 80..1_000),
+            Some(380),
+            "a leader that waits for its disk confirms its leases"
+        );
+        assert_eq!(first_canvass(&elections, 400..1_000), None, "one at a time");
+        elections.rearm(at(1_000), 50);
+        assert_eq!(first_canvass(&elections, 1_000..2_000), Some(1_060));
     }
 
     #[test]
-    fn how_long_the_first_sign_took_makes_nobody_patient() {
+    fn a_late_first_heartbeat_does_not_extend_the_timeout() {
         let elections = Elections::new(TIMING, at(0), 0);
-        elections.heard_log(at(700));
-        elections.heard_log(at(740));
-        assert_eq!(asks_at(&elections, 740..2_000), Some(940));
+        elections.record_append(at(700));
+        elections.record_append(at(740));
+        assert_eq!(first_canvass(&elections, 740..2_000), Some(940));
     }
 
     #[test]
-    fn who_votes_alone_stands_at_once_and_once() {
+    fn a_sole_voter_starts_one_election_immediately() {
         let elections = Elections::new(TIMING, at(0), 100);
-        elections.heard_log(at(40));
-        assert_eq!(elections.begin_canvass(true, at(41)).map(|canvass| canvass.last_sign), Some(at(40)));
+        elections.record_append(at(40));
+        assert_eq!(elections.begin_canvass(true, at(41)).map(|canvass| canvass.last_contact), Some(at(40)));
         assert_eq!(elections.begin_canvass(true, at(42)), None);
     }
 
     #[test]
-    fn a_voter_that_did_not_run_reads_first_what_came_meanwhile() {
+    fn a_paused_voter_reads_pending_messages_before_a_pre_vote() {
         let elections = Elections::new(TIMING, at(0), 0);
-        assert_eq!(asks_at(&elections, 0..100), None);
-        assert_eq!(asks_at(&elections, 500..1_000), Some(620));
-        elections.wait_again(at(1_000), 0);
+        assert_eq!(first_canvass(&elections, 0..100), None);
+        assert_eq!(first_canvass(&elections, 500..1_000), Some(620));
+        elections.rearm(at(1_000), 0);
         let always_late = (1_000..2_000).step_by(100).find(|ms| elections.begin_canvass(false, at(*ms)).is_some());
         assert_eq!(always_late, Some(1_200), "one that is always late stands, too");
     }
 
     #[test]
-    fn a_leader_that_is_known_to_be_gone_is_followed_as_soon_as_raft_gives_votes() {
+    fn a_dead_leader_is_replaced_as_soon_as_raft_allows_votes() {
         let voters = [0, 1].map(|turn| {
             let elections = Elections::new(TIMING, at(0), 100);
-            elections.heard_log(at(100));
-            elections.heard_confirm(at(125));
+            elections.record_append(at(100));
+            elections.record_confirm(at(125));
             assert!(!elections.may_vote(true, at(160)));
-            elections.leader_is_gone(turn, at(130));
+            elections.record_leader_gone(turn, at(130));
             elections
         });
         assert_eq!([141, 149, 151].map(|ms| voters[0].may_vote(true, at(ms))), [false, false, true]);
-        assert_eq!([0, 1].map(|turn| asks_at(&voters[turn], 140..1_000)), [Some(160), Some(220)]);
-        voters[1].wait_again(at(221), 100);
-        assert_eq!(asks_at(&voters[1], 230..1_000), Some(230), "it tries again at once");
-        voters[1].wait_again(at(231), 0);
-        voters[1].heard_log(at(250));
-        assert_eq!(asks_at(&voters[1], 250..450), None, "there is another leader");
+        assert_eq!([0, 1].map(|turn| first_canvass(&voters[turn], 140..1_000)), [Some(160), Some(220)]);
+        voters[1].rearm(at(221), 100);
+        assert_eq!(first_canvass(&voters[1], 230..1_000), Some(230), "it tries again at once");
+        voters[1].rearm(at(231), 0);
+        voters[1].record_append(at(250));
+        assert_eq!(first_canvass(&voters[1], 250..450), None, "there is another leader");
     }
 
     #[test]
-    fn who_is_not_elected_after_a_leader_has_gone_asks_no_more_often_than_others() {
+    fn failed_pre_votes_after_a_leaders_death_return_to_the_normal_rate() {
         let elections = Elections::new(TIMING, at(0), 0);
-        elections.heard_log(at(100));
-        elections.leader_is_gone(0, at(101));
+        elections.record_append(at(100));
+        elections.record_leader_gone(0, at(101));
         let asked = (160..1_160).step_by(20).filter(|ms| {
             let begins = elections.begin_canvass(false, at(*ms)).is_some();
             if begins {
-                elections.wait_again(at(*ms), 100);
+                elections.rearm(at(*ms), 100);
             }
             begins
         });
@@ -435,20 +440,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_whose_log_stands_still_is_replaced_although_it_confirms() {
+    fn a_leader_with_a_stuck_log_is_replaced_despite_its_confirmations() {
         let elections = Elections::new(TIMING, at(0), 0);
         let asked = (0..3_000).step_by(20).find(|ms| {
-            elections.heard_confirm(at(*ms));
+            elections.record_confirm(at(*ms));
             elections.begin_canvass(false, at(*ms)).is_some()
         });
         assert_eq!(asked, Some(1_180));
     }
 
     #[test]
-    fn who_heard_a_leader_lately_votes_for_nobody_unless_it_resigns() {
+    fn a_voter_refuses_votes_after_a_heartbeat_unless_the_leader_resigns() {
         let elections = Elections::new(TIMING, at(0), 0);
-        elections.heard_log(at(100));
-        elections.heard_confirm(at(200));
+        elections.record_append(at(100));
+        elections.record_confirm(at(200));
         let would = |ms| [false, true].map(|resigns| elections.may_vote(resigns, at(ms)));
         assert_eq!((would(220), would(221), would(321)), ([false, false], [false, true], [true, true]));
     }

@@ -99,7 +99,7 @@ impl RaftStore {
     /// Opens the file, or creates it with the identity `fresh`.
     pub(crate) async fn open(disk: Arc<dyn Disk>, fresh: StoreIdentity) -> Result<Self, RaftStoreError> {
         let bytes = disk.read(FILE).await?.unwrap_or_default();
-        let (records, whole) = decode_all(&bytes)?;
+        let (records, valid_bytes) = decode_all(&bytes)?;
         let mut contents = Contents::default();
         let mut identity = None;
         for record in records {
@@ -109,7 +109,7 @@ impl RaftStore {
             Some(found) if (found.cluster, found.generation) != (fresh.cluster, fresh.generation) => {
                 return Err(RaftStoreError::Foreign { cluster: found.cluster, generation: found.generation });
             }
-            Some(found) if contents.is_whole() => found,
+            Some(found) if contents.is_complete() => found,
             Some(found) => {
                 tracing::warn!(
                     voter = %found.voter,
@@ -120,11 +120,11 @@ impl RaftStore {
             }
             None => fresh,
         };
-        let is_anew = identity == fresh;
+        let is_new = identity == fresh;
         let contents = Arc::new(Mutex::new(contents));
         let (writing, is_full, votes) = Default::default();
         let store = Self { disk, identity, contents, writing, is_full, votes };
-        if whole < bytes.len() || is_anew {
+        if valid_bytes < bytes.len() || is_new {
             // The process serves nothing yet, so there is no point in waiting for space: a full disk is an error here.
             store.try_rewrite().await?;
         }
@@ -171,7 +171,7 @@ impl RaftStore {
     }
 
     /// Stores a snapshot durably, unless there is a newer one. Either way the newest is on the disk afterwards.
-    pub(crate) async fn keep_snapshot(&self, snapshot: StoredSnapshot) -> io::Result<()> {
+    pub(crate) async fn save_snapshot(&self, snapshot: StoredSnapshot) -> io::Result<()> {
         self.contents.lock().keep_newest(snapshot);
         self.rewrite().await
     }
@@ -242,7 +242,7 @@ pub async fn leave_former_generation(
 impl Contents {
     /// Whether the snapshot covers all purged entries. Raft purges the log as soon as a snapshot arrives, possibly
     /// before the snapshot is on disk. With both missing, applying the next entries would produce a wrong ring.
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.purged <= self.snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id)
     }
 
@@ -255,9 +255,9 @@ impl Contents {
             EntryPayload::Membership(membership) => Some((Some(entry.log_id), membership)),
             EntryPayload::Blank | EntryPayload::Normal(_) => None,
         });
-        let kept = self.snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
-        let kept = kept.map(|membership| (*membership.log_id(), membership.membership()));
-        let newest = logged.into_iter().chain(kept).max_by_key(|(log_id, _)| *log_id);
+        let stored = self.snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
+        let stored = stored.map(|membership| (*membership.log_id(), membership.membership()));
+        let newest = logged.into_iter().chain(stored).max_by_key(|(log_id, _)| *log_id);
         let sets = newest.into_iter().flat_map(|(_, membership)| membership.get_joint_config());
         sets.filter(|voters| !voters.is_empty()).map(|voters| voters.iter().copied().map(VoterId).collect()).collect()
     }
@@ -279,7 +279,7 @@ impl Contents {
     /// Raft may finish building a snapshot after it has installed a newer one from the leader and purged the log up to
     /// there. Storing the older snapshot would leave a gap before the log.
     fn keep_newest(&mut self, snapshot: StoredSnapshot) {
-        let is_older = |kept: &StoredSnapshot| snapshot.meta.last_log_id < kept.meta.last_log_id;
+        let is_older = |stored: &StoredSnapshot| snapshot.meta.last_log_id < stored.meta.last_log_id;
         if !self.snapshot.as_ref().is_some_and(is_older) {
             self.snapshot = Some(snapshot);
         }
@@ -337,7 +337,7 @@ fn body_of(bytes: &[u8]) -> Option<&[u8]> {
     (crc32fast::hash(body) == u32::from_le_bytes(*crc)).then_some(body)
 }
 
-fn failed(error: &io::Error) -> StorageError<u64> {
+fn storage_error(error: &io::Error) -> StorageError<u64> {
     StorageIOError::write_logs(error).into()
 }
 
@@ -363,14 +363,14 @@ impl RaftLogStorage<Types> for RaftStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError<u64>> {
-        self.write(Record::Vote(*vote)).await.map_err(|e| failed(&e))?;
+        self.write(Record::Vote(*vote)).await.map_err(|e| storage_error(&e))?;
         if self.votes.fetch_add(1, Ordering::Relaxed) < VOTES_MAX {
             return Ok(());
         }
         match self.try_rewrite().await {
             // The vote itself is stored already. The next vote tries to rewrite the file again.
             Err(error) if lacks_space(&error) => Ok(()),
-            rewritten => rewritten.map_err(|e| failed(&e)),
+            rewritten => rewritten.map_err(|e| storage_error(&e)),
         }
     }
 
@@ -389,11 +389,11 @@ impl RaftLogStorage<Types> for RaftStore {
     }
 
     async fn truncate(&mut self, log_id: LogId<u64>) -> Result<(), StorageError<u64>> {
-        self.write(Record::Truncate(log_id.index)).await.map_err(|e| failed(&e))
+        self.write(Record::Truncate(log_id.index)).await.map_err(|e| storage_error(&e))
     }
 
     async fn purge(&mut self, log_id: LogId<u64>) -> Result<(), StorageError<u64>> {
-        self.write(Record::Purge(log_id)).await.map_err(|e| failed(&e))
+        self.write(Record::Purge(log_id)).await.map_err(|e| storage_error(&e))
     }
 }
 
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_voter_whose_log_is_purged_comes_back_as_itself_only_with_its_snapshot() {
+    async fn a_voter_with_a_purged_log_keeps_its_identity_only_with_its_snapshot() {
         let directory = std::env::temp_dir().join(format!("ringmaster-log-{}", std::process::id()));
         let open = async |voter| {
             let disk = Arc::new(RealDisk::open(&directory).unwrap());
@@ -421,7 +421,7 @@ mod tests {
         let meta = SnapshotMeta { last_log_id: Some(log_id(2)), ..SnapshotMeta::default() };
         let mut store = open(1).await;
         store.write(Record::Append((0..4).map(entry).collect())).await.unwrap();
-        store.keep_snapshot(StoredSnapshot { meta, data: Vec::new() }).await.unwrap();
+        store.save_snapshot(StoredSnapshot { meta, data: Vec::new() }).await.unwrap();
         store.purge(log_id(2)).await.unwrap();
         let mut store = open(2).await;
         assert_eq!((store.identity().voter, store.last_log()), (VoterId(1), Some(log_id(3))));
@@ -446,15 +446,15 @@ mod tests {
             let meta = SnapshotMeta { last_log_id: Some(log_id(index)), ..SnapshotMeta::default() };
             StoredSnapshot { meta, data: Vec::new() }
         };
-        let kept = |store: &RaftStore| store.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+        let stored = |store: &RaftStore| store.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
         let mut store = open(1).await;
-        store.keep_snapshot(up_to(9)).await.unwrap();
+        store.save_snapshot(up_to(9)).await.unwrap();
         store.purge(log_id(9)).await.unwrap();
-        store.keep_snapshot(up_to(2)).await.unwrap();
-        assert_eq!(kept(&store), Some(log_id(9)));
+        store.save_snapshot(up_to(2)).await.unwrap();
+        assert_eq!(stored(&store), Some(log_id(9)));
         let store = open(2).await;
         assert_eq!(
-            (store.identity().voter, kept(&store)),
+            (store.identity().voter, stored(&store)),
             (VoterId(1), Some(log_id(9))),
             "it has all that it voted for"
         );
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_membership_names_the_voters_wherever_it_stands() {
+    fn the_newest_membership_wins_whether_in_the_log_or_the_snapshot() {
         let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
         let membership = |voters: &[u64]| Membership::new(vec![voters.iter().copied().collect()], ());
         let entry = |index, payload| Entry { log_id: log_id(index), payload };
@@ -486,11 +486,11 @@ mod tests {
         for record in &records() {
             bytes.extend(encode(record).unwrap());
         }
-        let whole = bytes.len();
-        let last = whole / 3;
-        for length in whole - last + 1..whole {
-            let (found, kept) = decode_all(&bytes[..length]).unwrap();
-            assert_eq!((found.len(), kept), (2, whole - last), "cut at {length}");
+        let valid_bytes = bytes.len();
+        let last = valid_bytes / 3;
+        for length in valid_bytes - last + 1..valid_bytes {
+            let (found, stored) = decode_all(&bytes[..length]).unwrap();
+            assert_eq!((found.len(), stored), (2, valid_bytes - last), "cut at {length}");
         }
     }
 
@@ -507,26 +507,26 @@ mod tests {
     #[test]
     fn zeros_after_the_last_record_are_a_torn_tail() {
         let mut bytes = encode(&records()[0]).unwrap();
-        let whole = bytes.len();
+        let valid_bytes = bytes.len();
         for zeros in [1, 7, 8, 500] {
-            bytes.resize(whole + zeros, 0);
-            let (found, kept) = decode_all(&bytes).unwrap();
-            assert_eq!((found.len(), kept), (1, whole), "{zeros} zeros");
+            bytes.resize(valid_bytes + zeros, 0);
+            let (found, stored) = decode_all(&bytes).unwrap();
+            assert_eq!((found.len(), stored), (1, valid_bytes), "{zeros} zeros");
         }
     }
 
     #[test]
     fn a_torn_record_whose_first_page_is_missing_is_cut_off() {
         let mut bytes = encode(&records()[0]).unwrap();
-        let whole = bytes.len();
+        let valid_bytes = bytes.len();
         bytes.extend([0; 64]);
         bytes.extend([0xa5; 200]);
-        let (found, kept) = decode_all(&bytes).unwrap();
-        assert_eq!((found.len(), kept), (1, whole));
+        let (found, stored) = decode_all(&bytes).unwrap();
+        assert_eq!((found.len(), stored), (1, valid_bytes));
     }
 
     #[test]
-    fn a_whole_record_of_another_format_is_an_error_and_no_torn_tail() {
+    fn an_intact_record_of_another_format_is_an_error_and_not_a_torn_tail() {
         let mut bytes = encode(&records()[0]).unwrap();
         let body = [0xfe, 1, 2, 3];
         bytes.extend(4_u32.to_le_bytes());

@@ -13,25 +13,25 @@ use ringmaster_ring::{Address, Ring, VoterId};
 use ringmaster_runtime::env::Env;
 use tokio::sync::watch;
 
-use super::runtime::ANSWER_LIMIT;
+use super::runtime::REPLY_TIMEOUT;
 use super::{
     AppendRequest, AppendResponse, RaftNode, SnapshotRequest, SnapshotResponse, Types, VoteRequest, VoteResponse,
 };
-use crate::peer::{CallError, Pool, RaftRequest, RaftResponse, ToVoter};
+use crate::peer::{CallError, Pool, RaftRequest, RaftResponse, VoterRequest};
 
 /// The bounds of the leader's backoff for an unreachable voter. openraft's default would be half a second, or no wait
 /// at all.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(40);
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(40);
 
 /// When each voter last answered this process.
-pub(crate) type LastHeard = Arc<Mutex<BTreeMap<VoterId, Mono>>>;
+pub(crate) type LastReplies = Arc<Mutex<BTreeMap<VoterId, Mono>>>;
 
 /// The discovered addresses of voters whose address in the ring is outdated. Each boot may have a new address.
-pub(crate) type Found = Arc<Mutex<BTreeMap<VoterId, FoundAt>>>;
+pub(crate) type AddressOverrides = Arc<Mutex<BTreeMap<VoterId, AddressOverride>>>;
 
 #[derive(Clone, Debug)]
-pub(crate) struct FoundAt {
+pub(crate) struct AddressOverride {
     address: Address,
     /// The ring's address at the time of discovery. The override expires as soon as the ring has a different one.
     instead_of: Option<Address>,
@@ -42,20 +42,20 @@ pub(crate) trait Transport: Send + Sync {
     fn call<'a>(
         &'a self,
         address: &'a Address,
-        request: &'a ToVoter,
-        limit: Duration,
+        request: &'a VoterRequest,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<RaftResponse, CallError>>;
     fn now(&self) -> Mono;
 }
 
-impl<E: Env> Transport for Pool<E, ToVoter, RaftResponse> {
+impl<E: Env> Transport for Pool<E, VoterRequest, RaftResponse> {
     fn call<'a>(
         &'a self,
         address: &'a Address,
-        request: &'a ToVoter,
-        limit: Duration,
+        request: &'a VoterRequest,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<RaftResponse, CallError>> {
-        Box::pin(Self::call(self, address, request, limit))
+        Box::pin(Self::call(self, address, request, timeout))
     }
 
     fn now(&self) -> Mono {
@@ -68,8 +68,8 @@ impl<E: Env> Transport for Pool<E, ToVoter, RaftResponse> {
 pub(crate) struct Network {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) ring: watch::Receiver<Option<Arc<Ring>>>,
-    pub(crate) last_heard: LastHeard,
-    pub(crate) found: Found,
+    pub(crate) last_replies: LastReplies,
+    pub(crate) overrides: AddressOverrides,
 }
 
 /// The Raft client for one other voter.
@@ -93,15 +93,15 @@ impl Network {
     }
 
     /// Records a voter's current address, overriding the one in the ring.
-    pub(crate) fn found_at(&self, voter: VoterId, address: Address) {
+    pub(crate) fn override_address(&self, voter: VoterId, address: Address) {
         let instead_of = self.announced(voter);
-        self.found.lock().insert(voter, FoundAt { address, instead_of });
+        self.overrides.lock().insert(voter, AddressOverride { address, instead_of });
     }
 
     /// Returns the voter's discovered address, unless it has announced a new one in the ring since.
     fn address_of(&self, voter: VoterId) -> Option<Address> {
         let announced = self.announced(voter);
-        let found = self.found.lock().get(&voter).filter(|found| found.instead_of == announced).cloned();
+        let found = self.overrides.lock().get(&voter).filter(|found| found.instead_of == announced).cloned();
         found.map(|found| found.address).or(announced)
     }
 
@@ -118,9 +118,9 @@ struct NoAnswer;
 
 impl OtherVoter {
     /// Sends a yes/no request, and returns the voter's ID if it answers yes.
-    pub(crate) async fn agrees(self, question: RaftRequest, limit: Duration) -> Option<VoterId> {
+    pub(crate) async fn agrees(self, question: RaftRequest, timeout: Duration) -> Option<VoterId> {
         let agreed: Result<(), RPCError<u64, RaftNode, RaftError<u64>>> =
-            self.ask(question, limit, |answer| matches!(answer, RaftResponse::Confirmed).then_some(())).await;
+            self.ask(question, timeout, |answer| matches!(answer, RaftResponse::Confirmed).then_some(())).await;
         agreed.ok().map(|()| self.voter)
     }
 
@@ -137,11 +137,11 @@ impl OtherVoter {
     async fn ask<T, X: std::error::Error>(
         &self,
         request: RaftRequest,
-        limit: Duration,
+        timeout: Duration,
         pick: impl FnOnce(RaftResponse) -> Option<T>,
     ) -> Result<T, RPCError<u64, RaftNode, X>> {
-        let request = ToVoter { voter: self.voter, request };
-        let answer = self.network.transport.call(&self.address(), &request, limit).await;
+        let request = VoterRequest { voter: self.voter, request };
+        let answer = self.network.transport.call(&self.address(), &request, timeout).await;
         let answer = answer.map_err(|error| match error {
             // These errors get no backoff: a timeout has already waited, and after a broken connection a new one may
             // well work.
@@ -149,7 +149,7 @@ impl OtherVoter {
             _ => RPCError::Unreachable(Unreachable::new(&error)),
         })?;
         let picked = pick(answer).ok_or_else(|| RPCError::Unreachable(Unreachable::new(&NoAnswer)))?;
-        self.network.last_heard.lock().insert(self.voter, self.network.transport.now());
+        self.network.last_replies.lock().insert(self.voter, self.network.transport.now());
         Ok(picked)
     }
 }
@@ -160,7 +160,7 @@ impl RaftNetwork<Types> for OtherVoter {
         request: AppendRequest,
         option: RPCOption,
     ) -> Result<AppendResponse, RPCError<u64, RaftNode, RaftError<u64>>> {
-        self.ask(RaftRequest::Append(request), option.hard_ttl().max(ANSWER_LIMIT), |answer| match answer {
+        self.ask(RaftRequest::Append(request), option.hard_ttl().max(REPLY_TIMEOUT), |answer| match answer {
             RaftResponse::Append(answer) => Some(answer),
             _ => None,
         })
@@ -172,7 +172,7 @@ impl RaftNetwork<Types> for OtherVoter {
         request: SnapshotRequest,
         option: RPCOption,
     ) -> Result<SnapshotResponse, RPCError<u64, RaftNode, RaftError<u64, InstallSnapshotError>>> {
-        self.ask(RaftRequest::Snapshot(request), option.hard_ttl().max(ANSWER_LIMIT), |answer| match answer {
+        self.ask(RaftRequest::Snapshot(request), option.hard_ttl().max(REPLY_TIMEOUT), |answer| match answer {
             RaftResponse::Snapshot(answer) => Some(answer),
             _ => None,
         })
@@ -184,7 +184,7 @@ impl RaftNetwork<Types> for OtherVoter {
         request: VoteRequest,
         option: RPCOption,
     ) -> Result<VoteResponse, RPCError<u64, RaftNode, RaftError<u64>>> {
-        self.ask(RaftRequest::Vote(request), option.hard_ttl().max(ANSWER_LIMIT), |answer| match answer {
+        self.ask(RaftRequest::Vote(request), option.hard_ttl().max(REPLY_TIMEOUT), |answer| match answer {
             RaftResponse::Vote(answer) => Some(answer),
             _ => None,
         })
@@ -192,7 +192,7 @@ impl RaftNetwork<Types> for OtherVoter {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::successors(Some(PAUSE_MIN), |pause| Some(pause.saturating_mul(2).min(PAUSE_MAX))))
+        Backoff::new(std::iter::successors(Some(BACKOFF_MIN), |pause| Some(pause.saturating_mul(2).min(BACKOFF_MAX))))
     }
 }
 
@@ -205,17 +205,17 @@ mod tests {
     use crate::peer::Purpose;
 
     #[test]
-    fn where_a_voter_was_found_counts_until_the_ring_says_anything_else() {
+    fn a_discovered_address_applies_until_the_ring_has_a_new_one() {
         let env = RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap());
         let rings = watch::Sender::new(Some(Arc::new(ring_of_one())));
         let network = Network {
             transport: Arc::new(Pool::new(env, identity(), Purpose::Raft)),
             ring: rings.subscribe(),
-            last_heard: LastHeard::default(),
-            found: Found::default(),
+            last_replies: LastReplies::default(),
+            overrides: AddressOverrides::default(),
         };
         assert_eq!(network.address_of(MY_VOTER), Some(address(1)));
-        network.found_at(MY_VOTER, address(2));
+        network.override_address(MY_VOTER, address(2));
         assert_eq!(network.address_of(MY_VOTER), Some(address(2)));
         let mut later = ring_of_one();
         later.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().address = address(3);

@@ -20,25 +20,25 @@ use tokio::sync::watch;
 
 use super::elections::Elections;
 use super::log::{RaftStore, RaftStoreError, StoreIdentity};
-use super::network::{Found, LastHeard, Network};
+use super::network::{AddressOverrides, LastReplies, Network};
 use super::recent::RecentRings;
 use super::runtime::TICKS;
 use super::state::StateMachine;
 use super::{AppendResponse, Proposal, RaftNode, Types};
-use crate::peer::{Identity, Pool, ProposalOutcome, Purpose, RaftRequest, RaftResponse, ToVoter};
+use crate::peer::{Identity, Pool, ProposalOutcome, Purpose, RaftRequest, RaftResponse, VoterRequest};
 
 /// When votes are moved, a voter counts as dead if it has not answered for this long.
 const VOTER_SILENT_AFTER: Duration = Duration::from_secs(2);
 /// How long a voter may take to confirm that it still follows the leader.
-const CONFIRM_LIMIT: Duration = Duration::from_millis(200);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a proposal waits for its commit.
-const PROPOSAL_LIMIT: Duration = Duration::from_secs(3);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// New proposals are dropped while more than this many entries wait for a quorum. Proposers retry when they get no
 /// answer. If proposals arrived faster than the other voters' disks can write them, those voters would never catch up,
 /// under this leader or any later one.
 const ENTRIES_WAITING_MAX: u64 = 32;
 /// How often the leader checks how much of the log a future voter holds.
-const CATCH_UP_LOOK: Duration = Duration::from_millis(10);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Raft's timing, in ms.
 #[derive(Clone, Copy, Debug)]
@@ -115,8 +115,8 @@ pub struct Consensus<E: Env> {
     pub(super) store: RaftStore,
     pub(super) network: Network,
     pub(super) elections: Arc<Elections>,
-    last_heard: LastHeard,
-    pending: Arc<pending::Pending>,
+    last_replies: LastReplies,
+    pending: Arc<pending::PendingProposals>,
     /// Whether Raft's tick timer is enabled.
     ticks: watch::Sender<bool>,
     /// The newest term that this process led, and its last log index when it first saw itself leading. A leader that
@@ -185,14 +185,14 @@ impl<E: Env> Consensus<E> {
             ..Config::default()
         };
         let config = config.validate().map_err(|error| ConsensusError::Timing(error.to_string()))?;
-        let last_heard = LastHeard::default();
+        let last_replies = LastReplies::default();
         let network = Network {
             transport: Arc::new(Pool::new(env.clone(), identity.clone(), Purpose::Raft)),
             ring: ring.clone(),
-            last_heard: Arc::clone(&last_heard),
-            found: Found::default(),
+            last_replies: Arc::clone(&last_replies),
+            overrides: AddressOverrides::default(),
         };
-        let (kept_store, kept_network) = (store.clone(), network.clone());
+        let (own_store, own_network) = (store.clone(), network.clone());
         let ticks = watch::Sender::new(true);
         let raft = TICKS.scope(Some(ticks.subscribe()), start(voter, config, network, store, state)).await?;
         raft.runtime_config().elect(false);
@@ -205,10 +205,10 @@ impl<E: Env> Consensus<E> {
             voter,
             ring,
             recent,
-            store: kept_store,
-            network: kept_network,
+            store: own_store,
+            network: own_network,
             elections,
-            last_heard,
+            last_replies,
             ticks,
             pending: Arc::default(),
             led_from: Arc::default(),
@@ -250,7 +250,7 @@ impl<E: Env> Consensus<E> {
     ///
     /// # Errors
     /// Raft stopped.
-    pub async fn found(&self, address: &Address) -> Result<(), ConsensusError> {
+    pub async fn initialize(&self, address: &Address) -> Result<(), ConsensusError> {
         let node = RaftNode { host: address.host.clone(), peer_port: address.peer_port };
         match self.raft.initialize(BTreeMap::from([(self.voter.0, node)])).await {
             Ok(()) | Err(RaftError::APIError(openraft::error::InitializeError::NotAllowed(_))) => Ok(()),
@@ -275,7 +275,7 @@ impl<E: Env> Consensus<E> {
     }
 
     async fn propose_in(&self, if_term: Option<u64>, command: Command) -> Result<ProposalOutcome, ConsensusError> {
-        if self.disk_is_full() || self.elections.is_resigning() {
+        if self.is_disk_full() || self.elections.is_resigning() {
             return Err(ConsensusError::NotLeader);
         }
         let ring = self.ring.borrow().clone();
@@ -299,7 +299,7 @@ impl<E: Env> Consensus<E> {
             };
         };
         let writing = self.raft.client_write(Proposal { command, if_term });
-        match ringmaster_runtime::env::within(&self.env, PROPOSAL_LIMIT, writing).await {
+        match ringmaster_runtime::env::within(&self.env, PROPOSAL_TIMEOUT, writing).await {
             None => Ok(ProposalOutcome::Unknown),
             Some(Ok(written)) => Ok(match written.data.0 {
                 Ok(epoch) => ProposalOutcome::Applied(epoch),
@@ -326,22 +326,22 @@ impl<E: Env> Consensus<E> {
     pub async fn confirm_quorum(&self, term: u64) -> Result<(), ConsensusError> {
         let leads = || self.leadership() == Leadership::Leading { term } && self.follows(self.voter, term);
         let question = RaftRequest::Confirm { leader: self.voter, term };
-        let is_confirmed = leads() && self.quorum_agrees(&question, CONFIRM_LIMIT).await && leads();
+        let is_confirmed = leads() && self.quorum_agrees(&question, CONFIRM_TIMEOUT).await && leads();
         if is_confirmed { Ok(()) } else { Err(ConsensusError::NotLeader) }
     }
 
     /// Whether a quorum, including this process, answers yes to `question`.
-    pub(super) async fn quorum_agrees(&self, question: &RaftRequest, limit: Duration) -> bool {
-        self.majority_agrees(None, question, limit).await
+    pub(super) async fn quorum_agrees(&self, question: &RaftRequest, timeout: Duration) -> bool {
+        self.majority_agrees(None, question, timeout).await
     }
 
     /// Like [`Self::quorum_agrees`], but requires a majority of the voters in `of`, if given.
-    async fn majority_agrees(&self, of: Option<&BTreeSet<u64>>, question: &RaftRequest, limit: Duration) -> bool {
+    async fn majority_agrees(&self, of: Option<&BTreeSet<u64>>, question: &RaftRequest, timeout: Duration) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         let configurations = of.map_or(membership.get_joint_config().as_slice(), std::slice::from_ref);
         let others = membership.nodes().filter(|(id, _)| VoterId(**id) != self.voter);
         let mut answers: FuturesUnordered<_> =
-            others.map(|(id, node)| self.network.other(VoterId(*id), node).agrees(question.clone(), limit)).collect();
+            others.map(|(id, node)| self.network.other(VoterId(*id), node).agrees(question.clone(), timeout)).collect();
         let mut agreed = BTreeSet::from([self.voter.0]);
         while !is_quorum(configurations, &agreed) {
             match answers.next().await {
@@ -361,14 +361,14 @@ impl<E: Env> Consensus<E> {
     /// Whether the disk is too full to store votes and entries. The voter neither votes nor acknowledges until there is
     /// space.
     #[must_use]
-    pub fn disk_is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.store.is_full()
     }
 
     /// Pauses Raft's tick while the disk is full, so that ticks do not pile up, and while this process has no vote.
     /// Call this periodically.
-    pub fn mind_clock(&self) {
-        let runs = !self.disk_is_full() && !self.is_learner();
+    pub fn update_ticking(&self) {
+        let runs = !self.is_disk_full() && !self.is_learner();
         self.ticks.send_if_modified(|ran| std::mem::replace(ran, runs) != runs);
     }
 
@@ -382,12 +382,12 @@ impl<E: Env> Consensus<E> {
     }
 
     /// Answers a request of another voter.
-    pub async fn serve(&self, request: ToVoter) -> RaftResponse {
-        let ToVoter { voter, request } = request;
+    pub async fn serve(&self, request: VoterRequest) -> RaftResponse {
+        let VoterRequest { voter, request } = request;
         if voter != self.voter || self.env.now() < self.silent_until {
             return RaftResponse::Unavailable;
         }
-        if self.disk_is_full() && !matches!(request, RaftRequest::Confirm { .. }) {
+        if self.is_disk_full() && !matches!(request, RaftRequest::Confirm { .. }) {
             return RaftResponse::Unavailable;
         }
         // Record contact with the leader on arrival, because Raft may take a while to process the request.
@@ -395,37 +395,37 @@ impl<E: Env> Consensus<E> {
         let answer = match request {
             RaftRequest::Append(request) => {
                 if is_newest(request.vote) {
-                    self.elections.heard_log(self.env.now());
+                    self.elections.record_append(self.env.now());
                 }
                 let answer = self.raft.append_entries(request).await.ok();
                 if !matches!(answer, None | Some(AppendResponse::HigherVote(_))) {
-                    self.elections.log_is_done(self.env.now());
+                    self.elections.record_append_done(self.env.now());
                 }
                 answer.map(RaftResponse::Append)
             }
             RaftRequest::Vote(request) => {
                 if is_newest(request.vote) && request.last_log_id >= self.store.last_log() {
-                    self.elections.votes(self.env.now());
+                    self.elections.record_vote(self.env.now());
                 }
                 self.raft.vote(request).await.ok().map(RaftResponse::Vote)
             }
             RaftRequest::Snapshot(request) => {
                 if is_newest(request.vote) {
-                    self.elections.heard_log(self.env.now());
+                    self.elections.record_append(self.env.now());
                 }
                 self.raft.install_snapshot(request).await.ok().map(RaftResponse::Snapshot)
             }
             RaftRequest::Confirm { leader, term } => {
                 let follows = self.follows(leader, term);
                 if follows {
-                    self.elections.heard_confirm(self.env.now());
+                    self.elections.record_confirm(self.env.now());
                 }
                 follows.then_some(RaftResponse::Confirmed)
             }
             RaftRequest::Canvass { last_log, leader_resigns } => {
                 self.would_vote(last_log, leader_resigns).then_some(RaftResponse::Confirmed)
             }
-            RaftRequest::Stand => self.stand_for_resigning().await.then_some(RaftResponse::Confirmed),
+            RaftRequest::Stand => self.succeed_leader().await.then_some(RaftResponse::Confirmed),
         };
         answer.unwrap_or(RaftResponse::Unavailable)
     }
@@ -434,7 +434,7 @@ impl<E: Env> Consensus<E> {
     pub fn leadership(&self) -> Leadership {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        if self.disk_is_full() && !self.votes_alone(&metrics) {
+        if self.is_disk_full() && !self.is_sole_voter(&metrics) {
             // While Raft is blocked on the disk, it cannot notice that another process leads.
             return Leadership::NotLeading { leader: None };
         }
@@ -442,7 +442,7 @@ impl<E: Env> Consensus<E> {
     }
 
     /// Whether this process is the only voter, so that no other can lead.
-    pub(super) fn votes_alone(&self, metrics: &RaftMetrics<u64, RaftNode>) -> bool {
+    pub(super) fn is_sole_voter(&self, metrics: &RaftMetrics<u64, RaftNode>) -> bool {
         let mut voters = metrics.membership_config.membership().voter_ids();
         voters.next() == Some(self.voter.0) && voters.next().is_none()
     }
@@ -474,8 +474,8 @@ impl<E: Env> Consensus<E> {
     }
 
     fn has_answered(&self, voter: VoterId, within: Duration) -> bool {
-        let heard = self.last_heard.lock().get(&voter).copied();
-        voter == self.voter || heard.is_some_and(|at| self.env.now() < at.plus(within))
+        let replied_at = self.last_replies.lock().get(&voter).copied();
+        voter == self.voter || replied_at.is_some_and(|at| self.env.now() < at.plus(within))
     }
 
     /// Finishes a membership change that a timeout or a leader failure interrupted. Until then, commits needlessly
@@ -484,7 +484,7 @@ impl<E: Env> Consensus<E> {
     /// # Errors
     /// As [`Self::move_vote`].
     pub async fn finish_moving_vote(&self) -> Result<bool, ConsensusError> {
-        let Some(voters) = self.voters_to_come() else { return Ok(false) };
+        let Some(voters) = self.next_voters() else { return Ok(false) };
         let voters = voters.into_iter().map(|voter| voter.0).collect();
         let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
         change.await.map(|_| true).map_err(|error| ConsensusError::Stopped(error.to_string()))
@@ -492,7 +492,7 @@ impl<E: Env> Consensus<E> {
 
     /// The new voter set of the membership change in progress, if any.
     #[must_use]
-    pub fn voters_to_come(&self) -> Option<BTreeSet<VoterId>> {
+    pub fn next_voters(&self) -> Option<BTreeSet<VoterId>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let [_, .., voters] = metrics.membership_config.membership().get_joint_config().as_slice() else { return None };
@@ -523,7 +523,7 @@ impl<E: Env> Consensus<E> {
             VoteMove::Give { to, from } => {
                 let node = RaftNode { host: address.host.clone(), peer_port: address.peer_port };
                 let added = self.raft.add_learner(to.0, node, false).await.map_err(|e| stopped(&e))?;
-                self.until_it_holds(to, added.log_id.index).await?;
+                self.await_catch_up(to, added.log_id.index).await?;
                 voters.insert(to.0);
                 if let Some(from) = from {
                     voters.remove(&from.0);
@@ -537,7 +537,7 @@ impl<E: Env> Consensus<E> {
         // may have passed since the step was chosen. From the next entry on, the ring needs that majority and cannot
         // roll back.
         let question = RaftRequest::Confirm { leader: self.voter, term: self.raft.metrics().borrow().current_term };
-        if !self.majority_agrees(Some(&voters), &question, CONFIRM_LIMIT).await {
+        if !self.majority_agrees(Some(&voters), &question, CONFIRM_TIMEOUT).await {
             return Err(ConsensusError::TooFewLeft);
         }
         let change = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false);
@@ -549,7 +549,7 @@ impl<E: Env> Consensus<E> {
     ///
     /// openraft's own wait would accept a voter that lacks a few entries. It would also share a watch channel with
     /// other tasks, whose wake-up order the simulation's seed does not control.
-    async fn until_it_holds(&self, voter: VoterId, index: u64) -> Result<(), ConsensusError> {
+    async fn await_catch_up(&self, voter: VoterId, index: u64) -> Result<(), ConsensusError> {
         loop {
             let held = {
                 let metrics = self.raft.metrics();
@@ -560,17 +560,17 @@ impl<E: Env> Consensus<E> {
             if held.is_some_and(|held| held.index >= index) {
                 return Ok(());
             }
-            self.env.sleep(CATCH_UP_LOOK).await;
+            self.env.sleep(CATCH_UP_POLL_INTERVAL).await;
         }
     }
 
     /// Records a voter's current address, overriding the one in the ring until that changes.
-    pub fn found_at(&self, voter: VoterId, address: Address) {
-        self.network.found_at(voter, address);
+    pub fn override_address(&self, voter: VoterId, address: Address) {
+        self.network.override_address(voter, address);
     }
 
     /// Whether a majority of the known voters has answered this process recently.
-    pub(super) fn hears_majority(&self) -> bool {
+    pub(super) fn can_reach_majority(&self) -> bool {
         self.majority_has_answered(VOTER_SILENT_AFTER)
     }
 

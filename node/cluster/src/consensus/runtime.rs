@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 /// How long a voter may take to answer. openraft would time out after one heartbeat interval and resend the request, so
 /// a voter with a slow disk would never finish, and nothing would be committed.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_millis(250);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
     /// Whether Raft's tick is enabled. openraft's own switch leaves its timer running, which wakes an idle process.
@@ -22,9 +22,9 @@ fn ticks() -> Option<watch::Receiver<bool>> {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PatientTokio;
+pub struct RaftRuntime;
 
-impl AsyncRuntime for PatientTokio {
+impl AsyncRuntime for RaftRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
@@ -59,7 +59,7 @@ impl AsyncRuntime for PatientTokio {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(ANSWER_LIMIT), future)
+        TokioRuntime::timeout(duration.max(REPLY_TIMEOUT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

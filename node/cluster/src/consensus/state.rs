@@ -18,7 +18,7 @@ use super::recent::RecentRings;
 use super::{CommandOutcome, RaftNode, Types};
 
 /// Receives the ring as of the last applied entry.
-type Newest = watch::Receiver<Option<Arc<Ring>>>;
+type RingReceiver = watch::Receiver<Option<Arc<Ring>>>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct State {
@@ -49,7 +49,7 @@ impl StateMachine {
         store: RaftStore,
         recent: RecentRings,
         supported: FeatureLevel,
-    ) -> Result<(Self, Newest), RaftStoreError> {
+    ) -> Result<(Self, RingReceiver), RaftStoreError> {
         let stored = store.snapshot().map(|snapshot| wire::decode::<State>(&snapshot.data));
         // An unreadable snapshot is an error: the log before it is purged, so the ring could not be rebuilt.
         let state =
@@ -170,7 +170,7 @@ impl RaftStateMachine<Types> for StateMachine {
             .check_supported(self.supported)
             .map_err(|error| StorageIOError::read_snapshot(Some(meta.signature()), &error))?;
         self.store
-            .keep_snapshot(StoredSnapshot { meta: meta.clone(), data })
+            .save_snapshot(StoredSnapshot { meta: meta.clone(), data })
             .await
             .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error))?;
         self.state = state;
@@ -198,7 +198,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<u64>> {
         let snapshot = self.snapshot.clone()?;
         self.store
-            .keep_snapshot(snapshot.clone())
+            .save_snapshot(snapshot.clone())
             .await
             .map_err(|error| StorageIOError::write_snapshot(Some(snapshot.meta.signature()), &error))?;
         Ok(into_snapshot(snapshot))
@@ -223,7 +223,7 @@ mod tests {
         let open = |supported| StateMachine::open(store.clone(), RecentRings::default(), FeatureLevel(supported));
         let (mut later, _) = open(8).unwrap();
         later.state.ring = Some(Arc::new(Ring { feature_level: FeatureLevel(8), ..ring_of_one() }));
-        store.keep_snapshot(later.stored_snapshot().unwrap()).await.unwrap();
+        store.save_snapshot(later.stored_snapshot().unwrap()).await.unwrap();
         let message = open(7).unwrap_err().to_string();
         assert!(message.contains("level 8") && message.contains("supports 7"), "{message}");
         assert!(open(8).is_ok());

@@ -12,12 +12,12 @@ use ringmaster_runtime::env::Env;
 use ringmaster_runtime::wire::{self, WireError};
 
 use super::Control;
-use crate::peer::{CallError, Request, Response, RingDelta, RingNews};
+use crate::peer::{CallError, Request, Response, RingDelta, RingUpdate};
 
 /// How long a member may take to receive a ring.
-const NEWS_LIMIT: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many times to try sending a ring when the connection breaks or times out. After that, the member has to pull it.
-const NEWS_TRIES: u8 = 3;
+const SEND_TRIES: u8 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Broadcast {
@@ -56,7 +56,7 @@ impl Broadcast {
         if bytes.is_empty() {
             *bytes = wire::encode(&match base {
                 Some(base) => Request::Delta(Box::new(RingDelta::between(base, ring))),
-                None => Request::News(RingNews { ring: Arc::clone(ring), leader: Some(leader) }),
+                None => Request::News(RingUpdate { ring: Arc::clone(ring), leader: Some(leader) }),
             })?;
         }
         Ok(bytes.clone())
@@ -65,11 +65,11 @@ impl Broadcast {
 
 impl<E: Env> Control<E> {
     /// Sends the newest ring to every member if this one leads. Otherwise only records it as the base of a later delta.
-    pub(super) fn tell_everybody(self: &Arc<Self>) {
+    pub(super) fn broadcast_ring(self: &Arc<Self>) {
         let Some(ring) = self.view.ring() else { return };
         let mut broadcast = self.broadcast.lock();
         let base = broadcast.advance(&ring);
-        if !self.leads() {
+        if !self.is_leader() {
             return;
         }
         let mut members: Vec<&Member> =
@@ -78,25 +78,25 @@ impl<E: Env> Control<E> {
         members.sort_by_cached_key(|member| member.shard.is_none_or(|id| base.shards.get(&id) == ring.shards.get(&id)));
         for presence in members.into_iter().filter_map(|member| member.present.as_ref()) {
             let reads_deltas = ring.has(Feature::LargeRings) && presence.feature_level.has(Feature::LargeRings);
-            let recipient = Recipient { reads_deltas, tries_left: NEWS_TRIES };
+            let recipient = Recipient { reads_deltas, tries_left: SEND_TRIES };
             if broadcast.recipients.insert(presence.address.clone(), recipient).is_none() {
-                self.env.spawn(Arc::clone(self).tell(presence.address.clone(), Arc::clone(&base)));
+                self.env.spawn(Arc::clone(self).send_ring(presence.address.clone(), Arc::clone(&base)));
             }
         }
     }
 
     /// Sends until the member at `to` has the newest ring. This runs on the control thread, like `broadcast_ring`.
-    async fn tell(self: Arc<Self>, to: Address, base: Arc<Ring>) {
+    async fn send_ring(self: Arc<Self>, to: Address, base: Arc<Ring>) {
         let mut base = Some(base);
-        while self.leads() {
+        while self.is_leader() {
             let next = self.broadcast.lock().next_try(&to, base.as_deref(), self.identity.member);
             let Some((ring, bytes)) = next else { break };
-            let answer = self.peers.call_encoded(&to, bytes, NEWS_LIMIT).await;
+            let answer = self.peers.call_encoded(&to, bytes, SEND_TIMEOUT).await;
             let mut broadcast = self.broadcast.lock();
             let Some(recipient) = broadcast.recipients.get_mut(&to) else { break };
-            let is_due_again = recipient.tries_left == NEWS_TRIES;
+            let is_due_again = recipient.tries_left == SEND_TRIES;
             match answer {
-                Ok(Response::NeedsWholeRing) if base.is_some() => (base, recipient.tries_left) = (None, NEWS_TRIES),
+                Ok(Response::NeedsWholeRing) if base.is_some() => (base, recipient.tries_left) = (None, SEND_TRIES),
                 Err(CallError::Broken | CallError::TimedOut) => {}
                 _ if is_due_again => base = Some(ring),
                 _ => break,
@@ -105,7 +105,7 @@ impl<E: Env> Control<E> {
         self.broadcast.lock().recipients.remove(&to);
     }
 
-    pub(super) fn take_delta(&self, leader: MemberId, delta: RingDelta) -> Response {
+    pub(super) fn apply_delta(&self, leader: MemberId, delta: RingDelta) -> Response {
         self.view.set_leader(Some(leader));
         if self.view.version() < Some(delta.version()) {
             let Some(ring) = self.view.ring().and_then(|known| delta.apply(&known)) else {

@@ -27,7 +27,7 @@ use ringmaster_ring::{Address, Command, Holder, MemberId, Position, Ring, Seq, S
 use ringmaster_runtime::batch;
 use ringmaster_runtime::control_plane::Replication;
 use ringmaster_runtime::env::Env;
-pub(crate) use streams::LogKept;
+pub(crate) use streams::LogGuard;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::moves::Moves;
@@ -35,7 +35,7 @@ use super::view::KnownRing;
 use crate::replication::{CheckCounters, DiskLink, Order, ReplicaFrame, ReplicaStream, Writers};
 
 /// How long a barrier waits before it retries a lane that a suspended script holds.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// A request from the driver to the ring's leader, sent by a background task.
 #[derive(Debug)]
@@ -58,10 +58,10 @@ pub struct DriverParts<E: Env> {
     pub wake: Box<dyn Fn() + Send + Sync>,
     /// Makes clients' writes wait for this long.
     pub hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
-    pub errands: mpsc::UnboundedSender<RingRequest>,
+    pub requests: mpsc::UnboundedSender<RingRequest>,
     /// Frees all data of a member that is not serving. Returns once the memory is free, because new data will replace
     /// it.
-    pub graveyard: Box<dyn Fn(GarbageBatch) + Send + Sync>,
+    pub free_data: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     /// Exits the process because its data is inconsistent. The next process starts without data.
     pub fatal: Box<dyn Fn(&str) + Send + Sync>,
 }
@@ -76,10 +76,10 @@ pub struct Driver<E: Env> {
     view: KnownRing,
     wake: Box<dyn Fn() + Send + Sync>,
     hold_writes: Box<dyn Fn(Duration) + Send + Sync>,
-    errands: mpsc::UnboundedSender<RingRequest>,
-    graveyard: Box<dyn Fn(GarbageBatch) + Send + Sync>,
+    requests: mpsc::UnboundedSender<RingRequest>,
+    free_data: Box<dyn Fn(GarbageBatch) + Send + Sync>,
     fatal: Box<dyn Fn(&str) + Send + Sync>,
-    following: watch::Sender<Option<Following>>,
+    following: watch::Sender<Option<Upstream>>,
     /// The streams to replicas. The core picks the active one for each replica, and the others are about to close.
     streams: Mutex<BTreeMap<(Holder, StreamId), ReplicaStream>>,
     /// How many other readers, such as backups and exports, use the log: see [`LogGuard`].
@@ -92,7 +92,7 @@ pub struct Driver<E: Env> {
     activity: ticks::Activity,
     /// The stream whose full sync may be applied now. It is borrowed while a chunk is applied, so that it cannot change
     /// meanwhile.
-    walking: watch::Sender<Option<StreamId>>,
+    scan_stream: watch::Sender<Option<StreamId>>,
     /// The channel for sending acknowledgements to the primary, and the stream that it belongs to.
     acks: Mutex<Option<(StreamId, mpsc::UnboundedSender<ReplicaFrame>)>>,
     appended: Arc<Notify>,
@@ -108,7 +108,7 @@ pub struct Driver<E: Env> {
     has_batch: Arc<AtomicBool>,
     sync: Mutex<Option<SyncMeter>>,
     has_disk: bool,
-    duty_news: disk::DutyNews,
+    duty_watch: disk::DutyWatch,
     disk_link: Arc<DiskLink>,
     check_counters: CheckCounters,
     myself: Weak<Self>,
@@ -116,7 +116,7 @@ pub struct Driver<E: Env> {
 
 /// A replication stream that the core wants this member to open to a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Following {
+pub(crate) struct Upstream {
     pub(crate) stream: StreamId,
     pub(crate) primary: Holder,
     pub(crate) epoch: ShardEpoch,
@@ -126,7 +126,7 @@ pub(crate) struct Following {
 
 /// Work that remains after the core's lock is released.
 #[derive(Default)]
-struct Left {
+struct FollowUp {
     /// Serving threads that wait for the gate must be woken.
     wake: bool,
     /// The caller may apply the records that its input described.
@@ -169,11 +169,11 @@ impl<E: Env> std::fmt::Debug for Driver<E> {
 
 impl<E: Env> Driver<E> {
     pub fn new(parts: DriverParts<E>) -> Arc<Self> {
-        let DriverParts { env, holder, replica, engine, gate, view, wake, hold_writes, errands, graveyard, fatal } =
+        let DriverParts { env, holder, replica, engine, gate, view, wake, hold_writes, requests, free_data, fatal } =
             parts;
         let appended = Arc::new(Notify::new());
         let log_grew = Arc::new(AtomicBool::new(false));
-        let (news, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
+        let (notify, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
         let appended_unbatched = Arc::new(Notify::new());
         let unbatched = Arc::clone(&appended_unbatched);
         let has_batch = Arc::new(AtomicBool::new(false));
@@ -189,14 +189,14 @@ impl<E: Env> Driver<E> {
                 batched.store(true, Ordering::Release);
             } else {
                 unbatched.notify_waiters();
-                news.notify_waiters();
+                notify.notify_waiters();
             }
         }));
         Arc::new_cyclic(|myself| Self {
             env,
             holder,
             has_disk: replica.as_ref().is_some_and(|core| core.disk_duty().is_some()),
-            duty_news: disk::DutyNews::default(),
+            duty_watch: disk::DutyWatch::default(),
             disk_link: Arc::default(),
             check_counters: CheckCounters::default(),
             replica: Mutex::new(replica),
@@ -205,8 +205,8 @@ impl<E: Env> Driver<E> {
             view,
             wake,
             hold_writes,
-            errands,
-            graveyard,
+            requests,
+            free_data,
             fatal,
             following: watch::Sender::new(None),
             streams: Mutex::default(),
@@ -216,7 +216,7 @@ impl<E: Env> Driver<E> {
             memory: memory::OwnMemory::default(),
             moves: Moves::default(),
             activity: ticks::Activity::default(),
-            walking: watch::Sender::new(None),
+            scan_stream: watch::Sender::new(None),
             acks: Mutex::default(),
             appended,
             appended_unbatched,
@@ -244,32 +244,32 @@ impl<E: Env> Driver<E> {
         let is_routine = ticks::is_routine(&input);
         core.handle(input, now, &mut outputs);
         if !is_routine || !outputs.iter().all(ticks::is_routine_output) {
-            self.activity.note(now);
+            self.activity.record(now);
         }
-        let (mut left, epoch) = (Left::default(), core.gate_state().epoch);
+        let (mut follow_up, epoch) = (FollowUp::default(), core.gate_state().epoch);
         for output in outputs {
-            self.perform(output, epoch, &mut left);
+            self.perform(output, epoch, &mut follow_up);
         }
-        let has_new_duty = core.disk_duty().is_some_and(|duty| self.duty_news.note(duty));
+        let has_new_duty = core.disk_duty().is_some_and(|duty| self.duty_watch.update(duty));
         drop(replica);
         if has_new_duty {
-            self.duty_news.tell();
+            self.duty_watch.notify();
         }
-        if left.wake {
+        if follow_up.wake {
             (self.wake)();
         }
-        left.apply
+        follow_up.apply
     }
 
-    fn perform(&self, output: Output, epoch: ShardEpoch, left: &mut Left) {
+    fn perform(&self, output: Output, epoch: ShardEpoch, follow_up: &mut FollowUp) {
         match output {
             Output::Publish(state) => {
-                let (before, nobody_waited) = (self.gate.committed(), self.gate.acks_at_primary());
-                left.wake |= self.gate.publish(&state);
+                let (before, acked_at_primary) = (self.gate.committed(), self.gate.acks_at_primary());
+                follow_up.wake |= self.gate.publish(&state);
                 if self.gate.committed() != before {
                     self.committed_moved.notify_waiters();
                 }
-                if nobody_waited && !self.gate.acks_at_primary() {
+                if acked_at_primary && !self.gate.acks_at_primary() {
                     self.acks_wait.notify_one();
                 }
             }
@@ -278,11 +278,11 @@ impl<E: Env> Driver<E> {
                 self.engine.begin_tenure(self.holder.boot, epoch);
                 tracing::info!(%epoch, %start, "serving");
             }
-            Output::Barrier => self.apart(|driver| Input::Barrier { end: driver.wait_for_commands() }),
+            Output::Barrier => self.run_blocking(|driver| Input::Barrier { end: driver.wait_for_commands() }),
             Output::Discard => {
-                self.walking.send_replace(None);
-                self.apart(|driver| {
-                    (driver.graveyard)(driver.engine.clear());
+                self.scan_stream.send_replace(None);
+                self.run_blocking(|driver| {
+                    (driver.free_data)(driver.engine.clear());
                     Input::Discarded
                 });
             }
@@ -292,11 +292,13 @@ impl<E: Env> Driver<E> {
             Output::Propose(command) => self.send(RingRequest::Propose(command)),
             Output::Suspect(suspicion) => self.send(RingRequest::Suspect(suspicion)),
             Output::Follow { stream, primary, epoch, last, may_discard } => {
-                self.walking.send_replace(None);
-                self.following.send_replace(Some(Following { stream, primary, epoch, last, may_discard }));
+                self.scan_stream.send_replace(None);
+                self.following.send_replace(Some(Upstream { stream, primary, epoch, last, may_discard }));
             }
             Output::Unfollow { stream } => {
-                self.walking.send_if_modified(|walking| walking.take_if(|walking| *walking == stream).is_some());
+                self.scan_stream.send_if_modified(|scan_stream| {
+                    scan_stream.take_if(|scan_stream| *scan_stream == stream).is_some()
+                });
                 self.following.send_if_modified(|following| {
                     let ends = following.is_some_and(|f| f.stream == stream);
                     following.take_if(|_| ends);
@@ -313,17 +315,17 @@ impl<E: Env> Driver<E> {
                 self.reply(stream, ReplicaFrame::Grant { epoch, asked_at })
             }
             Output::OpenStream { stream, to, .. } => {
-                self.end_other_streams(to.member, stream);
-                self.order(to, stream, output);
+                self.close_other_streams(to.member, stream);
+                self.send_order(to, stream, output);
             }
             Output::RefuseStream { stream, to, .. }
             | Output::CloseStream { stream, to }
-            | Output::Release { stream, to, .. } => self.order(to, stream, output),
+            | Output::Release { stream, to, .. } => self.send_order(to, stream, output),
             Output::BeginScan { stream } => {
-                self.walking.send_replace(Some(stream));
+                self.scan_stream.send_replace(Some(stream));
             }
-            Output::Apply { .. } => left.apply = true,
-            Output::Freeze => self.apart(|driver| Input::Frozen { end: driver.wait_for_commands() }),
+            Output::Apply { .. } => follow_up.apply = true,
+            Output::Freeze => self.run_blocking(|driver| Input::Frozen { end: driver.wait_for_commands() }),
             Output::Slots(_)
             | Output::OpenMove { .. }
             | Output::RefuseMove { .. }
@@ -332,12 +334,12 @@ impl<E: Env> Driver<E> {
             | Output::Import { .. }
             | Output::StopImport { .. }
             | Output::BeginImport { .. }
-            | Output::Empty { .. } => left.wake |= self.perform_move(output, epoch),
+            | Output::Empty { .. } => follow_up.wake |= self.perform_move(output, epoch),
         }
     }
 
     /// Runs `work`, which may wait for running commands, on a blocking thread, and passes its result to the core.
-    pub(super) fn apart(&self, work: impl FnOnce(&Self) -> Input + Send + 'static) {
+    pub(super) fn run_blocking(&self, work: impl FnOnce(&Self) -> Input + Send + 'static) {
         let myself = Weak::clone(&self.myself);
         self.env.spawn_blocking(move || {
             if let Some(driver) = myself.upgrade() {
@@ -351,9 +353,9 @@ impl<E: Env> Driver<E> {
         (self.wake)();
     }
 
-    fn send(&self, errand: RingRequest) {
+    fn send(&self, request: RingRequest) {
         // The receiver lives as long as the process.
-        drop(self.errands.send(errand));
+        drop(self.requests.send(request));
     }
 
     /// Sends a frame to the primary.
@@ -364,16 +366,16 @@ impl<E: Env> Driver<E> {
         }
     }
 
-    fn order(&self, replica: Holder, stream: StreamId, output: Output) {
+    fn send_order(&self, replica: Holder, stream: StreamId, output: Output) {
         if let Some(stream) = self.streams.lock().get(&(replica, stream)) {
             // The stream may have broken, in which case the replica reconnects.
             drop(stream.orders.send(Order::Core(output)));
         }
     }
 
-    fn end_other_streams(&self, replica: MemberId, stays: StreamId) {
+    fn close_other_streams(&self, replica: MemberId, active: StreamId) {
         for ((holder, id), stream) in self.streams.lock().iter() {
-            if holder.member == replica && *id != stays {
+            if holder.member == replica && *id != active {
                 // The stream may have ended by itself.
                 drop(stream.orders.send(Order::Broken));
             }
@@ -381,7 +383,7 @@ impl<E: Env> Driver<E> {
     }
 
     /// Reports the end of the log to the core, if the log has grown.
-    pub fn tell_log_end(&self) {
+    pub fn report_log_end(&self) {
         if self.log_grew.swap(false, Ordering::AcqRel) {
             self.handle_with(|| Input::LogEnd(self.engine.log().end().seq));
         }
@@ -395,7 +397,7 @@ impl<E: Env> Driver<E> {
         }
         let has_readers = self.has_readers.load(Ordering::SeqCst);
         if !has_readers || !self.gate.acks_at_primary() {
-            self.tell_log_end();
+            self.report_log_end();
         }
         if has_readers {
             self.appended.notify_waiters();
@@ -403,13 +405,13 @@ impl<E: Env> Driver<E> {
     }
 
     /// Completes when the next append is announced. Records that were appended before the call are in the log already.
-    pub(crate) fn log_news(&self) -> impl Future<Output = ()> + Send + use<E> {
-        news_of(&self.appended)
+    pub(crate) fn next_append(&self) -> impl Future<Output = ()> + Send + use<E> {
+        next_notification(&self.appended)
     }
 
     /// Completes the next time the committed sequence changes.
-    pub(crate) fn committed_news(&self) -> impl Future<Output = ()> + Send + use<E> {
-        news_of(&self.committed_moved)
+    pub(crate) fn next_commit(&self) -> impl Future<Output = ()> + Send + use<E> {
+        next_notification(&self.committed_moved)
     }
 
     /// Reports each unbatched append to the core immediately, while replies wait for replicas. Otherwise the control
@@ -421,9 +423,9 @@ impl<E: Env> Driver<E> {
                 self.acks_wait.notified().await;
                 continue;
             }
-            let news = news_of(&self.appended_unbatched);
-            self.tell_log_end();
-            news.await;
+            let appended = next_notification(&self.appended_unbatched);
+            self.report_log_end();
+            appended.await;
         }
     }
 
@@ -438,21 +440,21 @@ impl<E: Env> Driver<E> {
 
     // ---- used by the stream from the primary
 
-    pub(crate) fn following(&self) -> watch::Receiver<Option<Following>> {
+    pub(crate) fn following(&self) -> watch::Receiver<Option<Upstream>> {
         self.following.subscribe()
     }
 
     /// Completes once the old data is discarded and the stream's full sync may be applied. Never completes if the core
     /// wants another stream.
-    pub(crate) async fn walk_begins(&self, stream: StreamId) {
+    pub(crate) async fn await_scan_start(&self, stream: StreamId) {
         // The sender lives as long as this driver.
-        drop(self.walking.subscribe().wait_for(|walking| *walking == Some(stream)).await);
+        drop(self.scan_stream.subscribe().wait_for(|scan_stream| *scan_stream == Some(stream)).await);
     }
 
     /// Applies a chunk of a full sync, unless the core has cancelled that sync.
-    pub(crate) fn while_walking<T>(&self, stream: StreamId, apply: impl FnOnce(&Engine) -> T) -> Option<T> {
-        let walking = self.walking.borrow();
-        (*walking == Some(stream)).then(|| apply(&self.engine))
+    pub(crate) fn while_scanning<T>(&self, stream: StreamId, apply: impl FnOnce(&Engine) -> T) -> Option<T> {
+        let scan_stream = self.scan_stream.borrow();
+        (*scan_stream == Some(stream)).then(|| apply(&self.engine))
     }
 
     /// Exits the process.
@@ -460,11 +462,11 @@ impl<E: Env> Driver<E> {
         (self.fatal)(why);
     }
 
-    pub(crate) fn forget_acks(&self, stream: StreamId) {
+    pub(crate) fn clear_ack_channel(&self, stream: StreamId) {
         self.acks.lock().take_if(|(of, _)| *of == stream);
     }
 
-    pub(crate) fn acks_go_to(&self, stream: StreamId, acks: mpsc::UnboundedSender<ReplicaFrame>) {
+    pub(crate) fn set_ack_channel(&self, stream: StreamId, acks: mpsc::UnboundedSender<ReplicaFrame>) {
         *self.acks.lock() = Some((stream, acks));
     }
 
@@ -477,7 +479,7 @@ impl<E: Env> Driver<E> {
         *self.sync.lock() = Some(SyncMeter::new(self.env.now(), bytes_total));
     }
 
-    pub(crate) fn note_synced(&self, bytes: usize) {
+    pub(crate) fn add_synced_bytes(&self, bytes: usize) {
         if let Some(sync) = self.sync.lock().as_mut() {
             sync.add(bytes);
         }
@@ -489,10 +491,10 @@ impl<E: Env> Driver<E> {
 
     /// Permanently stops this member from serving clients and applying records, and returns the log history of its
     /// data. Call this after the tasks that apply records have stopped. Waits for running commands.
-    pub fn end(&self) -> HeldLog {
-        let Some(core) = self.fall_silent() else { return HeldLog::default() };
+    pub fn shut_down(&self) -> HeldLog {
+        let Some(core) = self.stop_serving() else { return HeldLog::default() };
         core.into_held(self.wait_for_commands()).unwrap_or_else(|| {
-            (self.graveyard)(self.engine.clear());
+            (self.free_data)(self.engine.clear());
             HeldLog::default()
         })
     }
@@ -502,7 +504,7 @@ impl<E: Env> Driver<E> {
         loop {
             match self.engine.barrier() {
                 Ok(end) => return end.seq,
-                Err(LaneBusy) => std::thread::sleep(LOOK_AGAIN),
+                Err(LaneBusy) => std::thread::sleep(BARRIER_RETRY_DELAY),
             }
         }
     }
@@ -550,7 +552,7 @@ impl<E: Env> Driver<E> {
 
     /// The replication state that INFO, ROLE and WAIT report.
     pub fn replication(&self) -> Replication {
-        self.tell_log_end();
+        self.report_log_end();
         let of_shard = self.inspect(|replica| (replica.replicas(), replica.sync_state() == SyncState::Following));
         let (copies, linked) = of_shard.unwrap_or_default();
         Replication { copies, sync: self.sync_progress(), linked }
@@ -562,10 +564,10 @@ impl<E: Env> Driver<E> {
 }
 
 /// Completes at the next notification after the call.
-fn news_of(notify: &Arc<Notify>) -> impl Future<Output = ()> + Send + use<> {
-    let mut news = Box::pin(Arc::clone(notify).notified_owned());
-    news.as_mut().enable();
-    news
+fn next_notification(notify: &Arc<Notify>) -> impl Future<Output = ()> + Send + use<> {
+    let mut notified = Box::pin(Arc::clone(notify).notified_owned());
+    notified.as_mut().enable();
+    notified
 }
 
 #[cfg(test)]
@@ -580,7 +582,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     fn primary(engine: &Arc<Engine>) -> Arc<Driver<RealEnv>> {
         let config = MemberCoreConfig {
@@ -599,8 +601,8 @@ mod tests {
             view: KnownRing::default(),
             wake: Box::new(|| {}),
             hold_writes: Box::new(|_| {}),
-            errands: mpsc::unbounded_channel().0,
-            graveyard: Box::new(drop),
+            requests: mpsc::unbounded_channel().0,
+            free_data: Box::new(drop),
             fatal: Box::new(|why| panic!("{why}")),
         });
         driver.handle(Input::Ring(Arc::new(ring_of_one())));
@@ -608,7 +610,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_primary_that_has_to_stop_waits_for_a_command_that_runs_and_keeps_nobody_else_waiting() {
+    async fn a_retired_primary_waits_for_a_running_command_without_blocking_the_core() {
         let engine = Arc::new(Engine::new(EngineConfig::default()));
         let driver = primary(&engine);
         let ((runs, running), (end, ended)) = (channel(), channel::<()>());
@@ -622,21 +624,21 @@ mod tests {
             let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
             executing.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2))
         });
-        running.recv_timeout(PATIENCE).unwrap();
+        running.recv_timeout(TIMEOUT).unwrap();
         let mut retired = ring_of_one();
         retired.epoch = RingEpoch(retired.epoch.0 + 1);
         retired.members.get_mut(&ME.member).unwrap().state = MemberState::Retired;
-        let told = Arc::clone(&driver);
-        let telling = tokio::task::spawn_blocking(move || told.handle(Input::Ring(Arc::new(retired))));
-        let was_told = tokio::time::timeout(PATIENCE, telling).await.is_ok();
+        let shared = Arc::clone(&driver);
+        let handling = tokio::task::spawn_blocking(move || shared.handle(Input::Ring(Arc::new(retired))));
+        let was_handled = tokio::time::timeout(TIMEOUT, handling).await.is_ok();
         end.send(()).unwrap();
-        assert!(was_told, "Raft and the leases would have waited for the command");
+        assert!(was_handled, "Raft and the leases would have waited for the command");
         command.join().unwrap();
         let dropped = async {
             while engine.key_count() > 0 || driver.inspect(|replica| replica.position()) != Some(Position::default()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, dropped).await.expect("the data is dropped once the command has ended");
+        tokio::time::timeout(TIMEOUT, dropped).await.expect("the data is dropped once the command has ended");
     }
 }

@@ -17,14 +17,14 @@ use super::{Control, Driver};
 use crate::peer::{FlushSlots, Request, Response};
 
 /// The timeout for one shard's flush, the timeout for all shards together, and the delay before a retry.
-pub(super) const FLUSH_LIMIT: Duration = Duration::from_millis(500);
-pub(super) const FLUSHES_LIMIT: Duration = Duration::from_secs(5);
-pub(super) const FLUSH_AGAIN: Duration = Duration::from_millis(5);
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const FLUSH_TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Numbers flush requests, so that a delayed request cannot delete data that was written since.
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
-    last_asked: AtomicU64,
+    last_sent: AtomicU64,
     /// The number of the last executed request, for each requesting process.
     last_done: Mutex<BTreeMap<Holder, u64>>,
 }
@@ -38,8 +38,8 @@ impl<E: Env> Driver<E> {
 
     /// Flushes slots, if this member serves them in the request's epoch. Returns the sequence that must be committed
     /// before replying.
-    fn flush_slots(&self, from: Holder, asked: &FlushSlots) -> Option<Seq> {
-        let FlushSlots { slots, db, epoch, number } = asked;
+    fn flush_slots(&self, from: Holder, request: &FlushSlots) -> Option<Seq> {
+        let FlushSlots { slots, db, epoch, number } = request;
         let mut flushed_for = self.moves().flushes.last_done.lock();
         if flushed_for.get(&from).is_some_and(|last| last >= number) {
             return None;
@@ -75,7 +75,7 @@ impl<E: Env> Control<E> {
     }
 
     async fn flush_one_elsewhere(&self, mut left: Vec<SlotRange>, db: Option<Database>) -> bool {
-        let until = self.env.now().plus(FLUSHES_LIMIT);
+        let until = self.env.now().plus(FLUSH_TOTAL_TIMEOUT);
         while self.env.now() < until {
             let Some(ring) = self.view.ring() else { return false };
             for shard in ring.shards.values() {
@@ -88,45 +88,45 @@ impl<E: Env> Control<E> {
             if left.is_empty() {
                 return true;
             }
-            self.env.sleep(FLUSH_AGAIN).await;
+            self.env.sleep(FLUSH_RETRY_DELAY).await;
         }
         false
     }
 
     async fn ask_to_flush(&self, shard: &Shard, slots: Vec<SlotRange>, db: Option<Database>) -> bool {
-        let number = self.driver.moves().flushes.last_asked.fetch_add(1, Ordering::Relaxed) + 1;
-        let asked = FlushSlots { slots, db, epoch: shard.epoch, number };
+        let number = self.driver.moves().flushes.last_sent.fetch_add(1, Ordering::Relaxed) + 1;
+        let request = FlushSlots { slots, db, epoch: shard.epoch, number };
         if shard.primary == self.driver.holder() {
             // The slots have migrated back to this shard.
-            return self.flush_for(shard.primary, asked).await;
+            return self.flush_for(shard.primary, request).await;
         }
         let Some(address) = self.address_of(shard.primary.member) else { return false };
-        let answer = self.peers.call(&address, &Request::FlushSlots(asked), FLUSH_LIMIT).await;
+        let answer = self.peers.call(&address, &Request::FlushSlots(request), FLUSH_TIMEOUT).await;
         matches!(answer, Ok(Response::Flushed(true)))
     }
 
     /// Flushes slots of this shard on behalf of another shard's member. Returns whether the flush was executed and
     /// committed.
-    pub(super) async fn flush_for(&self, from: Holder, asked: FlushSlots) -> bool {
-        let (epoch, driver, (tell, told)) = (asked.epoch, Arc::clone(&self.driver), oneshot::channel());
+    pub(super) async fn flush_for(&self, from: Holder, request: FlushSlots) -> bool {
+        let (epoch, driver, (sender, receiver)) = (request.epoch, Arc::clone(&self.driver), oneshot::channel());
         self.env.spawn_blocking(move || {
             // The requester may have disconnected.
-            let _ = tell.send(driver.flush_slots(from, &asked));
+            let _ = sender.send(driver.flush_slots(from, &request));
         });
-        let Ok(Some(seq)) = told.await else { return false };
-        self.is_kept(seq, epoch).await
+        let Ok(Some(seq)) = receiver.await else { return false };
+        self.await_commit(seq, epoch).await
     }
 
     /// Waits until every in-sync copy holds the record, or this member stops serving `epoch`. Returns whether the
     /// record was committed while this member still serves.
-    pub(super) async fn is_kept(&self, seq: Seq, epoch: ShardEpoch) -> bool {
+    pub(super) async fn await_commit(&self, seq: Seq, epoch: ShardEpoch) -> bool {
         loop {
-            let news = self.driver.committed_news();
+            let commit = self.driver.next_commit();
             let is_committed = self.driver.committed() >= seq;
             if is_committed || !self.driver.serves_in(epoch) {
                 return is_committed && self.driver.serves_in(epoch);
             }
-            within(&self.env, FLUSH_AGAIN, news).await;
+            within(&self.env, FLUSH_RETRY_DELAY, commit).await;
         }
     }
 }

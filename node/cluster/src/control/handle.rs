@@ -73,7 +73,7 @@ impl ControlPlane for ControlHandle {
 
     fn leave(&self) -> bool {
         if let Some(control) = self.control.upgrade() {
-            begin_to_leave(&control);
+            start_leaving(&control);
         }
         true
     }
@@ -84,7 +84,7 @@ impl ControlPlane for ControlHandle {
 }
 
 /// Asks for the member to be replaced, and logs that once.
-pub fn begin_to_leave(control: &Control<RealEnv>) {
+pub fn start_leaving(control: &Control<RealEnv>) {
     if !control.is_leaving() {
         tracing::info!("asked to end: serving on until this member is replaced");
     }

@@ -9,11 +9,11 @@ use ringmaster_runtime::env::Env;
 use super::Control;
 use crate::consensus::{Consensus, ConsensusError};
 use crate::peer::{
-    CallError, Handler, Peer, ProbeReport, ProposalOutcome, RaftResponse, Request, Response, RingNews, ToVoter,
+    CallError, Handler, Peer, ProbeReport, ProposalOutcome, RaftResponse, Request, Response, RingUpdate, VoterRequest,
 };
 
 /// How long a probed member may take to answer.
-const PROBE_LIMIT: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl<E: Env> Handler<Request, Response> for Control<E> {
     async fn handle(&self, from: Peer, request: Request) -> Response {
@@ -25,11 +25,11 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
                 }
                 Response::Done
             }
-            Request::Delta(delta) => self.take_delta(from.member, *delta),
-            Request::FindLeader if self.leads() => Response::Done,
+            Request::Delta(delta) => self.apply_delta(from.member, *delta),
+            Request::FindLeader if self.is_leader() => Response::Done,
             Request::FindLeader => Response::NotLeader,
-            Request::Suspect(suspicion) => self.note_suspicion(suspicion),
-            Request::Pull { known } => Response::News(self.news_since(known)),
+            Request::Suspect(suspicion) => self.handle_suspicion(suspicion),
+            Request::Pull { known } => Response::News(self.update_since(known)),
             Request::Propose(command) => match self.consensus.propose(command).await {
                 Ok(proposed) => Response::Proposed(proposed),
                 Err(ConsensusError::NotLeader) => Response::NotLeader,
@@ -56,14 +56,14 @@ impl<E: Env> Handler<Request, Response> for Control<E> {
 }
 
 impl<E: Env> Control<E> {
-    fn news_since(&self, known: Option<(Generation, RingEpoch)>) -> Option<RingNews> {
+    fn update_since(&self, known: Option<(Generation, RingEpoch)>) -> Option<RingUpdate> {
         let ring = self.view.ring()?;
         let newer = known.is_none_or(|known| known < (ring.generation, ring.epoch));
-        newer.then(|| RingNews { ring, leader: self.ring_leader() })
+        newer.then(|| RingUpdate { ring, leader: self.ring_leader() })
     }
 
     fn own_report(&self) -> ProbeReport {
-        self.driver.tell_log_end();
+        self.driver.report_log_end();
         let of_shard = self.driver.inspect(|replica| (replica.gate_state().epoch, replica.position()));
         let (shard_epoch, position) = of_shard.unwrap_or_default();
         ProbeReport::Alive { boot: self.identity.boot, shard_epoch, position }
@@ -75,7 +75,7 @@ impl<E: Env> Control<E> {
             return self.own_report();
         }
         let Some(address) = self.address_of(member) else { return ProbeReport::Silent };
-        match self.peers.call(&address, &Request::Probe, PROBE_LIMIT).await {
+        match self.peers.call(&address, &Request::Probe, PROBE_TIMEOUT).await {
             Ok(Response::Probed(report)) => report,
             Err(CallError::Refused) => ProbeReport::Refused,
             _ => ProbeReport::Silent,
@@ -85,7 +85,7 @@ impl<E: Env> Control<E> {
     /// Asks `other` to probe `member`.
     pub(super) async fn probe_through(&self, other: MemberId, member: MemberId) -> ProbeReport {
         let Some(address) = self.address_of(other) else { return ProbeReport::Silent };
-        match self.peers.call(&address, &Request::ProbeFor { member }, PROBE_LIMIT * 2).await {
+        match self.peers.call(&address, &Request::ProbeFor { member }, PROBE_TIMEOUT * 2).await {
             Ok(Response::Probed(report)) => report,
             _ => ProbeReport::Silent,
         }
@@ -95,8 +95,8 @@ impl<E: Env> Control<E> {
 /// Answers Raft's messages.
 pub(super) struct RaftHandler<E: Env>(pub(super) Consensus<E>);
 
-impl<E: Env> Handler<ToVoter, RaftResponse> for RaftHandler<E> {
-    async fn handle(&self, _from: Peer, request: ToVoter) -> RaftResponse {
+impl<E: Env> Handler<VoterRequest, RaftResponse> for RaftHandler<E> {
+    async fn handle(&self, _from: Peer, request: VoterRequest) -> RaftResponse {
         self.0.serve(request).await
     }
 }

@@ -17,12 +17,12 @@ impl<E: Env> Control<E> {
             return;
         };
         let (control, if_version) = (Arc::clone(self), ring.settings_version);
-        let limit = Duration::from_millis(following.wanted.hold_ms.into());
+        let timeout = Duration::from_millis(following.wanted.hold_ms.into());
         let resume = Command::Configure { if_version, settings: ring.settings.with_stage(FollowStage::Forwarding) };
         self.env.spawn(async move {
-            control.env.sleep(limit).await;
+            control.env.sleep(timeout).await;
             while control.view.ring().is_some_and(|ring| ring.settings_version == if_version) {
-                if control.leads() {
+                if control.is_leader() {
                     let proposed = control.propose_once(resume.clone()).await;
                     tracing::warn!(?proposed, "the cut-over took too long: forwarding to the source again");
                 }

@@ -16,14 +16,14 @@ use tokio::sync::oneshot;
 
 use super::Control;
 use crate::consensus::Leadership;
-use crate::peer::{LeaseAsk, ProbeReport, Response};
+use crate::peer::{LeaseRequest, ProbeReport, Response};
 
 /// How long a lease request waits for the leader core's answer.
-const LEASE_ANSWER_LIMIT: Duration = Duration::from_millis(500);
+const LEASE_REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the leader checks whether a vote should move.
-const VOTES_EVERY: Duration = Duration::from_millis(250);
+const VOTE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long moving a vote may take. This includes sending the ring to the new voter.
-const VOTE_LIMIT: Duration = Duration::from_secs(5);
+const VOTE_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a leader tries to transfer leadership before it leaves or loses its vote.
 const RESIGN_TRIES: u32 = 8;
 /// How many other members probe a member that does not answer the leader.
@@ -31,20 +31,20 @@ const PROBERS: usize = 2;
 
 /// The leader core, and the lease requests that wait for its answer.
 #[derive(Debug)]
-pub(super) struct LeaderDuty {
+pub(super) struct LeaderState {
     core: Mutex<LeaderCore>,
     /// The term in which the core was last notified that it leads.
     term: AtomicU64,
-    waiting: Mutex<PendingAsks>,
+    waiting: Mutex<PendingRequests>,
 }
 
 #[derive(Debug, Default)]
-struct PendingAsks {
+struct PendingRequests {
     next: u64,
-    asks: BTreeMap<RouteId, oneshot::Sender<Response>>,
+    requests: BTreeMap<RouteId, oneshot::Sender<Response>>,
 }
 
-impl LeaderDuty {
+impl LeaderState {
     pub(super) fn new(core: LeaderCore) -> Self {
         Self { core: Mutex::new(core), term: AtomicU64::new(0), waiting: Mutex::default() }
     }
@@ -61,7 +61,7 @@ impl<E: Env> Control<E> {
                     self.view.set_leader(Some(self.identity.member));
                     self.leader.term.store(term, Ordering::Release);
                     self.lead(LeadInput::Leading);
-                    self.tell_everybody();
+                    self.broadcast_ring();
                 }
                 Leadership::NotLeading { leader } => {
                     self.lead(LeadInput::NotLeading);
@@ -84,7 +84,7 @@ impl<E: Env> Control<E> {
 
     pub(super) fn lead_with_ring(self: &Arc<Self>, ring: Arc<Ring>) {
         self.lead(LeadInput::Ring(ring));
-        self.tell_everybody();
+        self.broadcast_ring();
     }
 
     /// Call this once per `period`.
@@ -105,11 +105,11 @@ impl<E: Env> Control<E> {
         let mut outputs = Vec::new();
         self.leader.core.lock().handle(input, self.env.now(), &mut outputs);
         for output in outputs {
-            self.obey_lead(output);
+            self.perform_lead_output(output);
         }
     }
 
-    fn obey_lead(self: &Arc<Self>, output: LeadOutput) {
+    fn perform_lead_output(self: &Arc<Self>, output: LeadOutput) {
         let control = Arc::clone(self);
         let term = self.leader.term.load(Ordering::Acquire);
         match output {
@@ -120,9 +120,9 @@ impl<E: Env> Control<E> {
                 }
             }),
             LeadOutput::Answer { route, granted, prev_over, is_long, .. } => {
-                if let Some(asker) = self.leader.waiting.lock().asks.remove(&route) {
+                if let Some(requester) = self.leader.waiting.lock().requests.remove(&route) {
                     // The requester may have timed out.
-                    let _ = asker.send(if is_long {
+                    let _ = requester.send(if is_long {
                         Response::LongLease { prev_over }
                     } else {
                         Response::Lease { granted, prev_over }
@@ -154,8 +154,8 @@ impl<E: Env> Control<E> {
             for other in others {
                 match self.probe_through(other, member).await {
                     ProbeReport::Silent => {}
-                    heard => {
-                        report = heard;
+                    answer => {
+                        report = answer;
                         break;
                     }
                 }
@@ -169,8 +169,8 @@ impl<E: Env> Control<E> {
     }
 
     /// Answers a primary's lease request. Returns `None` if this process does not lead.
-    pub(super) async fn answer_lease(&self, ask: LeaseAsk) -> Option<Response> {
-        if !self.leads() {
+    pub(super) async fn answer_lease(&self, ask: LeaseRequest) -> Option<Response> {
+        if !self.is_leader() {
             return None;
         }
         let (answered, answer) = oneshot::channel();
@@ -178,7 +178,7 @@ impl<E: Env> Control<E> {
             let mut waiting = self.leader.waiting.lock();
             waiting.next = waiting.next.wrapping_add(1);
             let route = RouteId(waiting.next);
-            waiting.asks.insert(route, answered);
+            waiting.requests.insert(route, answered);
             route
         };
         self.lead_now(LeadInput::LeaseAsk {
@@ -188,15 +188,15 @@ impl<E: Env> Control<E> {
             epoch: ask.epoch,
             holder: ask.holder,
         });
-        let answer = within(&self.env, LEASE_ANSWER_LIMIT, answer).await;
-        self.leader.waiting.lock().asks.remove(&route);
+        let answer = within(&self.env, LEASE_REPLY_TIMEOUT, answer).await;
+        self.leader.waiting.lock().requests.remove(&route);
         answer?.ok()
     }
 
     /// Handles a replica's report that its primary may have failed.
-    pub(super) fn note_suspicion(&self, suspicion: Suspicion) -> Response {
+    pub(super) fn handle_suspicion(&self, suspicion: Suspicion) -> Response {
         self.lead_now(LeadInput::Suspected(suspicion));
-        if self.leads() { Response::Done } else { Response::NotLeader }
+        if self.is_leader() { Response::Done } else { Response::NotLeader }
     }
 
     /// Like [`Self::lead`], for callers that have no `Arc<Self>`.
@@ -208,21 +208,21 @@ impl<E: Env> Control<E> {
 
     /// Moves votes, one at a time, until the voters match the ring's desired set.
     pub(super) async fn move_votes(self: Arc<Self>) {
-        let mut resigned_in_vain = 0;
+        let mut failed_resigns = 0;
         loop {
-            self.env.sleep(if self.may_lead() { VOTES_EVERY } else { VOTES_EVERY * 4 }).await;
-            if !self.leads() {
+            self.env.sleep(if self.may_lead() { VOTE_CHECK_INTERVAL } else { VOTE_CHECK_INTERVAL * 4 }).await;
+            if !self.is_leader() {
                 continue;
             }
             // Resign before finishing a change that removes this leader's vote. If it crashed before the others had
             // that entry, it could neither be elected nor vote for another.
-            let others = self.consensus.voters_to_come().filter(|voters| !voters.contains(&self.consensus.voter()));
+            let others = self.consensus.next_voters().filter(|voters| !voters.contains(&self.consensus.voter()));
             if let Some(others) = others
-                && self.let_lead(&others, &mut resigned_in_vain).await
+                && self.try_resign(&others, &mut failed_resigns).await
             {
                 continue;
             }
-            match within(&self.env, VOTE_LIMIT, self.consensus.finish_moving_vote()).await {
+            match within(&self.env, VOTE_MOVE_TIMEOUT, self.consensus.finish_moving_vote()).await {
                 Some(Ok(false)) => {}
                 finished => {
                     tracing::info!(?finished, "a vote had moved by half");
@@ -236,7 +236,7 @@ impl<E: Env> Control<E> {
             // clients would wait for it once this process is killed. Also, the ring lacks the new address of a retired
             // member that restarted, so the others could not send it proposals.
             if (self.is_retired(&ring) || self.is_leaving())
-                && self.let_lead(&staying_voters(&ring), &mut resigned_in_vain).await
+                && self.try_resign(&staying_voters(&ring), &mut failed_resigns).await
             {
                 continue;
             }
@@ -248,7 +248,7 @@ impl<E: Env> Control<E> {
                 if self.is_retired(&ring)
                     && self.address_of(self.identity.member).as_ref() != Some(&self.config.address)
                 {
-                    resigned_in_vain = 0;
+                    failed_resigns = 0;
                 }
                 continue;
             };
@@ -257,13 +257,13 @@ impl<E: Env> Control<E> {
                 VoteMove::Take { from } => (ring.member_of_voter(from), Some(from)),
             };
             let is_own = from == Some(self.consensus.voter());
-            if is_own && self.let_lead(&wanted_voters(&ring), &mut resigned_in_vain).await {
+            if is_own && self.try_resign(&wanted_voters(&ring), &mut failed_resigns).await {
                 continue;
             }
-            resigned_in_vain = 0;
+            failed_resigns = 0;
             let address = to.and_then(|(_, member)| member.present.as_ref()).map(|presence| presence.address.clone());
             let address = address.unwrap_or_else(|| self.config.address.clone());
-            match within(&self.env, VOTE_LIMIT, self.consensus.move_vote(step, &address)).await {
+            match within(&self.env, VOTE_MOVE_TIMEOUT, self.consensus.move_vote(step, &address)).await {
                 Some(Ok(())) => tracing::info!(?step, "a vote moved"),
                 Some(Err(error)) => tracing::warn!(?step, %error, "a vote did not move"),
                 None => tracing::warn!(?step, "a vote did not move in time"),
@@ -273,13 +273,13 @@ impl<E: Env> Control<E> {
 
     /// Tries to transfer leadership to one of `successors`. Returns whether it tried, which it does not if there is no
     /// candidate or too many attempts have failed.
-    async fn let_lead(&self, successors: &BTreeSet<VoterId>, in_vain: &mut u32) -> bool {
-        let successor = self.consensus.most_advanced(successors).filter(|_| *in_vain < RESIGN_TRIES);
+    async fn try_resign(&self, successors: &BTreeSet<VoterId>, failures: &mut u32) -> bool {
+        let successor = self.consensus.most_advanced(successors).filter(|_| *failures < RESIGN_TRIES);
         let Some(successor) = successor else { return false };
         if self.consensus.resign(successor).await {
             tracing::info!("this member leads the ring no more: it is to go, or its vote is");
         } else {
-            *in_vain += 1;
+            *failures += 1;
         }
         true
     }

@@ -21,18 +21,18 @@ const PAUSE: Duration = Duration::from_millis(4);
 impl<E: Env> Control<E> {
     /// Handles a closed Raft connection from `peer`. If `peer` was the leader and its process is gone, triggers an
     /// early election.
-    pub(super) async fn look_after(&self, peer: Peer) {
+    pub(super) async fn on_raft_disconnect(&self, peer: Peer) {
         for _ in 0..TRIES {
-            if self.leads() || self.ring_leader() != Some(peer.member) {
+            if self.is_leader() || self.ring_leader() != Some(peer.member) {
                 return;
             }
             match self.probe(peer.member).await {
                 ProbeReport::Alive { boot, .. } if boot == peer.boot => return,
                 ProbeReport::Alive { .. } | ProbeReport::Refused => {
                     let ring = self.view.ring();
-                    let turn = ring.map_or(0, |ring| turn(&ring, self.consensus.voter(), peer.member));
+                    let turn = ring.map_or(0, |ring| election_rank(&ring, self.consensus.voter(), peer.member));
                     tracing::info!(member = %peer.member, "the process that led the ring is gone");
-                    return self.consensus.leader_is_gone(turn);
+                    return self.consensus.record_leader_gone(turn);
                 }
                 ProbeReport::Silent => self.env.sleep(PAUSE).await,
             }
@@ -43,7 +43,7 @@ impl<E: Env> Control<E> {
 /// How many voters may start an election before `me`, now that the leader `gone` is dead. Members that are not
 /// primaries go first, so that the next crash does not hit the leader and a primary at once. Ties go to the highest
 /// voter ID, which Raft prefers too.
-fn turn(ring: &Ring, me: VoterId, gone: MemberId) -> u32 {
+fn election_rank(ring: &Ring, me: VoterId, gone: MemberId) -> u32 {
     let rank = |voter: VoterId| {
         let member = ring.member_of_voter(voter).map(|(id, _)| id);
         (member.is_some_and(|id| ring.is_primary(id)), Reverse(voter), member)
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voter_that_is_no_primary_stands_first() {
+    fn voters_that_are_not_primaries_start_elections_first() {
         let mut ring = ring_of_one();
         for (serial, voter) in [(11, 1_001), (12, 1_002), (13, 1_003)] {
             let mut member = ring.members.get(&ME.member).unwrap().clone();
@@ -68,7 +68,8 @@ mod tests {
             ring.members.insert(MemberId(serial), member);
             ring.voters.insert(VoterId(voter));
         }
-        let turns = |gone| [1_001, 1_002, 1_003, MY_VOTER.0].map(|voter| turn(&ring, VoterId(voter), MemberId(gone)));
+        let turns =
+            |gone| [1_001, 1_002, 1_003, MY_VOTER.0].map(|voter| election_rank(&ring, VoterId(voter), MemberId(gone)));
         assert_eq!(turns(13), [1, 0, 0, 2]);
         assert_eq!(turns(11), [2, 1, 0, 2]);
     }

@@ -12,9 +12,9 @@ use super::seeds::Search;
 use crate::peer::{Pool, ProposalOutcome, Request, Response};
 
 /// How often a process retries while it has no ring, or the ring lacks its announcement.
-const SEEK_EVERY: Duration = Duration::from_millis(100);
+const JOIN_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a member asks another for a newer ring, in case it missed a broadcast.
-const PULL_EVERY: Duration = Duration::from_millis(500);
+const PULL_INTERVAL: Duration = Duration::from_millis(500);
 /// A large ring pulls less often: it skips one pull per this many members, up to `SKIPPED_PULLS_MAX` in a row.
 const MEMBERS_PER_SKIPPED_PULL: usize = 16;
 const SKIPPED_PULLS_MAX: usize = 3;
@@ -23,17 +23,17 @@ const NEIGHBOURS: usize = 2;
 /// After this long without an answer or without a leader, a member searches the seeds for the others.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
 /// How long a peer may take to answer.
-pub(super) const PULL_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long another process of this member may take to answer. A deleted pod's address usually stays silent, so this
 /// timeout delays the announcement.
-const ASK_OTHER_LIMIT: Duration = Duration::from_millis(400);
+const OTHER_PROCESS_TIMEOUT: Duration = Duration::from_millis(400);
 /// The exit message of a process that has outlived the process that superseded it.
 const DISPLACED: &str =
     "a process in a deleted pod took the place of this one, which can take part only after a restart";
 
 impl<E: Env> Control<E> {
     /// Finds the ring, announces this process until the ring lists it, and then keeps pulling newer rings.
-    pub(super) async fn take_part(self: Arc<Self>) {
+    pub(super) async fn run_membership(self: Arc<Self>) {
         // Members start at different offsets, so that they do not all ask the same voter at once.
         let (mut turn, mut skipped) = (self.identity.member.0 as usize, 0);
         let mut search = Search::default();
@@ -42,7 +42,7 @@ impl<E: Env> Control<E> {
         let mut answered = true;
         loop {
             let has_ring = self.view.ring().is_some();
-            if has_ring && answered && self.ring_leader_is_known() {
+            if has_ring && answered && self.is_leader_known() {
                 (connected_at, search) = (self.env.now(), Search::default());
             }
             let is_cut_off = self.env.now().since(connected_at) > CUT_OFF_AFTER;
@@ -50,7 +50,7 @@ impl<E: Env> Control<E> {
                 self.search_seeds(&mut search, is_cut_off).await;
             }
             let Some(ring) = self.view.ring() else {
-                self.env.sleep(SEEK_EVERY).await;
+                self.env.sleep(JOIN_INTERVAL).await;
                 continue;
             };
             let settled = self.announce(&ring).await;
@@ -61,7 +61,7 @@ impl<E: Env> Control<E> {
                 answered = self.pull_from_ring(&ring, turn).await;
                 (turn, skipped) = (turn.wrapping_add(1), 0);
             }
-            self.env.sleep(if settled { PULL_EVERY } else { SEEK_EVERY }).await;
+            self.env.sleep(if settled { PULL_INTERVAL } else { JOIN_INTERVAL }).await;
         }
     }
 
@@ -88,7 +88,7 @@ impl<E: Env> Control<E> {
                 }
                 return true;
             }
-            if ring.would_displace_copy(id, &presence) || self.copy_answers(ring, member, &presence).await {
+            if ring.would_displace_copy(id, &presence) || self.is_other_copy_alive(ring, member, &presence).await {
                 return false;
             }
             let announce = Command::Announce { member: id, if_version: member.version, presence };
@@ -119,14 +119,14 @@ impl<E: Env> Control<E> {
     /// of the two pods was force-deleted, and only the operator can tell which. Until it does, the process with the
     /// data stays in the ring. At feature levels where the ring has no rule for this, only this check protects the
     /// copy.
-    async fn copy_answers(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
+    async fn is_other_copy_alive(&self, ring: &Ring, member: &Member, own: &Presence) -> bool {
         let Some(other) = member.present.as_ref().filter(|other| other.pod != own.pod) else { return false };
         let holder = Holder { member: self.identity.member, boot: other.boot };
         let is_copy = !ring.is_superseded(holder) && ring.shards.values().any(|shard| shard.has_in_sync(holder));
-        if !is_copy || other.pod.is_none() || self.is_own(&other.address) {
+        if !is_copy || other.pod.is_none() || self.is_own_address(&other.address) {
             return false;
         }
-        let answer = self.peers.call(&other.address, &Request::Identify, ASK_OTHER_LIMIT).await;
+        let answer = self.peers.call(&other.address, &Request::Identify, OTHER_PROCESS_TIMEOUT).await;
         matches!(answer, Ok(Response::Identified(found)) if found.boot == other.boot)
     }
 
@@ -145,7 +145,7 @@ impl<E: Env> Control<E> {
         is_later && ring.generation == self.identity.generation && member.gone.is_some() && member.gone == member.boot()
     }
 
-    pub(super) fn is_own(&self, address: &Address) -> bool {
+    pub(super) fn is_own_address(&self, address: &Address) -> bool {
         address.host == self.config.address.host && address.peer_port == self.config.address.peer_port
     }
 
@@ -167,7 +167,7 @@ impl<E: Env> Control<E> {
         let me = self.identity.member;
         let (close, others): (Vec<_>, Vec<_>) = (ring.members.range(me..).chain(ring.members.range(..me)))
             .filter_map(|(_, member)| Some((member.shard, member.present.as_ref()?)))
-            .filter(|(_, presence)| !self.is_own(&presence.address))
+            .filter(|(_, presence)| !self.is_own_address(&presence.address))
             .partition(|(shard, presence)| *shard == self.config.shard || ring.voters.contains(&presence.voter));
         close.into_iter().chain(others.into_iter().take(NEIGHBOURS)).map(|(_, presence)| &presence.address).collect()
     }
@@ -186,7 +186,7 @@ impl<E: Env> Control<E> {
     /// Asks for a newer ring. Returns whether there was one, or `None` if the peer did not answer.
     pub(super) async fn pull_from(&self, pool: &Pool<E, Request, Response>, address: &Address) -> Option<bool> {
         let request = Request::Pull { known: self.view.version() };
-        let Ok(Response::News(news)) = pool.call(address, &request, PULL_LIMIT).await else { return None };
+        let Ok(Response::News(news)) = pool.call(address, &request, PULL_TIMEOUT).await else { return None };
         let Some(news) = news else { return Some(false) };
         let newer = self.view.offer(&news.ring);
         if newer && news.leader.is_some() {
@@ -196,7 +196,7 @@ impl<E: Env> Control<E> {
     }
 
     /// Records the first ring epoch in which this process saw its own boot.
-    pub(super) fn note_announced(&self, ring: &Ring) {
+    pub(super) fn record_announced(&self, ring: &Ring) {
         if ring.members.get(&self.identity.member).and_then(|m| m.boot()) == Some(self.identity.boot) {
             self.announced_in.get_or_init(|| ring.epoch);
         }

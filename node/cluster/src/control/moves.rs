@@ -49,11 +49,11 @@ struct MoveStream {
     stream: ReplicaStream,
 }
 
-pub(crate) type Imports = BTreeMap<StreamId, Importing>;
+pub(crate) type Imports = BTreeMap<StreamId, ImportRequest>;
 
 /// An import of slots from another shard, as requested by the core.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Importing {
+pub(crate) struct ImportRequest {
     pub(crate) stream: StreamId,
     pub(crate) slots: SlotRange,
     pub(crate) begun: RingEpoch,
@@ -71,8 +71,8 @@ pub(crate) struct Importing {
 #[derive(Clone, Debug)]
 pub(crate) enum Piece {
     /// Carries no data, and empties the slots that were only partly imported.
-    Beginning,
-    Walk(Bytes),
+    Start,
+    Scan(Bytes),
     Log(Batch),
 }
 
@@ -98,11 +98,11 @@ impl Moves {
         !self.streams.lock().is_empty()
     }
 
-    pub(super) fn note_writers_wait(&self, until: Mono) {
+    pub(super) fn set_writers_wait(&self, until: Mono) {
         *self.writers_wait_until.lock() = until;
     }
 
-    fn order(&self, to: Holder, stream: StreamId, output: Output) {
+    fn send_order(&self, to: Holder, stream: StreamId, output: Output) {
         if let Some(sent) = self.streams.lock().get(&(to, stream)) {
             // The stream may have broken, in which case the target reconnects.
             drop(sent.stream.orders.send(Order::Core(output)));
@@ -110,9 +110,9 @@ impl Moves {
     }
 
     /// Closes all streams for `slots` except `active`.
-    fn end_others(&self, stays: (Holder, StreamId), slots: SlotRange) {
+    fn close_others(&self, active: (Holder, StreamId), slots: SlotRange) {
         for (of, sent) in self.streams.lock().iter() {
-            if *of != stays && sent.slots == slots {
+            if *of != active && sent.slots == slots {
                 // The stream may have ended by itself.
                 drop(sent.stream.orders.send(Order::Broken));
             }
@@ -120,7 +120,7 @@ impl Moves {
     }
 
     /// Waits for writes in progress, so that streams stopped before this call write nothing more.
-    fn settle(&self) {
+    fn await_writes(&self) {
         drop(self.writing.write());
     }
 }
@@ -135,15 +135,15 @@ impl<E: Env> Driver<E> {
                 return true;
             }
             Output::OpenMove { stream, to, slots, .. } => {
-                self.moves().end_others((to, stream), slots);
-                self.moves().order(to, stream, output);
+                self.moves().close_others((to, stream), slots);
+                self.moves().send_order(to, stream, output);
             }
             Output::RefuseMove { stream, to }
             | Output::CloseMove { stream, to }
-            | Output::ReleaseMove { stream, to, .. } => self.moves().order(to, stream, output),
+            | Output::ReleaseMove { stream, to, .. } => self.moves().send_order(to, stream, output),
             Output::Import { stream, slots, begun, from, source, epoch } => {
                 let may_begin = false;
-                let importing = Importing { stream, slots, begun, from, source, epoch, may_begin, own_epoch };
+                let importing = ImportRequest { stream, slots, begun, from, source, epoch, may_begin, own_epoch };
                 self.moves().imports.send_modify(|imports| {
                     imports.insert(stream, importing);
                 });
@@ -156,7 +156,9 @@ impl<E: Env> Driver<E> {
             Output::StopImport { stream } => {
                 self.forget_import(stream);
             }
-            Output::Empty { slots, ring } => self.apart(move |driver| driver.empty(&slots, ring, own_epoch)),
+            Output::Empty { slots, ring } => {
+                self.run_blocking(move |driver| driver.purge_slots(&slots, ring, own_epoch))
+            }
             _ => {}
         }
         false
@@ -168,8 +170,8 @@ impl<E: Env> Driver<E> {
         gate.may_execute(Access::Write, self.env().now()) == Admission::Yes && gate.ticket(Access::Write).epoch == epoch
     }
 
-    fn empty(&self, slots: &[SlotRange], ring: RingEpoch, own_epoch: ShardEpoch) -> Input {
-        self.moves().settle();
+    fn purge_slots(&self, slots: &[SlotRange], ring: RingEpoch, own_epoch: ShardEpoch) -> Input {
+        self.moves().await_writes();
         let is_done = Cell::new(true);
         let permit = |_| {
             is_done.set(self.serves_in(own_epoch) || !Rule::EmptyByLog.holds());
@@ -185,12 +187,12 @@ impl<E: Env> Driver<E> {
 
     pub(crate) fn register_move(&self, of: (Holder, StreamId), slots: SlotRange, stream: ReplicaStream) {
         self.moves().streams.lock().insert(of, MoveStream { slots, stream });
-        self.keep_log();
+        self.update_log_retention();
     }
 
     pub(crate) fn unregister_move(&self, (from, stream): (Holder, StreamId)) {
         self.moves().streams.lock().remove(&(from, stream));
-        self.keep_log();
+        self.update_log_retention();
         self.handle(Input::MoveLost { stream, from });
     }
 
@@ -208,28 +210,28 @@ impl<E: Env> Driver<E> {
 
     /// Returns the engine's stored progress for a requested import. First waits until earlier streams have stopped
     /// writing.
-    pub(crate) fn taken_in(&self, stream: StreamId) -> Option<Import> {
-        self.moves().settle();
-        let Importing { slots, begun, from, .. } = self.moves().imports.borrow().get(&stream).copied()?;
-        let is_meant = |import: &Import| (import.slots, import.started_in, import.from) == (slots, begun, from);
-        self.engine().imports().into_iter().find(is_meant)
+    pub(crate) fn stored_import(&self, stream: StreamId) -> Option<Import> {
+        self.moves().await_writes();
+        let ImportRequest { slots, begun, from, .. } = self.moves().imports.borrow().get(&stream).copied()?;
+        let is_match = |import: &Import| (import.slots, import.started_in, import.from) == (slots, begun, from);
+        self.engine().imports().into_iter().find(is_match)
     }
 
     /// Whether the next piece may be imported. Imports wait while client writes are throttled, while this shard's
     /// replicas lag, and while memory is short.
     pub(crate) fn has_room_for_import(&self) -> bool {
         let (engine, limit) = (self.engine(), self.engine().maxmemory_bytes());
-        let part = limit / OVERSHOOT_DIVISOR;
+        let margin = limit / OVERSHOOT_DIVISOR;
         // Imported data counts against the limit for clients too. Without eviction, leave a margin so that their writes
         // are not rejected.
-        let most = match engine.eviction() {
+        let bytes_max = match engine.eviction() {
             Eviction::NoEviction if engine.is_tier_running_out() => return false,
-            Eviction::NoEviction => limit - part,
-            policy if policy.is_all_keys() => limit.saturating_add(part),
+            Eviction::NoEviction => limit - margin,
+            policy if policy.is_all_keys() => limit.saturating_add(margin),
             // Above the limit, this policy may find no key to evict.
             _ => limit,
         };
-        (limit == 0 || engine.counted_bytes() <= most)
+        (limit == 0 || engine.counted_bytes() <= bytes_max)
             && !engine.must_wait_for_round()
             && !engine.is_out_of_memory()
             && engine.log().lag_after(self.committed()).lacks_bytes <= AHEAD_BYTES_MAX
@@ -250,31 +252,31 @@ impl<E: Env> Driver<E> {
     ) -> Result<bool, BadRecord> {
         let writing = self.moves().writing.read();
         let Some(importing) = self.moves().imports.borrow().get(&stream).copied() else { return Ok(false) };
-        let Importing { slots, begun, from, own_epoch, .. } = importing;
+        let ImportRequest { slots, begun, from, own_epoch, .. } = importing;
         let ring = self.ring().map_or(begun, |ring| ring.epoch);
         let import = Import { slots, started_in: begun, from, position, slots_done: whole, ring };
         // Once this member has proposed `TakeSlots`, the slots are parked and must not change until the outcome is
         // known (rule M6). The source may already have seen the commit and emptied them. Once the slots are served, a
         // piece that is still waiting for its lane is too late as well.
-        let stands_still =
+        let is_frozen =
             || self.engine().slots().of(slots.first) != SlotState::Elsewhere && Rule::ImportStandsWhileTaking.holds();
-        let permit = |_| self.serves_in(own_epoch) && !stands_still();
+        let permit = |_| self.serves_in(own_epoch) && !is_frozen();
         let own = match piece {
-            Piece::Beginning => self.engine().begin_import(&import, &permit),
-            Piece::Walk(chunk) => self.engine().import_chunk(&import, chunk, &permit)?,
+            Piece::Start => self.engine().begin_import(&import, &permit),
+            Piece::Scan(chunk) => self.engine().import_chunk(&import, chunk, &permit)?,
             Piece::Log(batch) => self.engine().import_log(&import, batch, &permit)?,
         };
         drop(writing);
         let Some(own) = own else { return Ok(false) };
-        self.note_imported(stream, position, is_whole(slots, whole), own);
+        self.report_imported(stream, position, is_scan_done(slots, whole), own);
         Ok(true)
     }
 
-    pub(crate) fn import_begins(&self, stream: StreamId, bytes_total: u64) {
+    pub(crate) fn start_import_meter(&self, stream: StreamId, bytes_total: u64) {
         self.moves().progress.lock().insert(stream, SyncMeter::new(self.env().now(), bytes_total));
     }
 
-    pub(crate) fn note_import_bytes(&self, stream: StreamId, bytes: usize) {
+    pub(crate) fn add_import_bytes(&self, stream: StreamId, bytes: usize) {
         if let Some(import) = self.moves().progress.lock().get_mut(&stream) {
             import.add(bytes);
         }
@@ -284,7 +286,7 @@ impl<E: Env> Driver<E> {
     pub fn import_progress(&self) -> Vec<ImportProgress> {
         let (imports, progress, now) = (self.moves().imports.borrow(), self.moves().progress.lock(), self.env().now());
         let of = |(stream, sync): (&StreamId, &SyncMeter)| {
-            let Importing { slots, from, .. } = *imports.get(stream)?;
+            let ImportRequest { slots, from, .. } = *imports.get(stream)?;
             Some(ImportProgress { slots, from, progress: sync.progress(now) })
         };
         progress.iter().filter_map(of).collect()
@@ -292,8 +294,8 @@ impl<E: Env> Driver<E> {
 
     /// Reports an import's progress to the core. `own` is the record of this shard's log that holds that progress, or a
     /// later one.
-    pub(crate) fn note_imported(&self, stream: StreamId, position: Position, is_whole: bool, own: Seq) {
-        self.tell_log_end();
+    pub(crate) fn report_imported(&self, stream: StreamId, position: Position, is_whole: bool, own: Seq) {
+        self.report_log_end();
         self.handle(Input::Imported { stream, position, is_whole, own });
     }
 
@@ -325,7 +327,7 @@ impl<E: Env> Drop for WritePause<'_, E> {
 }
 
 /// Whether `whole` completely scanned slots cover all of `slots`.
-pub(crate) fn is_whole(slots: SlotRange, whole: u16) -> bool {
+pub(crate) fn is_scan_done(slots: SlotRange, whole: u16) -> bool {
     u32::from(slots.first.number()) + u32::from(whole) > u32::from(slots.last.number())
 }
 
@@ -358,7 +360,7 @@ mod tests {
         fn of(shard: ShardId) -> Self {
             let config =
                 MemberCoreConfig { me: ME.member, boot: ME.boot, shard, drift_ppm: 0, held: HeldLog::default() };
-            let (errands, requests) = mpsc::unbounded_channel();
+            let (sender, requests) = mpsc::unbounded_channel();
             let view = KnownRing::default();
             let driver = Driver::new(DriverParts {
                 env: RealEnv::new("127.0.0.1", RealDisk::open(&std::env::temp_dir()).unwrap()),
@@ -369,8 +371,8 @@ mod tests {
                 view: view.clone(),
                 wake: Box::new(|| {}),
                 hold_writes: Box::new(|_| {}),
-                errands,
-                graveyard: Box::new(drop),
+                requests: sender,
+                free_data: Box::new(drop),
                 fatal: Box::new(|why| panic!("{why}")),
             });
             let mut primary = Self { driver, view, requests };
@@ -381,7 +383,7 @@ mod tests {
         fn learn(&mut self, ring: Ring) {
             let ring = Arc::new(ring);
             self.view.offer(&ring);
-            self.driver.keep_log();
+            self.driver.update_log_retention();
             self.driver.handle(Input::Ring(ring));
             self.proposals();
         }
@@ -425,18 +427,18 @@ mod tests {
         let stream = *driver.imports().borrow().keys().next().unwrap();
         driver.handle(Input::ImportAccepted { stream, start: MoveStart::Walk });
         let at = |seq| Position { epoch: ShardEpoch(1), seq: Seq(seq) };
-        assert!(driver.write_import(stream, (at(0), 0), &Piece::Beginning).unwrap());
+        assert!(driver.write_import(stream, (at(0), 0), &Piece::Start).unwrap());
 
         let source = Engine::new(EngineConfig::default());
         let is_moving = |key: &String| moving().contains(Slot::of_key(key.as_bytes()));
         write(&source, &(0..).map(|number| format!("key-{number}")).find(is_moving).unwrap());
         let mut cursor = Cursor::start();
         while !cursor.is_end() {
-            let mut walk = Vec::new();
-            cursor = source.scan_slots(&moving(), &cursor, Seq(1), 1 << 20, &mut walk).unwrap().next;
-            if !walk.is_empty() || cursor.is_end() {
+            let mut chunk = Vec::new();
+            cursor = source.scan_slots(&moving(), &cursor, Seq(1), 1 << 20, &mut chunk).unwrap().next;
+            if !chunk.is_empty() || cursor.is_end() {
                 let now = (at(1), cursor.slots_done(&moving()));
-                assert!(driver.write_import(stream, now, &Piece::Walk(walk.into())).unwrap());
+                assert!(driver.write_import(stream, now, &Piece::Scan(chunk.into())).unwrap());
             }
         }
         let ring = driver.ring().unwrap();

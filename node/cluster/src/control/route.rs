@@ -11,14 +11,14 @@ use crate::consensus::{ConsensusError, Leadership};
 use crate::peer::{ProposalOutcome, Request, Response};
 
 /// How long a request to the ring's leader may take.
-const CALL_LIMIT: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a proposal keeps trying to reach a leader.
-const PROPOSAL_LIMIT: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_millis(20);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A member's address as discovered through the seeds.
 #[derive(Debug)]
-pub(super) struct Moved {
+pub(super) struct DiscoveredAddress {
     /// The member's entry in the ring at the time of discovery. Once that entry changes, the ring takes precedence.
     announced: Presence,
     address: Address,
@@ -26,7 +26,7 @@ pub(super) struct Moved {
 
 impl<E: Env> Control<E> {
     /// Whether this process believes that it is the leader.
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         matches!(self.consensus.leadership(), Leadership::Leading { .. })
     }
 
@@ -64,19 +64,23 @@ impl<E: Env> Control<E> {
     }
 
     /// Whether a leader is known, from this process's Raft node if it votes, and otherwise from other members.
-    pub(crate) fn ring_leader_is_known(&self) -> bool {
+    pub(crate) fn is_leader_known(&self) -> bool {
         match self.consensus.leadership() {
             Leadership::Leading { .. } => true,
             Leadership::NotLeading { leader } => {
                 let votes = self.view.ring().is_some_and(|ring| self.votes_in(&ring));
-                if votes { leader.is_some() && self.consensus.hears_leader() } else { self.view.leader().is_some() }
+                if votes {
+                    leader.is_some() && self.consensus.has_leader_contact()
+                } else {
+                    self.view.leader().is_some()
+                }
             }
         }
     }
 
     /// Proposes a command without retrying. The caller proposes it again if it is still needed.
     pub(super) async fn propose_once(&self, command: Command) -> Option<ProposalOutcome> {
-        if self.leads() {
+        if self.is_leader() {
             return self.consensus.propose(command).await.ok();
         }
         match self.ask_leader(&Request::Propose(command)).await {
@@ -90,7 +94,7 @@ impl<E: Env> Control<E> {
         let mut refused = None;
         for member in self.leader_candidates() {
             let Some(address) = self.newest_address_of(member) else { continue };
-            match self.peers.call(&address, request, CALL_LIMIT).await {
+            match self.peers.call(&address, request, CALL_TIMEOUT).await {
                 Ok(Response::NotLeader) => {}
                 // A deposed leader that has not noticed yet also refuses, so try the other candidates.
                 Ok(answer @ Response::Lease { granted: false, .. }) => {
@@ -115,21 +119,21 @@ impl<E: Env> Control<E> {
 
     /// Records a voter's discovered address. A leader may be unable to announce its address, for example once it is
     /// retired.
-    pub(super) fn note_found(&self, found: &Presence) {
+    pub(super) fn record_address(&self, found: &Presence) {
         let Some(ring) = self.view.ring() else { return };
-        let mut moved = self.moved.lock();
+        let mut moved = self.address_overrides.lock();
         moved.retain(|member, _| ring.members.contains_key(member));
         if let Some((id, member)) = ring.member_of_voter(found.voter)
             && let Some(announced) = member.present.clone()
         {
-            moved.insert(id, Moved { announced, address: found.address.clone() });
+            moved.insert(id, DiscoveredAddress { announced, address: found.address.clone() });
         }
     }
 
     fn newest_address_of(&self, member: MemberId) -> Option<Address> {
         let ring = self.view.ring()?;
         let announced = ring.members.get(&member)?.present.as_ref()?;
-        let moved = self.moved.lock();
+        let moved = self.address_overrides.lock();
         let found = moved.get(&member).filter(|moved| moved.announced == *announced);
         Some(found.map_or(&announced.address, |moved| &moved.address).clone())
     }
@@ -149,30 +153,30 @@ impl<E: Env> Control<E> {
     /// Proposes a command locally or through the leader, retrying until a leader answers or the timeout expires.
     /// Commands are conditional on versions, so they take effect at most once.
     pub async fn propose(self: &Arc<Self>, command: Command) -> ProposalOutcome {
-        let until = self.env.now().plus(PROPOSAL_LIMIT);
+        let until = self.env.now().plus(PROPOSAL_TIMEOUT);
         let mut tried = false;
         while self.env.now() < until {
-            if self.leads() {
+            if self.is_leader() {
                 match self.consensus.propose(command.clone()).await {
                     Ok(ProposalOutcome::Unknown) => return ProposalOutcome::Unknown,
-                    Ok(proposed) => return self.unless_repeated(proposed, tried),
+                    Ok(proposed) => return self.unknown_if_retried(proposed, tried),
                     Err(ConsensusError::NotLeader) => {}
                     Err(_) => tried = true,
                 }
             } else {
                 match self.ask_leader(&Request::Propose(command.clone())).await {
                     Some(Response::Proposed(ProposalOutcome::Unknown)) => return ProposalOutcome::Unknown,
-                    Some(Response::Proposed(proposed)) => return self.unless_repeated(proposed, tried),
+                    Some(Response::Proposed(proposed)) => return self.unknown_if_retried(proposed, tried),
                     _ => tried = true,
                 }
             }
-            self.env.sleep(RETRY).await;
+            self.env.sleep(RETRY_DELAY).await;
         }
         ProposalOutcome::Unknown
     }
 
     /// Turns the rejection of a retry into `Unknown`, because the first attempt may have been applied.
-    fn unless_repeated(&self, proposed: ProposalOutcome, tried: bool) -> ProposalOutcome {
+    fn unknown_if_retried(&self, proposed: ProposalOutcome, tried: bool) -> ProposalOutcome {
         match proposed {
             ProposalOutcome::Rejected(_) if tried => ProposalOutcome::Unknown,
             other => other,

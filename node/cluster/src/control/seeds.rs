@@ -12,17 +12,17 @@ use ringmaster_ring::{Address, Feature};
 use ringmaster_runtime::env::{Env, within};
 
 use super::Control;
-use super::membership::PULL_LIMIT;
+use super::membership::PULL_TIMEOUT;
 use crate::peer::{Pool, Purpose, Request, Response};
 
 /// With up to this many addresses, each round queries all of them. With more, it queries a random sample.
-const ASKED_ALL_MAX: usize = 8;
+const QUERY_ALL_MAX: usize = 8;
 const SAMPLE: usize = 3;
 /// The delay between sampled rounds grows by this step, up to `PAUSE_PER_ADDRESS` times the number of addresses.
 const PAUSE_STEP: Duration = Duration::from_millis(250);
 const PAUSE_PER_ADDRESS: Duration = Duration::from_millis(15);
 /// How many addresses a voter tries at a time.
-const ASKED_AT_A_TIME: usize = 32;
+const CONCURRENT_QUERIES: usize = 32;
 
 /// When the next round of a search is due.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ impl<E: Env> Control<E> {
             return;
         }
         let all = self.seed_addresses().await;
-        let (asked, pool) = if all.len() <= ASKED_ALL_MAX {
+        let (targets, pool) = if all.len() <= QUERY_ALL_MAX {
             (all.clone(), self.peers.clone())
         } else {
             let pause_max = PAUSE_PER_ADDRESS.saturating_mul(u32::try_from(all.len()).unwrap_or(u32::MAX));
@@ -48,27 +48,27 @@ impl<E: Env> Control<E> {
             (self.sample(&all), Pool::new(self.env.clone(), self.identity.clone(), Purpose::Requests))
         };
         if is_cut_off && self.has_vote() {
-            self.look_for_voters(&self.peers, &all).await;
+            self.discover_voters(&self.peers, &all).await;
         } else if is_cut_off && let Some(ring) = self.view.ring() {
-            self.look_for_voters(&pool, &asked).await;
+            self.discover_voters(&pool, &targets).await;
             if ring.has(Feature::LargeRings) {
                 self.ask_leader(&Request::FindLeader).await;
             }
         }
-        let pulls: stream::FuturesUnordered<_> = asked.iter().map(|address| self.pull_from(&pool, address)).collect();
+        let pulls: stream::FuturesUnordered<_> = targets.iter().map(|address| self.pull_from(&pool, address)).collect();
         pulls.any(|newer| ready(newer == Some(true))).await;
     }
 
     /// Asks the members at these addresses to identify themselves. Without a leader, no new address can be committed,
     /// and those in the ring may all be outdated, as after a power cut.
-    async fn look_for_voters(&self, pool: &Pool<E, Request, Response>, addresses: &[Address]) {
+    async fn discover_voters(&self, pool: &Pool<E, Request, Response>, addresses: &[Address]) {
         let request = Request::Identify;
-        let calls: Vec<_> = addresses.iter().map(|address| pool.call(address, &request, PULL_LIMIT)).collect();
-        let mut answers = stream::iter(calls).buffer_unordered(ASKED_AT_A_TIME);
+        let calls: Vec<_> = addresses.iter().map(|address| pool.call(address, &request, PULL_TIMEOUT)).collect();
+        let mut answers = stream::iter(calls).buffer_unordered(CONCURRENT_QUERIES);
         while let Some(answer) = answers.next().await {
             if let Ok(Response::Identified(presence)) = answer {
-                self.note_found(&presence);
-                self.consensus.found_at(presence.voter, presence.address);
+                self.record_address(&presence);
+                self.consensus.override_address(presence.voter, presence.address);
             }
         }
     }
@@ -78,9 +78,9 @@ impl<E: Env> Control<E> {
     async fn seed_addresses(&self) -> Vec<Address> {
         let mut addresses = Vec::new();
         for (name, port) in &self.config.seeds {
-            let hosts = within(&self.env, PULL_LIMIT, self.env.resolve(name)).await.and_then(Result::ok);
+            let hosts = within(&self.env, PULL_TIMEOUT, self.env.resolve(name)).await.and_then(Result::ok);
             let at = |host| Address { host, client_port: 0, peer_port: *port, http_port: 0 };
-            addresses.extend(hosts.into_iter().flatten().map(at).filter(|address| !self.is_own(address)));
+            addresses.extend(hosts.into_iter().flatten().map(at).filter(|address| !self.is_own_address(address)));
         }
         addresses
     }

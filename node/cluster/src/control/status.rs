@@ -10,7 +10,7 @@ use super::Control;
 impl<E: Env> Control<E> {
     pub fn status(&self, clients: &dyn ClientStats) -> MemberStatus {
         let (driver, ring) = (self.driver(), self.view().ring());
-        driver.tell_log_end();
+        driver.report_log_end();
         let (identity, slots) = (self.identity(), driver.engine().slots());
         let shard = self.config().shard;
         let of_shard =
@@ -28,7 +28,7 @@ impl<E: Env> Control<E> {
             presence: self.presence(),
             ring_epoch: ring.as_ref().map(|ring| ring.epoch),
             ring_epoch_of_data: (!slots.is_current()).then(|| slots.required_ring()),
-            ring_leader: self.ring_leader().filter(|_| self.ring_leader_is_known()),
+            ring_leader: self.ring_leader().filter(|_| self.is_leader_known()),
             role,
             serves,
             in_sync: ring.as_ref().is_some_and(|ring| shard.is_some() && ring.is_ready(holder)),
@@ -43,7 +43,7 @@ impl<E: Env> Control<E> {
             last_client_use_ms: self.last_use_ms(clients),
             retired_ms: self.retired_ms(),
             terminating: self.is_leaving(),
-            disk_full: self.consensus().disk_is_full(),
+            disk_full: self.consensus().is_disk_full(),
             former_boot: None,
             electorates: Some(self.consensus().electorates()),
             imports: driver.import_progress(),

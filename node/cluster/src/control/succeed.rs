@@ -12,11 +12,11 @@ use crate::peer::ProposalOutcome;
 
 /// Why a process refuses to restart in a later generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StaysError {
+pub enum LeaveRingError {
     #[error("it belongs to generation {0} already, which is later")]
     Later(Generation),
     #[error("its ring has a leader, and so can be changed: nothing has to be recovered")]
-    Led,
+    HasLeader,
     #[error("it executes a script: end that first, with SCRIPT KILL")]
     Busy,
 }
@@ -34,7 +34,7 @@ impl<E: Env> Control<E> {
         if !is_founder || named != (self.identity.cluster, self.identity.generation) {
             return Err(ConsensusError::NotFounder);
         }
-        self.found(Command::Succeed(Box::new(succession))).await
+        self.bootstrap(Command::Succeed(Box::new(succession))).await
     }
 
     /// The last ring in this voter's log, if members have disks and this process started after the quorum was lost.
@@ -52,15 +52,15 @@ impl<E: Env> Control<E> {
     ///
     /// # Errors
     /// The reason why the process must stay in its ring.
-    pub fn may_leave_ring(&self, generation: Generation) -> Result<(), StaysError> {
+    pub fn may_leave_ring(&self, generation: Generation) -> Result<(), LeaveRingError> {
         let votes = self.view.ring().is_some_and(|ring| ring.voters.contains(&self.consensus.voter()));
         if generation < self.identity.generation {
-            Err(StaysError::Later(self.identity.generation))
-        } else if votes && self.ring_leader_is_known() {
-            Err(StaysError::Led)
+            Err(LeaveRingError::Later(self.identity.generation))
+        } else if votes && self.is_leader_known() {
+            Err(LeaveRingError::HasLeader)
         } else if self.driver.engine().barrier().is_err() {
             // The data cannot be carried over while a script runs.
-            Err(StaysError::Busy)
+            Err(LeaveRingError::Busy)
         } else {
             Ok(())
         }

@@ -17,13 +17,13 @@ use crate::consensus::{
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// A newer ring. The sender knows it to be committed.
-    News(RingNews),
+    News(RingUpdate),
     /// Asks for the ring, if it is newer than `known`.
     Pull { known: Option<(Generation, RingEpoch)> },
     /// A command for the ring. Only the leader accepts it.
     Propose(Command),
     /// A primary asks for its lease. Only the ring's leader answers.
-    AskLease(LeaseAsk),
+    AskLease(LeaseRequest),
     /// Asks the process at this address to identify itself.
     Identify,
     /// Asks a member how much of its shard's log it holds.
@@ -49,7 +49,7 @@ pub enum Request {
 pub enum Response {
     Done,
     /// `None` if the responder has no newer ring than the requester.
-    News(Option<RingNews>),
+    News(Option<RingUpdate>),
     Proposed(ProposalOutcome),
     Lease {
         granted: bool,
@@ -93,13 +93,13 @@ pub struct FlushTag {
 
 /// A committed ring, and its leader as far as the sender knows.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RingNews {
+pub struct RingUpdate {
     pub ring: Arc<Ring>,
     pub leader: Option<MemberId>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct LeaseAsk {
+pub struct LeaseRequest {
     pub shard: ShardId,
     pub epoch: ShardEpoch,
     pub holder: Holder,
@@ -119,7 +119,7 @@ pub enum ProbeReport {
 
 /// A Raft request that names its recipient, because another process may have taken over the voter's address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ToVoter {
+pub struct VoterRequest {
     pub voter: VoterId,
     pub request: RaftRequest,
 }

@@ -23,9 +23,9 @@ use tokio::sync::{mpsc, oneshot};
 
 /// How many requests may wait to be sent to one member.
 const QUEUE_MAX: usize = 1_024;
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection counts as dead if calls are waiting and nothing has arrived for this long.
-const SILENCE_MAX: Duration = Duration::from_millis(400);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
@@ -47,7 +47,7 @@ pub enum CallError {
 
 impl CallError {
     /// Copies the error for another call that waited for the same connection.
-    fn again(&self) -> Self {
+    fn duplicate(&self) -> Self {
         match self {
             Self::Refused => Self::Refused,
             Self::TimedOut => Self::TimedOut,
@@ -63,9 +63,9 @@ pub struct Pool<E: Env, Q, A> {
     pub(crate) env: E,
     identity: Identity,
     purpose: Purpose,
-    connections: Arc<Mutex<BTreeMap<Address, Pooled<A>>>>,
+    connections: Arc<Mutex<BTreeMap<Address, PoolEntry<A>>>>,
     next_id: Arc<AtomicU64>,
-    asks: PhantomData<fn(Q)>,
+    request_type: PhantomData<fn(Q)>,
 }
 
 impl<E: Env, Q, A> Clone for Pool<E, Q, A> {
@@ -76,7 +76,7 @@ impl<E: Env, Q, A> Clone for Pool<E, Q, A> {
             purpose: self.purpose,
             connections: Arc::clone(&self.connections),
             next_id: Arc::clone(&self.next_id),
-            asks: PhantomData,
+            request_type: PhantomData,
         }
     }
 }
@@ -88,14 +88,14 @@ impl<E: Env, Q, A> std::fmt::Debug for Pool<E, Q, A> {
 }
 
 /// The pool's entry for one address. The next call replaces a broken connection.
-enum Pooled<A> {
+enum PoolEntry<A> {
     /// The connection is being established. Waiting calls can time out without cancelling it. They resume in FIFO
     /// order, so that simulations are repeatable.
-    Connecting(Shared<oneshot::Receiver<Made<A>>>),
+    Connecting(Shared<oneshot::Receiver<ConnectResult<A>>>),
     Open(Arc<Connection<A>>),
 }
 
-type Made<A> = Result<Arc<Connection<A>>, Arc<CallError>>;
+type ConnectResult<A> = Result<Arc<Connection<A>>, Arc<CallError>>;
 
 struct Connection<A> {
     queue: mpsc::Sender<(u64, Vec<u8>)>,
@@ -110,10 +110,10 @@ impl<A> Connection<A> {
 
     /// Records that a call started at `began` timed out. If the connection counts as dead, all waiting calls fail and
     /// the next one reconnects. After a partition, the kernel may take minutes to retransmit on an old connection.
-    fn timed_out(&self, began: Mono, now: Mono) {
+    fn record_timeout(&self, began: Mono, now: Mono) {
         let mut silence = self.silence.lock();
-        let began = began.max(silence.heard_at);
-        if now.since(*silence.began.get_or_insert(began)) >= SILENCE_MAX {
+        let began = began.max(silence.received_at);
+        if now.since(*silence.began.get_or_insert(began)) >= SILENCE_TIMEOUT {
             self.waiting.lock().take();
         }
     }
@@ -122,7 +122,7 @@ impl<A> Connection<A> {
 #[derive(Debug)]
 struct Silence {
     /// When the last reply arrived.
-    heard_at: Mono,
+    received_at: Mono,
     /// Since when calls have been timing out with no reply in between.
     began: Option<Mono>,
 }
@@ -134,7 +134,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
     #[must_use]
     pub fn new(env: E, identity: Identity, purpose: Purpose) -> Self {
         let (connections, next_id) = (Arc::default(), Arc::default());
-        Self { env, identity, purpose, connections, next_id, asks: PhantomData }
+        Self { env, identity, purpose, connections, next_id, request_type: PhantomData }
     }
 
     /// Sends a request to the process at `address`. Cancelling the call leaves the connection intact.
@@ -142,8 +142,8 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
     /// # Errors
     /// The call failed, or got no answer within `timeout`. [`CallError::Refused`] means that nothing listens at the
     /// address.
-    pub async fn call(&self, address: &Address, request: &Q, limit: Duration) -> Result<A, CallError> {
-        self.call_encoded(address, wire::encode(request)?, limit).await
+    pub async fn call(&self, address: &Address, request: &Q, timeout: Duration) -> Result<A, CallError> {
+        self.call_encoded(address, wire::encode(request)?, timeout).await
     }
 
     /// As [`Self::call`], for a request that is already encoded.
@@ -151,21 +151,21 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         &self,
         address: &Address,
         bytes: Vec<u8>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<A, CallError> {
         let began = self.env.now();
-        let connection = within(&self.env, limit, self.connection(address)).await.ok_or(CallError::TimedOut)??;
-        let left = limit.saturating_sub(self.env.now().since(began));
-        match within(&self.env, left, self.ask(&connection, bytes)).await {
+        let connection = within(&self.env, timeout, self.connection(address)).await.ok_or(CallError::TimedOut)??;
+        let left = timeout.saturating_sub(self.env.now().since(began));
+        match within(&self.env, left, self.send_request(&connection, bytes)).await {
             Some(answer) => answer,
             None => {
-                connection.timed_out(began, self.env.now());
+                connection.record_timeout(began, self.env.now());
                 Err(CallError::TimedOut)
             }
         }
     }
 
-    async fn ask(&self, connection: &Connection<A>, request: Vec<u8>) -> Result<A, CallError> {
+    async fn send_request(&self, connection: &Connection<A>, request: Vec<u8>) -> Result<A, CallError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (answered, answer) = oneshot::channel();
         match connection.waiting.lock().as_mut() {
@@ -179,44 +179,44 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
 
     /// Returns the open connection to `address`, waits for the pending one, or opens a new one.
     async fn connection(&self, address: &Address) -> Result<Arc<Connection<A>>, CallError> {
-        let made = {
+        let pending = {
             let mut connections = self.connections.lock();
             match connections.get(address) {
-                Some(Pooled::Open(connection)) if connection.is_open() => return Ok(Arc::clone(connection)),
-                Some(Pooled::Connecting(made)) if made.peek().is_none() => made.clone(),
+                Some(PoolEntry::Open(connection)) if connection.is_open() => return Ok(Arc::clone(connection)),
+                Some(PoolEntry::Connecting(pending)) if pending.peek().is_none() => pending.clone(),
                 _ => {
                     // Drop all broken connections here, because a replaced member's address is never called again.
-                    connections.retain(|_, pooled| !matches!(pooled, Pooled::Open(other) if !other.is_open()));
-                    let (making, made) = oneshot::channel();
-                    let made = made.shared();
-                    connections.insert(address.clone(), Pooled::Connecting(made.clone()));
-                    self.env.spawn(self.clone().make_connection(address.clone(), making));
-                    made
+                    connections.retain(|_, pooled| !matches!(pooled, PoolEntry::Open(other) if !other.is_open()));
+                    let (done, pending) = oneshot::channel();
+                    let pending = pending.shared();
+                    connections.insert(address.clone(), PoolEntry::Connecting(pending.clone()));
+                    self.env.spawn(self.clone().open_connection(address.clone(), done));
+                    pending
                 }
             }
         };
-        match made.await {
+        match pending.await {
             Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(error)) => Err(error.again()),
+            Ok(Err(error)) => Err(error.duplicate()),
             Err(_) => Err(CallError::Broken),
         }
     }
 
-    async fn make_connection(self, address: Address, making: oneshot::Sender<Made<A>>) {
-        let made = self.connect(&address).await;
+    async fn open_connection(self, address: Address, done: oneshot::Sender<ConnectResult<A>>) {
+        let result = self.connect(&address).await;
         let mut connections = self.connections.lock();
-        match &made {
-            Ok(connection) => drop(connections.insert(address, Pooled::Open(Arc::clone(connection)))),
+        match &result {
+            Ok(connection) => drop(connections.insert(address, PoolEntry::Open(Arc::clone(connection)))),
             Err(_) => drop(connections.remove(&address)),
         }
         drop(connections);
         // All waiting calls may have timed out.
-        drop(making.send(made.map_err(Arc::new)));
+        drop(done.send(result.map_err(Arc::new)));
     }
 
     async fn connect(&self, address: &Address) -> Result<Arc<Connection<A>>, CallError> {
         let connecting = self.env.connect(&address.host, address.peer_port);
-        let stream = within(&self.env, CONNECT_LIMIT, connecting).await.ok_or(CallError::TimedOut)?;
+        let stream = within(&self.env, CONNECT_TIMEOUT, connecting).await.ok_or(CallError::TimedOut)?;
         let mut stream = stream.map_err(|error| match error.kind() {
             io::ErrorKind::ConnectionRefused => CallError::Refused,
             _ => CallError::Connect(error),
@@ -225,8 +225,8 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         let (mut reading, mut writing) = split(stream);
         let (queue, mut queued) = mpsc::channel::<(u64, Vec<u8>)>(QUEUE_MAX);
         let waiting: Arc<Mutex<PendingAnswers<A>>> = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let silence = Arc::new(Mutex::new(Silence { heard_at: self.env.now(), began: None }));
-        let (asking, heard, env) = (Arc::clone(&waiting), Arc::clone(&silence), self.env.clone());
+        let silence = Arc::new(Mutex::new(Silence { received_at: self.env.now(), began: None }));
+        let (callers, activity, env) = (Arc::clone(&waiting), Arc::clone(&silence), self.env.clone());
         // One task, so that both halves of the connection end together.
         self.env.spawn(async move {
             let write = async {
@@ -243,15 +243,15 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
             let read = async {
                 while let Ok((id, bytes)) = read_frame::<(u64, Vec<u8>)>(&mut reading).await {
                     let Ok(answer) = wire::decode(&bytes) else { break };
-                    *heard.lock() = Silence { heard_at: env.now(), began: None };
-                    let asker = match asking.lock().as_mut() {
+                    *activity.lock() = Silence { received_at: env.now(), began: None };
+                    let caller = match callers.lock().as_mut() {
                         Some(waiting) => waiting.remove(&id),
                         // A call that timed out has marked this connection as dead.
                         None => break,
                     };
-                    if let Some(asker) = asker {
+                    if let Some(caller) = caller {
                         // The caller may have timed out.
-                        drop(asker.send(answer));
+                        drop(caller.send(answer));
                     }
                 }
             };
@@ -260,7 +260,7 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
                 () = read => {}
                 _ = write => {}
             }
-            asking.lock().take();
+            callers.lock().take();
         });
         Ok(Arc::new(Connection { queue, waiting, silence }))
     }

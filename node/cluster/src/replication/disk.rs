@@ -18,20 +18,20 @@ use tokio::sync::oneshot;
 
 use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
 use super::pace::{Pace, Stage, Writers};
-use super::receive::{Lost, reach, read_whole};
+use super::receive::{ReceiveError, connect_to, read_with_payload};
 use crate::control::Driver;
 use crate::peer::{FrameError, Identity, Purpose, write_frame};
 
 /// How long a loading member waits for a primary. A failover from its own previous process takes less time.
-const PRIMARY_LIMIT: Duration = Duration::from_secs(3);
+const PRIMARY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shorter timeout for when the ring is known but no in-sync process answers, as after a power cut.
-const ANYBODY_LIMIT: Duration = Duration::from_millis(600);
-const ASK_EVERY: Duration = Duration::from_millis(25);
+const NO_ANSWER_TIMEOUT: Duration = Duration::from_millis(600);
+const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 /// Streams and writers stop waiting for a disk that has made no progress for this long.
-const STILL_MAX: Duration = Duration::from_secs(1);
-const DISK_LOOK: Duration = Duration::from_millis(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// An out-of-sync replica waits longer for its disk, because one fsync of everything that it missed can take seconds.
-const STILL_MAX_BEHIND: Duration = Duration::from_secs(5);
+const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// About how many bytes of records are read from the disk at a time.
 const READ_BYTES: usize = 1 << 20;
 /// A replica gets a full sync instead of the disk's log if the missing records exceed both the data size and this.
@@ -44,7 +44,7 @@ pub(crate) struct DiskLink {
     logs: Mutex<Option<(u64, Logs)>>,
     /// A record that could not be read. No replica is offered the disk's log from before there.
     unreadable: AtomicU64,
-    appended: Mutex<Option<Appended>>,
+    appended: Mutex<Option<DiskProgress>>,
     pace: Mutex<Pace>,
     thread: OnceLock<Thread>,
     /// Set while the storage thread sleeps and the next record should wake it.
@@ -53,7 +53,7 @@ pub(crate) struct DiskLink {
 
 /// How far the storage thread has appended the log to the disk.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Appended {
+pub(crate) struct DiskProgress {
     pub(crate) seq: Seq,
     pub(crate) at: Mono,
     /// Whether anything, such as a reply, waits for the disk's fsyncs.
@@ -70,7 +70,7 @@ impl DiskLink {
         *self.logs.lock() = logs;
     }
 
-    pub(crate) fn note_appended(&self, appended: Option<Appended>) {
+    pub(crate) fn set_progress(&self, appended: Option<DiskProgress>) {
         *self.appended.lock() = appended;
     }
 
@@ -84,16 +84,16 @@ impl DiskLink {
         now: Mono,
         period: Duration,
     ) -> Option<(Seq, Duration)> {
-        let Appended { seq, is_urgent, .. } = self.follows(log, now, STILL_MAX)?;
+        let DiskProgress { seq, is_urgent, .. } = self.live_progress(log, now, STALL_TIMEOUT)?;
         let wait = is_urgent.then(|| self.pace.lock().wait(Stage::InSync, log.lag_after(seq), writers, now, period));
         Some((seq, wait.unwrap_or_default()))
     }
 
     /// Returns the disk's progress, or `None` if it has stopped, is stuck, or lacks records that the log has dropped.
     /// Such a disk is not waited for.
-    fn follows(&self, log: &ShardLog, now: Mono, still_max: Duration) -> Option<Appended> {
+    fn live_progress(&self, log: &ShardLog, now: Mono, timeout: Duration) -> Option<DiskProgress> {
         let appended = (*self.appended.lock())?;
-        (now.since(appended.at) < still_max && appended.seq >= log.kept_after()).then_some(appended)
+        (now.since(appended.at) < timeout && appended.seq >= log.kept_after()).then_some(appended)
     }
 
     pub(crate) fn wake(&self) {
@@ -108,7 +108,7 @@ impl DiskLink {
     }
 
     /// Call this after the log has grown. Only the first write between two fsyncs pays for waking the storage thread.
-    pub(crate) fn note_records(&self) {
+    pub(crate) fn notify_append(&self) {
         if self.awaits_records.load(Ordering::Relaxed) && self.awaits_records.swap(false, Ordering::Relaxed) {
             self.wake();
         }
@@ -119,7 +119,7 @@ impl DiskLink {
 /// of memory.
 pub(super) async fn await_tier<E: Env>(driver: &Driver<E>) {
     while driver.engine().is_tier_overloaded() {
-        driver.env().sleep(DISK_LOOK).await;
+        driver.env().sleep(DISK_POLL_INTERVAL).await;
     }
 }
 
@@ -139,15 +139,15 @@ pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
     if link.thread.get().is_none() {
         return;
     }
-    while let Some(Appended { seq, at, is_urgent }) = link.follows(log, env.now(), STILL_MAX_BEHIND) {
+    while let Some(DiskProgress { seq, at, is_urgent }) = link.live_progress(log, env.now(), CATCH_UP_STALL_TIMEOUT) {
         let Lag { lacks_bytes, room_bytes, .. } = log.lag_after(seq);
         let has_room = lacks_bytes == 0 || lacks_bytes + 2 * bytes <= room_bytes;
-        let is_awaited = is_urgent && env.now().since(at) < STILL_MAX;
+        let is_awaited = is_urgent && env.now().since(at) < STALL_TIMEOUT;
         if has_room || (!is_awaited && driver.inspect(MemberCore::is_in_sync) != Some(false)) {
             return;
         }
         link.wake();
-        env.sleep(DISK_LOOK).await;
+        env.sleep(DISK_POLL_INTERVAL).await;
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) async fn read_some<E: Env>(
     mut reader: LogReader,
     after: Seq,
 ) -> Option<(LogReader, Vec<Batch>)> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     driver.env().spawn_blocking(move || {
         let (mut batches, mut bytes) = (Vec::new(), 0);
         let mut read = || -> Result<(), StoreError> {
@@ -180,9 +180,9 @@ pub(super) async fn read_some<E: Env>(
         };
         let read = read();
         // The stream may have ended meanwhile.
-        drop(tell.send((reader, batches, read)));
+        drop(sender.send((reader, batches, read)));
     });
-    let (reader, batches, read) = told.await.ok()?;
+    let (reader, batches, read) = receiver.await.ok()?;
     if let Err(error) = read {
         tracing::warn!(%error, "a replica cannot get from the disk what it lacks");
         let bad = batches.last().map_or(after, |batch| batch.last).next();
@@ -194,7 +194,7 @@ pub(super) async fn read_some<E: Env>(
 
 /// Answers [`ReplicaFrame::AskHistory`]. Only a primary with a lease sends its history, because any other member's may
 /// still be rolled back.
-pub(super) async fn tell_history<E: Env>(driver: &Driver<E>, to: &mut (impl AsyncWrite + Unpin)) {
+pub(super) async fn send_history<E: Env>(driver: &Driver<E>, to: &mut (impl AsyncWrite + Unpin)) {
     let history = driver.history();
     let serves = driver.gate().may_execute(Access::Read, driver.env().now()) == Admission::Yes;
     let frame = match serves && history == driver.history() {
@@ -212,7 +212,7 @@ pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Ident
     let (env, began) = (driver.env(), driver.env().now());
     let asking = async {
         let mut answered_at = began;
-        while env.now().since(answered_at) < ANYBODY_LIMIT {
+        while env.now().since(answered_at) < NO_ANSWER_TIMEOUT {
             if driver.ring().is_none() {
                 answered_at = env.now();
             }
@@ -222,22 +222,26 @@ pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Ident
             let in_sync = in_sync.map(|(member, boot)| Holder { member: *member, boot: *boot });
             let others: Vec<Holder> = in_sync.filter(|other| other.member != identity.member).collect();
             for other in others {
-                match ask(driver, identity, other).await {
+                match request_history(driver, identity, other).await {
                     Ok(PrimaryFrame::History { history }) => return Some(history),
                     Ok(_) => answered_at = env.now(),
                     Err(_) => {}
                 }
             }
-            env.sleep(ASK_EVERY).await;
+            env.sleep(RETRY_INTERVAL).await;
         }
         None
     };
-    within(env, PRIMARY_LIMIT, asking).await.flatten()
+    within(env, PRIMARY_TIMEOUT, asking).await.flatten()
 }
 
-async fn ask<E: Env>(driver: &Driver<E>, identity: &Identity, whom: Holder) -> Result<PrimaryFrame, Lost> {
-    let (mut reading, mut writing) = reach(driver, identity, whom, Purpose::Stream).await?;
+async fn request_history<E: Env>(
+    driver: &Driver<E>,
+    identity: &Identity,
+    peer: Holder,
+) -> Result<PrimaryFrame, ReceiveError> {
+    let (mut reading, mut writing) = connect_to(driver, identity, peer, Purpose::Stream).await?;
     write_frame(&mut writing, &ReplicaFrame::AskHistory).await?;
     writing.flush().await.map_err(FrameError::from)?;
-    Ok(read_whole(driver.env(), &mut reading, |_| {}).await?.0)
+    Ok(read_with_payload(driver.env(), &mut reading, |_| {}).await?.0)
 }

@@ -16,14 +16,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::disk::{await_disk, await_tier, read_ahead};
 use super::frame::{PIECE_BYTES, PrimaryFrame, ReplicaFrame};
 use super::hints::HintFeed;
-use super::receive::{Lost, reach, read_whole};
-use crate::control::{Driver, Following};
+use super::receive::{ReceiveError, connect_to, read_with_payload};
+use crate::control::{Driver, Upstream};
 use crate::peer::{Identity, Purpose, write_frame};
 
 /// How often a replica reports that it is still applying a long record: several times within the shortest `copyLagMs`.
-const STILL_APPLIES: Duration = Duration::from_millis(50);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a replica that is out of memory checks whether it can continue.
-const MEMORY_CHECK: Duration = Duration::from_millis(10);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The size of the read buffer. A frame and its records take one system call if they fit.
 const READ_BYTES: usize = 64 << 10;
 /// The largest size of a grant request. One that is buffered after a frame does not count as a backlog.
@@ -32,13 +32,13 @@ const GRANT_REQUEST_BYTES_MAX: usize = 17;
 type Reading<E> = BufReader<ReadHalf<<E as Env>::Stream>>;
 
 #[derive(Debug, thiserror::Error)]
-enum Broken {
+enum StreamError {
     #[error(transparent)]
-    Lost(#[from] Lost),
+    Lost(#[from] ReceiveError),
     #[error("what it sent cannot be applied: {0}")]
     BadRecord(#[from] BadRecord),
     #[error("it sent what the replica core does not take now")]
-    NotTaken,
+    Unexpected,
     #[error("it refused: {0:?}")]
     Refused(ringmaster_replica::RefuseReason),
 }
@@ -64,18 +64,18 @@ pub async fn follow<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
             broken = session.run(&identity) => Some(broken),
         };
         driver.end_sync();
-        driver.forget_acks(following.stream);
-        if let Some(Broken::BadRecord(error)) = &ended {
+        driver.clear_ack_channel(following.stream);
+        if let Some(StreamError::BadRecord(error)) = &ended {
             if *error == BadRecord::Diverged {
                 driver.report_unfit_record(following.epoch).await;
             }
             driver.fail(&format!("what the primary sent cannot be applied: {error}"));
         }
         if let Some(broken) = ended {
-            let Following { stream, primary, epoch, .. } = following;
+            let Upstream { stream, primary, epoch, .. } = following;
             tracing::debug!(primary = %primary.member, %epoch, %broken, "the stream ended");
             driver.handle(match broken {
-                Broken::Refused(reason) => Input::Refused { stream, reason },
+                StreamError::Refused(reason) => Input::Refused { stream, reason },
                 _ => Input::StreamLost { stream },
             });
             // The next stream has another id: wait until the core asks for it.
@@ -89,40 +89,40 @@ pub async fn follow<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
 /// One stream from one primary.
 struct Session<E: Env> {
     driver: Arc<Driver<E>>,
-    following: Following,
+    following: Upstream,
 }
 
 impl<E: Env> Session<E> {
     /// Runs until the stream breaks, and returns the reason.
-    async fn run(&self, identity: &Identity) -> Broken {
+    async fn run(&self, identity: &Identity) -> StreamError {
         match self.try_run(identity).await {
             Ok(never) => match never {},
             Err(broken) => broken,
         }
     }
 
-    async fn try_run(&self, identity: &Identity) -> Result<std::convert::Infallible, Broken> {
-        let Following { stream: id, primary, epoch, last, may_discard } = self.following;
-        let (reading, writing) = reach(&self.driver, identity, primary, Purpose::Stream).await?;
+    async fn try_run(&self, identity: &Identity) -> Result<std::convert::Infallible, StreamError> {
+        let Upstream { stream: id, primary, epoch, last, may_discard } = self.following;
+        let (reading, writing) = connect_to(&self.driver, identity, primary, Purpose::Stream).await?;
         let mut reading = BufReader::with_capacity(READ_BYTES, reading);
-        let (say, said) = mpsc::unbounded_channel();
-        self.driver.env().spawn(write_frames(writing, said));
+        let (outbox, outgoing) = mpsc::unbounded_channel();
+        self.driver.env().spawn(write_frames(writing, outgoing));
         let from = self.driver.holder();
         // This fails only if the connection broke, which the next read reports.
-        drop(say.send(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard }));
-        self.driver.acks_go_to(id, say);
+        drop(outbox.send(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard }));
+        self.driver.set_ack_channel(id, outbox);
         match self.read(&mut reading).await?.0 {
             PrimaryFrame::Accepted { epoch, start, bytes_total } => {
                 self.driver.handle(Input::Accepted { stream: id, epoch, start });
                 if start == StreamStart::Walk {
-                    self.driver.walk_begins(id).await;
+                    self.driver.await_scan_start(id).await;
                     tracing::info!(primary = %primary.member, bytes_total, "full sync begins");
                     self.driver.begin_sync(bytes_total);
-                    self.receive_walk(&mut reading).await?;
+                    self.receive_scan(&mut reading).await?;
                 }
             }
-            PrimaryFrame::Refused { reason } => return Err(Broken::Refused(reason)),
-            _ => return Err(Broken::NotTaken),
+            PrimaryFrame::Refused { reason } => return Err(StreamError::Refused(reason)),
+            _ => return Err(StreamError::Unexpected),
         }
         let mut feed = HintFeed::default();
         loop {
@@ -141,26 +141,28 @@ impl<E: Env> Session<E> {
 
     /// Receives a full sync: the scan's chunks and the records between them. Nothing is acknowledged until all of it
     /// has arrived.
-    async fn receive_walk(&self, reading: &mut Reading<E>) -> Result<(), Broken> {
-        let Following { stream, primary, .. } = self.following;
+    async fn receive_scan(&self, reading: &mut Reading<E>) -> Result<(), StreamError> {
+        let Upstream { stream, primary, .. } = self.following;
         let driver = &self.driver;
         loop {
             let (frame, payload) = self.read(reading).await?;
-            self.driver.note_synced(payload.len());
+            self.driver.add_synced_bytes(payload.len());
             await_tier(driver).await;
             self.await_memory().await;
             match frame {
                 PrimaryFrame::Walk { .. } => {
                     driver.engine().set_now(self.wall());
-                    driver.while_walking(stream, |engine| engine.apply_chunk(&payload)).ok_or(Broken::NotTaken)??;
+                    driver
+                        .while_scanning(stream, |engine| engine.apply_chunk(&payload))
+                        .ok_or(StreamError::Unexpected)??;
                 }
                 PrimaryFrame::Records { entry_epoch, first, last, filtered, .. } => {
                     let batch = Batch { entry_epoch, first, last, filtered, bytes: payload };
                     read_ahead(driver, &batch).await;
-                    driver.while_walking(stream, |engine| engine.apply(&batch)).ok_or(Broken::NotTaken)??;
+                    driver.while_scanning(stream, |engine| engine.apply(&batch)).ok_or(StreamError::Unexpected)??;
                 }
                 PrimaryFrame::WalkDone { epoch, end, history } => {
-                    driver.while_walking(stream, |engine| engine.finish_scan(end)).ok_or(Broken::NotTaken)?;
+                    driver.while_scanning(stream, |engine| engine.finish_scan(end)).ok_or(StreamError::Unexpected)?;
                     self.driver.handle(Input::ScanDone { stream, epoch, end, history });
                     self.driver.end_sync();
                     tracing::info!(primary = %primary.member, %end, "full sync is complete");
@@ -176,13 +178,13 @@ impl<E: Env> Session<E> {
                 | PrimaryFrame::AskGrant(_)
                 | PrimaryFrame::Probe { .. }
                 | PrimaryFrame::History { .. } => {
-                    return Err(Broken::NotTaken);
+                    return Err(StreamError::Unexpected);
                 }
             }
         }
     }
 
-    async fn receive(&self, frame: PrimaryFrame, payload: Bytes) -> Result<(), Broken> {
+    async fn receive(&self, frame: PrimaryFrame, payload: Bytes) -> Result<(), StreamError> {
         let stream = self.following.stream;
         match frame {
             PrimaryFrame::Records { epoch, entry_epoch, first, last, committed, filtered } => {
@@ -195,13 +197,13 @@ impl<E: Env> Session<E> {
                 }
                 let input = Input::Records { stream, epoch, entry_epoch, first, last, committed };
                 if !self.driver.handle(input) {
-                    return Err(Broken::NotTaken);
+                    return Err(StreamError::Unexpected);
                 }
                 if batch.bytes.len() > PIECE_BYTES {
-                    return self.apply_apart(batch, epoch).await;
+                    return self.apply_blocking(batch, epoch).await;
                 }
                 self.driver.engine().apply(&batch)?;
-                self.driver.disk_link().note_records();
+                self.driver.disk_link().notify_append();
                 self.driver.handle(Input::Applied { last: batch.end() });
             }
             PrimaryFrame::Heartbeat { epoch, end, committed } => {
@@ -219,7 +221,7 @@ impl<E: Env> Session<E> {
             | PrimaryFrame::Refused { .. }
             | PrimaryFrame::History { .. }
             | PrimaryFrame::Walk { .. }
-            | PrimaryFrame::WalkDone { .. } => return Err(Broken::NotTaken),
+            | PrimaryFrame::WalkDone { .. } => return Err(StreamError::Unexpected),
         }
         Ok(())
     }
@@ -231,23 +233,23 @@ impl<E: Env> Session<E> {
     /// Waits while the container is out of memory. As a last resort, the replica stops reading data, and so falls out
     /// of sync.
     async fn await_memory(&self) {
-        while self.driver.has_no_room_for_data() {
-            self.driver.env().sleep(MEMORY_CHECK).await;
+        while self.driver.is_memory_exhausted() {
+            self.driver.env().sleep(MEMORY_POLL_INTERVAL).await;
         }
     }
 
     /// Applies a long record on a blocking thread, and meanwhile reports progress to the primary.
-    async fn apply_apart(&self, batch: Batch, epoch: ShardEpoch) -> Result<(), Broken> {
-        let (tell, mut told) = oneshot::channel();
+    async fn apply_blocking(&self, batch: Batch, epoch: ShardEpoch) -> Result<(), StreamError> {
+        let (sender, mut receiver) = oneshot::channel();
         let driver = Arc::clone(&self.driver);
         self.driver.env().spawn_blocking(move || {
             // The stream may end before the record is applied, but the core still waits for the result.
             let applied = driver.engine().apply(&batch);
             if applied.is_ok() {
-                driver.disk_link().note_records();
+                driver.disk_link().notify_append();
                 driver.handle(Input::Applied { last: batch.end() });
             }
-            if let Err(Err(error)) = tell.send(applied) {
+            if let Err(Err(error)) = sender.send(applied) {
                 driver.fail(&format!("what the primary sent cannot be applied: {error}"));
             }
             // The record's data was allocated in this thread's heap, so this thread must defragment it.
@@ -257,21 +259,21 @@ impl<E: Env> Session<E> {
         loop {
             tokio::select! {
                 biased;
-                applied = &mut told => return Ok(applied.map_err(|_| Broken::NotTaken)??),
-                () = self.driver.env().sleep(STILL_APPLIES) => {
+                applied = &mut receiver => return Ok(applied.map_err(|_| StreamError::Unexpected)??),
+                () = self.driver.env().sleep(PROGRESS_INTERVAL) => {
                     // A replica that makes no progress reports nothing.
                     if std::mem::replace(&mut steps, self.driver.engine().steps_applied()) != steps {
-                        self.still_there(epoch);
+                        self.keep_alive(epoch);
                     }
                 }
             }
         }
     }
 
-    async fn read(&self, reading: &mut Reading<E>) -> Result<(PrimaryFrame, Bytes), Lost> {
-        read_whole(self.driver.env(), reading, |frame| {
+    async fn read(&self, reading: &mut Reading<E>) -> Result<(PrimaryFrame, Bytes), ReceiveError> {
+        read_with_payload(self.driver.env(), reading, |frame| {
             if let PrimaryFrame::Records { epoch, .. } | PrimaryFrame::Walk { epoch, .. } = frame {
-                self.still_there(*epoch);
+                self.keep_alive(*epoch);
             }
         })
         .await
@@ -279,21 +281,21 @@ impl<E: Env> Session<E> {
 
     /// Feeds the core a synthetic heartbeat in the middle of a long record. The core then answers the primary, which
     /// shows that this replica is alive.
-    fn still_there(&self, epoch: ShardEpoch) {
+    fn keep_alive(&self, epoch: ShardEpoch) {
         let stream = self.following.stream;
         self.driver.handle(Input::Heartbeat { stream, epoch, end: Seq(0), committed: Seq(0) });
     }
 }
 
 /// Writes the replica's frames. If several acknowledgements wait, only the last is sent, since it covers the others.
-async fn write_frames<S>(writing: WriteHalf<S>, mut said: mpsc::UnboundedReceiver<ReplicaFrame>)
+async fn write_frames<S>(writing: WriteHalf<S>, mut outgoing: mpsc::UnboundedReceiver<ReplicaFrame>)
 where
     S: AsyncRead + AsyncWrite + Send + Unpin,
 {
     let is_ack = |frame: &ReplicaFrame| matches!(frame, ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. });
     // An acknowledgement and a grant share one system call.
     let (mut writing, mut frames) = (BufWriter::new(writing), Vec::new());
-    while said.recv_many(&mut frames, usize::MAX).await > 0 {
+    while outgoing.recv_many(&mut frames, usize::MAX).await > 0 {
         let last_ack = frames.iter().rposition(is_ack);
         for (number, frame) in frames.drain(..).enumerate() {
             if (!is_ack(&frame) || Some(number) == last_ack) && write_frame(&mut writing, &frame).await.is_err() {

@@ -17,23 +17,23 @@ use ringmaster_runtime::memory::Demand;
 
 /// During a full sync's scan, writers stop completely at this lag, and are not slowed up to a quarter of it. The scan
 /// advances only once the stream has sent the log, so this limit reserves part of the stream for the scan.
-const BEHIND_IN_WALK_BYTES_MAX: usize = 4 << 20;
+const SCAN_LAG_BYTES_MAX: usize = 4 << 20;
 /// Throttled writers get this fraction of the replica's speed, and the rest reduces its lag. At the end of a scan, the
 /// kernel's buffers may hold seconds of data for a slow network. With a small margin, catching up would take many times
 /// as long.
-const WRITERS_PART: f64 = 0.5;
+const WRITERS_SHARE: f64 = 0.5;
 /// A replica has nearly caught up if, without further writes, it would do so within this time.
-const NEARLY: Duration = Duration::from_millis(50);
+const CLOSE_TIME: Duration = Duration::from_millis(50);
 /// A lag this small counts as nearly caught up at any speed, because the log cannot measure lag more precisely.
-const NEARLY_BYTES_MIN: usize = 4 << 10;
+const CLOSE_BYTES_MIN: usize = 4 << 10;
 /// To get in sync, a replica must briefly hold the very last record. If writers never allow that, they are paused once
 /// per this interval, for `LAST_RECORD_WAIT`.
-const LAST_RECORD_EVERY: Duration = Duration::from_secs(1);
+const LAST_RECORD_INTERVAL: Duration = Duration::from_secs(1);
 const LAST_RECORD_WAIT: Duration = Duration::from_millis(100);
 /// Writers do not wait for a replica that has made no progress for this long, because it may have stopped permanently.
-const STILL_MAX: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Speeds are averaged over roughly this long.
-const AVERAGED: Duration = Duration::from_millis(200);
+const AVERAGE_WINDOW: Duration = Duration::from_millis(200);
 /// A smaller share of time than this pauses writers completely.
 const SHARE_MIN: f64 = 0.05;
 
@@ -45,7 +45,7 @@ pub(crate) struct Progress {
     reached: AtomicU64,
     /// When `reached` was last updated, or 0 if never.
     moved_at: AtomicU64,
-    walks: AtomicBool,
+    is_scanning: AtomicBool,
     /// The replica is being sent records from the disk. Writers cannot push those out of the log, so they do not wait
     /// for it.
     reads_disk: AtomicBool,
@@ -55,31 +55,31 @@ pub(crate) struct Progress {
 
 /// A snapshot of the [`Progress`] of a replica that is not stalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Reached {
+pub(crate) struct StreamPosition {
     pub(crate) seq: Seq,
-    pub(crate) walks: bool,
+    pub(crate) is_scanning: bool,
 }
 
 impl Progress {
-    pub(super) fn note_walk(&self) {
-        self.walks.store(true, Ordering::Relaxed);
+    pub(super) fn start_scan(&self) {
+        self.is_scanning.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn note_disk(&self, reads: bool) {
+    pub(super) fn set_reads_disk(&self, reads: bool) {
         self.reads_disk.store(reads, Ordering::Relaxed);
     }
 
     /// Sent records count as progress only during the scan, because the kernel keeps accepting data for a dead peer for
     /// a long time.
-    pub(super) fn note_sent(&self, seq: Seq, now: Mono) {
-        if self.walks.load(Ordering::Relaxed) {
+    pub(super) fn record_sent(&self, seq: Seq, now: Mono) {
+        if self.is_scanning.load(Ordering::Relaxed) {
             self.move_to(seq, now);
         }
     }
 
     /// Records an acknowledgement, and returns whether it repeats the previous position.
-    pub(super) fn note_acknowledged(&self, seq: Seq, now: Mono) -> bool {
-        self.walks.store(false, Ordering::Relaxed);
+    pub(super) fn record_ack(&self, seq: Seq, now: Mono) -> bool {
+        self.is_scanning.store(false, Ordering::Relaxed);
         let is_repeated = self.reached.load(Ordering::Relaxed) == seq.0;
         self.move_to(seq, now);
         is_repeated
@@ -90,10 +90,11 @@ impl Progress {
         self.moved_at.store(now.0, Ordering::Relaxed);
     }
 
-    pub(crate) fn reached(&self, now: Mono) -> Option<Reached> {
+    pub(crate) fn reached(&self, now: Mono) -> Option<StreamPosition> {
         let moved_at = Some(Mono(self.moved_at.load(Ordering::Relaxed))).filter(|at| *at > Mono::ZERO)?;
-        let (seq, walks) = (Seq(self.reached.load(Ordering::Relaxed)), self.walks.load(Ordering::Relaxed));
-        (now.since(moved_at) < STILL_MAX && !self.reads_disk.load(Ordering::Relaxed)).then_some(Reached { seq, walks })
+        let (seq, is_scanning) = (Seq(self.reached.load(Ordering::Relaxed)), self.is_scanning.load(Ordering::Relaxed));
+        (now.since(moved_at) < STALL_TIMEOUT && !self.reads_disk.load(Ordering::Relaxed))
+            .then_some(StreamPosition { seq, is_scanning })
     }
 }
 
@@ -101,34 +102,34 @@ impl Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The replica is receiving a full sync's scan.
-    Walks,
+    Scanning,
     /// The replica lacks only log records, and is not in sync yet.
-    CatchesUp,
+    CatchingUp,
     /// Replies wait for this replica anyway. Throttling only keeps the log from dropping records that it lacks.
     InSync,
     /// The receiver is the target of a slot migration. Only writes to those slots pause for it: see `moves::pause`.
-    TakesSlots,
+    Importing,
 }
 
 /// Measures how fast clients write while they are not paused.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
     speed: Speed,
-    looked_at: Mono,
+    sampled_at: Mono,
     held: Duration,
 }
 
 impl Writers {
     /// Records the total bytes ever appended to the log. Call this once per period, before [`Pace::wait`].
-    pub(crate) fn note(&mut self, appended_bytes: u64, now: Mono) {
-        let free = now.since(self.looked_at).saturating_sub(std::mem::take(&mut self.held));
-        self.looked_at = now;
-        self.speed.note(appended_bytes, free);
+    pub(crate) fn record(&mut self, appended_bytes: u64, now: Mono) {
+        let free = now.since(self.sampled_at).saturating_sub(std::mem::take(&mut self.held));
+        self.sampled_at = now;
+        self.speed.record(appended_bytes, free);
     }
 
     /// Records that writers are paused for `duration` from now.
-    pub(crate) fn note_held(&mut self, span: Duration) {
-        self.held = span;
+    pub(crate) fn record_pause(&mut self, duration: Duration) {
+        self.held = duration;
     }
 
     /// The share of a period that writers need to write `bytes`.
@@ -142,7 +143,7 @@ impl Writers {
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     speed: Speed,
-    looked_at: Mono,
+    sampled_at: Mono,
     /// When writers next pause so that the replica gets the last record, and when the current such pause ends.
     last_record_at: Option<Mono>,
     last_record_until: Mono,
@@ -152,20 +153,20 @@ impl Pace {
     /// Returns how much of the next `period` writers must wait for this replica. Call this once per period.
     pub(crate) fn wait(&mut self, stage: Stage, lag: Lag, writers: &Writers, now: Mono, period: Duration) -> Duration {
         let Lag { taken_bytes, lacks_bytes, room_bytes } = lag;
-        self.note_speed(stage, taken_bytes, lacks_bytes, now);
+        self.measure_speed(stage, taken_bytes, lacks_bytes, now);
         let log_bytes_max = lacks_bytes.saturating_add(room_bytes);
         // In every stage, the writes of one period must not push records that the replica lacks out of the log.
         let safe = writers.share_for(room_bytes as f64 / 2.0, period);
         let share = match stage {
-            Stage::Walks => share_in_walk(lacks_bytes, BEHIND_IN_WALK_BYTES_MAX.min(log_bytes_max / 2)),
-            Stage::InSync if lacks_bytes > log_bytes_max / 4 => self.share_to_gain(writers, period),
-            Stage::InSync | Stage::TakesSlots => 1.0,
-            Stage::CatchesUp => {
-                let is_nearly_there = self.is_nearly_there(lacks_bytes);
-                match is_nearly_there {
-                    _ if self.waits_for_last_record(is_nearly_there, now) => 0.0,
+            Stage::Scanning => share_during_scan(lacks_bytes, SCAN_LAG_BYTES_MAX.min(log_bytes_max / 2)),
+            Stage::InSync if lacks_bytes > log_bytes_max / 4 => self.catch_up_share(writers, period),
+            Stage::InSync | Stage::Importing => 1.0,
+            Stage::CatchingUp => {
+                let is_close = self.is_close(lacks_bytes);
+                match is_close {
+                    _ if self.waits_for_last_record(is_close, now) => 0.0,
                     true => 1.0,
-                    false => self.share_to_gain(writers, period),
+                    false => self.catch_up_share(writers, period),
                 }
             }
         };
@@ -176,49 +177,49 @@ impl Pace {
         if share < SHARE_MIN { period * 5 / 4 } else { period.mul_f64(1.0 - share) }
     }
 
-    fn note_speed(&mut self, stage: Stage, taken_bytes: u64, lacks_bytes: usize, now: Mono) {
-        let span = now.since(std::mem::replace(&mut self.looked_at, now));
-        if lacks_bytes == 0 || stage == Stage::Walks {
+    fn measure_speed(&mut self, stage: Stage, taken_bytes: u64, lacks_bytes: usize, now: Mono) {
+        let duration = now.since(std::mem::replace(&mut self.sampled_at, now));
+        if lacks_bytes == 0 || stage == Stage::Scanning {
             // The replica is limited by the writers, or the scan uses most of the stream. Neither shows how fast it can
             // apply records.
             self.speed.begin(taken_bytes);
         } else {
-            self.speed.note_if_grown(taken_bytes, span);
+            self.speed.record_if_grown(taken_bytes, duration);
         }
     }
 
-    fn is_nearly_there(&self, lacks_bytes: usize) -> bool {
-        lacks_bytes as f64 <= self.speed.average * NEARLY.as_secs_f64() || lacks_bytes <= NEARLY_BYTES_MIN
+    fn is_close(&self, lacks_bytes: usize) -> bool {
+        lacks_bytes as f64 <= self.speed.average * CLOSE_TIME.as_secs_f64() || lacks_bytes <= CLOSE_BYTES_MIN
     }
 
     /// The share of time that keeps writers slower than the replica.
-    fn share_to_gain(&self, writers: &Writers, period: Duration) -> f64 {
+    fn catch_up_share(&self, writers: &Writers, period: Duration) -> f64 {
         if self.speed.average == 0.0 {
             // The replica's speed is not measured yet.
             return 1.0;
         }
-        writers.share_for(self.speed.average * WRITERS_PART * period.as_secs_f64(), period)
+        writers.share_for(self.speed.average * WRITERS_SHARE * period.as_secs_f64(), period)
     }
 
     /// Whether writers must pause so that the replica gets the last record. They do only if it nearly caught up earlier
     /// and still is not in sync.
-    fn waits_for_last_record(&mut self, is_nearly_there: bool, now: Mono) -> bool {
+    fn waits_for_last_record(&mut self, is_close: bool, now: Mono) -> bool {
         if now < self.last_record_until {
             return true;
         }
-        let due = is_nearly_there && self.last_record_at.is_some_and(|at| now >= at);
+        let due = is_close && self.last_record_at.is_some_and(|at| now >= at);
         if due {
             self.last_record_until = now.plus(LAST_RECORD_WAIT);
         }
-        if due || (is_nearly_there && self.last_record_at.is_none()) {
-            self.last_record_at = Some(now.plus(LAST_RECORD_EVERY));
+        if due || (is_close && self.last_record_at.is_none()) {
+            self.last_record_at = Some(now.plus(LAST_RECORD_INTERVAL));
         }
         due
     }
 }
 
 /// During the scan, the writers' share of time falls linearly with the replica's lag.
-fn share_in_walk(lacks_bytes: usize, most: usize) -> f64 {
+fn share_during_scan(lacks_bytes: usize, most: usize) -> f64 {
     let least = most / 4;
     let beyond = lacks_bytes.saturating_sub(least) as f64 / (most - least).max(1) as f64;
     (1.0 - beyond).max(0.0)
@@ -228,7 +229,7 @@ fn share_in_walk(lacks_bytes: usize, most: usize) -> f64 {
 #[derive(Debug, Default)]
 struct Speed {
     count: Option<u64>,
-    span: Duration,
+    duration: Duration,
     latest: f64,
     average: f64,
 }
@@ -236,29 +237,29 @@ struct Speed {
 impl Speed {
     /// Starts a new sample at `count`, ignoring the growth since the last one.
     fn begin(&mut self, count: u64) {
-        (self.count, self.span) = (Some(count), Duration::ZERO);
+        (self.count, self.duration) = (Some(count), Duration::ZERO);
     }
 
     /// Records the counter's value after another `duration` in which it could grow.
-    fn note(&mut self, count: u64, span: Duration) {
-        self.span += span;
+    fn record(&mut self, count: u64, duration: Duration) {
+        self.duration += duration;
         let Some(before) = self.count else { return self.begin(count) };
-        if self.span.is_zero() {
+        if self.duration.is_zero() {
             return;
         }
-        self.latest = count.saturating_sub(before) as f64 / self.span.as_secs_f64();
-        let weight = if self.average == 0.0 { 1.0 } else { self.span.div_duration_f64(AVERAGED).min(1.0) };
+        self.latest = count.saturating_sub(before) as f64 / self.duration.as_secs_f64();
+        let weight = if self.average == 0.0 { 1.0 } else { self.duration.div_duration_f64(AVERAGE_WINDOW).min(1.0) };
         self.average += (self.latest - self.average) * weight;
         self.begin(count);
     }
 
     /// Like [`Self::record`], but takes no sample while the counter is unchanged, because a long record may be in
     /// transit.
-    fn note_if_grown(&mut self, count: u64, span: Duration) {
+    fn record_if_grown(&mut self, count: u64, duration: Duration) {
         if self.count == Some(count) {
-            self.span += span;
+            self.duration += duration;
         } else {
-            self.note(count, span);
+            self.record(count, duration);
         }
     }
 }
@@ -273,7 +274,7 @@ mod tests {
     const RECORD_BYTES: u64 = 1_000;
 
     /// A simulated stream that advances in 1 ms steps. Speeds are in bytes per second.
-    struct Simulated {
+    struct Simulation {
         log_bytes_max: u64,
         writers: u64,
         replica: u64,
@@ -283,29 +284,29 @@ mod tests {
 
     /// The result of a simulation.
     #[derive(Debug)]
-    struct Course {
+    struct Outcome {
         ms: u64,
         held_ms: u64,
-        lacked_max: u64,
+        lag_max: u64,
     }
 
-    impl Simulated {
+    impl Simulation {
         /// Runs until the replica has the last record, or for at most `ms_max`.
-        fn run(&self, ms_max: u64) -> Course {
+        fn run(&self, ms_max: u64) -> Outcome {
             let Self { log_bytes_max, writers, replica, mut lacks, stage } = *self;
             let (mut pace, mut speed, mut held_until) = (Pace::default(), Writers::default(), Mono::ZERO);
-            let (mut appended, mut owed, mut held_ms, mut lacked_max) = (lacks, 0, 0, 0);
+            let (mut appended, mut pending, mut held_ms, mut lag_max) = (lacks, 0, 0, 0);
             for ms in 0..ms_max {
                 let now = Mono(1).plus(Duration::from_millis(ms));
                 if ms % 20 == 0 {
-                    speed.note(appended, now);
+                    speed.record(appended, now);
                     let lag = Lag {
                         taken_bytes: appended - lacks,
                         lacks_bytes: lacks as usize,
                         room_bytes: (log_bytes_max - lacks) as usize,
                     };
                     let wait = pace.wait(stage, lag, &speed, now, PERIOD);
-                    speed.note_held(wait);
+                    speed.record_pause(wait);
                     held_until = now.plus(wait);
                 }
                 // What is written in this step arrives in the next one.
@@ -313,27 +314,27 @@ mod tests {
                 if now < held_until {
                     held_ms += 1;
                 } else {
-                    owed += writers / 1_000;
-                    let written = owed / RECORD_BYTES * RECORD_BYTES;
-                    (owed, appended, lacks) = (owed - written, appended + written, lacks + written);
+                    pending += writers / 1_000;
+                    let written = pending / RECORD_BYTES * RECORD_BYTES;
+                    (pending, appended, lacks) = (pending - written, appended + written, lacks + written);
                 }
                 assert!(lacks <= log_bytes_max, "after {ms} ms the log drops what the replica lacks");
-                lacked_max = lacked_max.max(lacks);
-                if lacks == 0 && stage == Stage::CatchesUp {
-                    return Course { ms, held_ms, lacked_max };
+                lag_max = lag_max.max(lacks);
+                if lacks == 0 && stage == Stage::CatchingUp {
+                    return Outcome { ms, held_ms, lag_max };
                 }
             }
-            Course { ms: ms_max, held_ms, lacked_max }
+            Outcome { ms: ms_max, held_ms, lag_max }
         }
     }
 
     #[test]
-    fn nobody_waits_for_a_replica_that_gains_on_the_writers_whatever_it_lacks() {
+    fn writers_do_not_wait_for_a_faster_replica_whatever_its_lag() {
         for lacks in [1, 12, 40, 60].map(|size| size * MB) {
             for writers in [MB / 2, 10 * MB, 50 * MB] {
                 let replica = 100 * MB;
                 let stream =
-                    Simulated { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks, stage: Stage::CatchesUp };
+                    Simulation { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks, stage: Stage::CatchingUp };
                 let course = stream.run(10_000);
                 assert!(course.ms < 3_000, "{lacks} bytes behind writers of {writers}: {course:?}");
                 // Writers that never pause give the replica no chance to hold the last record.
@@ -344,14 +345,14 @@ mod tests {
     }
 
     #[test]
-    fn writers_that_are_faster_are_slowed_until_the_replica_has_all_and_never_stopped_for_long() {
+    fn faster_writers_are_slowed_but_not_stopped_until_the_replica_catches_up() {
         for (log_bytes_max, lacks, writers, replica) in [
             (LOG_BYTES_MAX, 40 * MB, 200 * MB, 50 * MB),
             (LOG_BYTES_MAX, 62 * MB, 120 * MB, 100 * MB),
             (LOG_BYTES_MAX, MB, 500 * MB, 20 * MB),
             (1 << 20, MB / 2, 20 * MB, 4 * MB),
         ] {
-            let course = Simulated { log_bytes_max, writers, replica, lacks, stage: Stage::CatchesUp }.run(60_000);
+            let course = Simulation { log_bytes_max, writers, replica, lacks, stage: Stage::CatchingUp }.run(60_000);
             assert!(course.ms < 3_000 + 12 * 1_000 * lacks / replica, "{writers} against {replica}: {course:?}");
             let written = (course.ms - course.held_ms) * writers / 1_000;
             let carried = course.ms * replica / 1_000;
@@ -360,22 +361,22 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_in_sync_that_is_slower_than_the_writers_keeps_its_place() {
+    fn a_slow_in_sync_replica_does_not_fall_out_of_the_log() {
         let (writers, replica) = (200 * MB, 50 * MB);
-        let stream = Simulated { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks: 0, stage: Stage::InSync };
+        let stream = Simulation { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks: 0, stage: Stage::InSync };
         let course = stream.run(30_000);
-        assert!(course.lacked_max < LOG_BYTES_MAX / 2, "{course:?}");
+        assert!(course.lag_max < LOG_BYTES_MAX / 2, "{course:?}");
         assert!(course.held_ms < 30_000 * 4 / 5, "{course:?}");
     }
 
     #[test]
-    fn a_long_record_under_way_does_not_make_a_replica_slow() {
+    fn a_long_record_in_transit_does_not_make_a_replica_count_as_slow() {
         let (mut pace, mut writers, mut now) = (Pace::default(), Writers::default(), Mono(1));
         let mut wait = |taken_bytes: u64, lacks_bytes: usize, appended: u64| {
             now = now.plus(PERIOD);
-            writers.note(appended, now);
+            writers.record(appended, now);
             let lag = Lag { taken_bytes, lacks_bytes, room_bytes: 60 << 20 };
-            pace.wait(Stage::CatchesUp, lag, &writers, now, PERIOD)
+            pace.wait(Stage::CatchingUp, lag, &writers, now, PERIOD)
         };
         for look in 1..=10 {
             wait(look * 2 * MB, 30 << 20, look * 20_000);
@@ -386,12 +387,12 @@ mod tests {
     }
 
     #[test]
-    fn during_the_walk_writers_wait_the_longer_the_further_a_replica_is_behind() {
+    fn during_the_scan_the_wait_grows_with_the_replicas_lag() {
         let wait = |lacks_bytes: usize, log_bytes_max: usize| {
             let lag = Lag { taken_bytes: 0, lacks_bytes, room_bytes: log_bytes_max - lacks_bytes };
-            Pace::default().wait(Stage::Walks, lag, &Writers::default(), Mono(1), PERIOD)
+            Pace::default().wait(Stage::Scanning, lag, &Writers::default(), Mono(1), PERIOD)
         };
-        let most = BEHIND_IN_WALK_BYTES_MAX;
+        let most = SCAN_LAG_BYTES_MAX;
         assert_eq!(wait(most / 4, 64 << 20), Duration::ZERO);
         assert_eq!(wait(most * 5 / 8, 64 << 20), PERIOD / 2);
         assert!(wait(most + 1, 64 << 20) > PERIOD, "all of the time");
@@ -400,22 +401,22 @@ mod tests {
 
     /// At the end of a scan, the kernel's buffers can hold more than a small log does.
     #[test]
-    fn a_replica_that_lacks_more_than_the_log_holds_is_waited_for_until_it_has_that() {
+    fn writers_stop_while_a_replica_lags_by_more_than_the_log_holds() {
         let mut pace = Pace::default();
         let lag = Lag { taken_bytes: 0, lacks_bytes: 4 << 20, room_bytes: 0 };
-        assert!(pace.wait(Stage::CatchesUp, lag, &busy_writers(), Mono(1), PERIOD) > PERIOD, "all of the time");
+        assert!(pace.wait(Stage::CatchingUp, lag, &busy_writers(), Mono(1), PERIOD) > PERIOD, "all of the time");
     }
 
     #[test]
     fn one_long_record_in_a_short_moment_does_not_stop_writers_for_good() {
         let (mut pace, mut writers, mut now) = (Pace::default(), busy_writers(), Mono(1).plus(PERIOD * 4));
-        writers.note_held(PERIOD - Duration::from_micros(100));
+        writers.record_pause(PERIOD - Duration::from_micros(100));
         let lag = Lag { taken_bytes: 34 * MB, lacks_bytes: 0, room_bytes: LOG_BYTES_MAX as usize };
         let waits = [(); 2].map(|()| {
             now = now.plus(PERIOD);
-            writers.note(lag.taken_bytes, now);
+            writers.record(lag.taken_bytes, now);
             let wait = pace.wait(Stage::InSync, lag, &writers, now, PERIOD);
-            writers.note_held(wait);
+            writers.record_pause(wait);
             wait
         });
         assert!(waits[0] > PERIOD / 2 && waits[1].is_zero(), "{waits:?}");
@@ -423,32 +424,32 @@ mod tests {
 
     fn busy_writers() -> Writers {
         let mut writers = Writers::default();
-        (0..5).for_each(|look| writers.note(look * MB, Mono(1).plus(PERIOD * look as u32)));
+        (0..5).for_each(|look| writers.record(look * MB, Mono(1).plus(PERIOD * look as u32)));
         writers
     }
 
     #[test]
-    fn nobody_waits_for_a_replica_that_takes_nothing() {
+    fn writers_do_not_wait_for_a_stalled_replica() {
         let (progress, now) = (Progress::default(), Mono(5_000_000_000));
-        progress.note_walk();
+        progress.start_scan();
         assert_eq!(progress.reached(now), None, "nothing was sent yet");
-        progress.note_sent(Seq(7), now);
-        assert_eq!(progress.reached(now), Some(Reached { seq: Seq(7), walks: true }));
-        assert_eq!(progress.reached(now.plus(STILL_MAX)), None);
+        progress.record_sent(Seq(7), now);
+        assert_eq!(progress.reached(now), Some(StreamPosition { seq: Seq(7), is_scanning: true }));
+        assert_eq!(progress.reached(now.plus(STALL_TIMEOUT)), None);
     }
 
     #[test]
-    fn once_a_replica_acknowledges_only_what_it_holds_counts() {
+    fn after_the_first_ack_only_acks_count_as_progress() {
         let (progress, now) = (Progress::default(), Mono(5_000_000_000));
-        progress.note_walk();
-        progress.note_sent(Seq(9), now);
-        assert!(!progress.note_acknowledged(Seq(7), now));
-        progress.note_sent(Seq(9), now);
-        assert_eq!(progress.reached(now), Some(Reached { seq: Seq(7), walks: false }));
-        assert!(progress.note_acknowledged(Seq(7), now), "it has come no further");
-        progress.note_sent(Seq(99), now.plus(STILL_MAX));
+        progress.start_scan();
+        progress.record_sent(Seq(9), now);
+        assert!(!progress.record_ack(Seq(7), now));
+        progress.record_sent(Seq(9), now);
+        assert_eq!(progress.reached(now), Some(StreamPosition { seq: Seq(7), is_scanning: false }));
+        assert!(progress.record_ack(Seq(7), now), "it has come no further");
+        progress.record_sent(Seq(99), now.plus(STALL_TIMEOUT));
         assert_eq!(
-            progress.reached(now.plus(STILL_MAX)),
+            progress.reached(now.plus(STALL_TIMEOUT)),
             None,
             "nobody waits for one that takes all and holds nothing"
         );

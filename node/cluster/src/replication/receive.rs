@@ -13,13 +13,13 @@ use super::frame::{read_head, read_piece};
 use crate::control::Driver;
 use crate::peer::{FrameError, HandshakeError, Identity, Purpose, connect};
 
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the sender may be silent before the connection counts as broken.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the connection to a sender failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Lost {
+pub(super) enum ReceiveError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error(transparent)]
@@ -35,19 +35,20 @@ pub(super) enum Lost {
 }
 
 /// Connects to a process at its address in the ring.
-pub(super) async fn reach<E: Env>(
+pub(super) async fn connect_to<E: Env>(
     driver: &Driver<E>,
     identity: &Identity,
     sender: Holder,
     purpose: Purpose,
-) -> Result<(ReadHalf<E::Stream>, WriteHalf<E::Stream>), Lost> {
+) -> Result<(ReadHalf<E::Stream>, WriteHalf<E::Stream>), ReceiveError> {
     let env = driver.env();
-    let address = driver.address_of(sender).ok_or(Lost::NoAddress)?;
+    let address = driver.address_of(sender).ok_or(ReceiveError::NoAddress)?;
     let connecting = env.connect(&address.host, address.peer_port);
-    let mut stream = within(env, CONNECT_LIMIT, connecting).await.ok_or(Lost::Silent)?.map_err(Lost::Connect)?;
+    let mut stream =
+        within(env, CONNECT_TIMEOUT, connecting).await.ok_or(ReceiveError::Silent)?.map_err(ReceiveError::Connect)?;
     let peer = connect(env, &mut stream, identity, purpose).await?;
     if (peer.member, peer.boot) != (sender.member, sender.boot) {
-        return Err(Lost::WrongPeer);
+        return Err(ReceiveError::WrongPeer);
     }
     tracing::debug!(sender = %peer.member, version = peer.version, "the sender was reached");
     Ok(split(stream))
@@ -55,24 +56,27 @@ pub(super) async fn reach<E: Env>(
 
 /// Reads a frame and its payload. Calls `on_progress` with the frame after each piece of a long payload, except the
 /// last.
-pub(super) async fn read_whole<E: Env, F: DeserializeOwned>(
+pub(super) async fn read_with_payload<E: Env, F: DeserializeOwned>(
     env: &E,
     reading: &mut (impl AsyncRead + Unpin),
-    goes_on: impl Fn(&F),
-) -> Result<(F, Bytes), Lost> {
-    let (frame, length) = unless_silent(env, read_head(reading)).await?;
+    on_progress: impl Fn(&F),
+) -> Result<(F, Bytes), ReceiveError> {
+    let (frame, length) = with_timeout(env, read_head(reading)).await?;
     // Unwritten capacity costs no memory. A buffer that grows with a long payload would take twice as much.
     let mut payload = BytesMut::with_capacity(length);
     while payload.len() < length {
         // The timeout applies to each piece, because a long payload can take longer as a whole.
-        unless_silent(env, read_piece(reading, &mut payload, length)).await?;
+        with_timeout(env, read_piece(reading, &mut payload, length)).await?;
         if payload.len() < length {
-            goes_on(&frame);
+            on_progress(&frame);
         }
     }
     Ok((frame, payload.freeze()))
 }
 
-async fn unless_silent<E: Env, T>(env: &E, reading: impl Future<Output = Result<T, FrameError>>) -> Result<T, Lost> {
-    Ok(within(env, SILENCE_MAX, reading).await.ok_or(Lost::Silent)??)
+async fn with_timeout<E: Env, T>(
+    env: &E,
+    reading: impl Future<Output = Result<T, FrameError>>,
+) -> Result<T, ReceiveError> {
+    Ok(within(env, SILENCE_TIMEOUT, reading).await.ok_or(ReceiveError::Silent)??)
 }

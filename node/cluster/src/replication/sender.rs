@@ -21,7 +21,7 @@ use tokio::io::{AsyncWriteExt, BufReader, BufWriter};
 use tokio::sync::{mpsc, oneshot};
 
 use super::check::Checker;
-use super::chunk::{LANE_BUSY, next_step};
+use super::chunk::{BUSY_LANE_DELAY, next_step};
 use super::disk;
 use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
 use super::hints::HintFeed;
@@ -34,29 +34,29 @@ use crate::peer::{FrameError, Peer, read_frame};
 const RECORDS_BYTES_MAX: usize = 256 << 10;
 /// The bounds of a scan chunk's size. Within them, a chunk is as large as the log data sent since the previous chunk,
 /// so that writers cannot starve the scan.
-const WALK_BYTES_MIN: usize = 128 << 10;
-const WALK_BYTES_MAX: usize = 1 << 20;
+const CHUNK_BYTES_MIN: usize = 128 << 10;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// How many bytes of acknowledgements are read at a time.
 const ACKS_BYTES: usize = 1 << 10;
 /// How often an idle stream sends a heartbeat.
 const HEARTBEAT: Duration = Duration::from_millis(60);
 /// After this long, a lease grant request is sent along with the next record or heartbeat.
-const GRANT_EVERY: Duration = Duration::from_millis(30);
+const GRANT_INTERVAL: Duration = Duration::from_millis(30);
 /// The committed sequence is sent with the next record. If no record follows within this time, a heartbeat carries it.
 const MARK_DELAY: Duration = Duration::from_millis(2);
 /// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
 const SHARED_BYTES_MAX: usize = 128 << 10;
 /// How long a replica may take to send its first frame.
-const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(2);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum StreamError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error(transparent)]
     Trimmed(#[from] Trimmed),
     #[error("the scan cannot continue: {0}")]
-    Walk(#[from] ScanError),
+    Scan(#[from] ScanError),
     #[error("the role ended")]
     Closed,
 }
@@ -77,9 +77,9 @@ async fn serve<E: Env>(
 ) {
     let env = driver.env().clone();
     let (mut reading, mut writing) = (socket.clone(), socket);
-    let first = within(&env, SUBSCRIBE_LIMIT, read_frame::<ReplicaFrame>(&mut reading)).await;
+    let first = within(&env, SUBSCRIBE_TIMEOUT, read_frame::<ReplicaFrame>(&mut reading)).await;
     if let Some(Ok(ReplicaFrame::AskHistory)) = first {
-        return disk::tell_history(&driver, &mut writing).await;
+        return disk::send_history(&driver, &mut writing).await;
     }
     let Some(Ok(ReplicaFrame::Subscribe { stream: id, from, epoch, last, may_discard })) = first else { return };
     if (from.member, from.boot) != (peer.member, peer.boot) {
@@ -89,11 +89,11 @@ async fn serve<E: Env>(
     let progress = Arc::clone(&stream.progress);
     let to_sender = stream.orders.downgrade();
     driver.register_stream(from, id, stream);
-    driver.tell_log_end();
+    driver.report_log_end();
     let log = driver.engine().log();
     let (kept_after, log_end) = (log.kept_after(), log.end().seq);
     let is_on_disk = last.seq < kept_after && disk::logs_after(&driver, last.seq).is_some();
-    progress.note_disk(is_on_disk);
+    progress.set_reads_disk(is_on_disk);
     let kept_after = if is_on_disk { last.seq } else { kept_after };
     driver.handle(Input::Subscribe { stream: id, from, epoch, last, may_discard, kept_after, log_end });
     let mut sender = Sender {
@@ -107,7 +107,7 @@ async fn serve<E: Env>(
         sent: Seq(0),
         log_bytes: 0,
         progress: Arc::clone(&progress),
-        told_committed: Seq(0),
+        sent_committed: Seq(0),
         grant_due_at: None,
         checker: Checker::new(Arc::clone(&driver), from),
         hints: HintFeed::default(),
@@ -131,7 +131,7 @@ async fn read_acknowledgements<E: Env>(
     from: Holder,
     progress: &Progress,
     to_sender: &mpsc::WeakUnboundedSender<Order>,
-) -> Ended {
+) -> StreamError {
     // Without a buffer each frame would take three system calls: for its length, for its bytes, and to learn that no
     // more has come.
     let mut reading = BufReader::with_capacity(ACKS_BYTES, reading);
@@ -158,13 +158,13 @@ async fn read_acknowledgements<E: Env>(
                 driver.engine().apply_replica_hints(&hints, UnixMs(driver.env().wall_ms()));
                 continue;
             }
-            Ok(_) => return Ended::Closed,
+            Ok(_) => return StreamError::Closed,
             Err(error) => return error.into(),
         };
         // The log need not keep what the replica has in its memory.
         let held = disk.map_or(seq, |disk| disk.held);
-        let is_repeated = progress.note_acknowledged(held, driver.env().now());
-        driver.acknowledged(stream, from, epoch, seq, disk);
+        let is_repeated = progress.record_ack(held, driver.env().now());
+        driver.handle_ack(stream, from, epoch, seq, disk);
         if is_repeated && seq == held && driver.engine().log().is_long(held.next()) {
             driver.handle(Input::Busy { stream, from });
         }
@@ -215,7 +215,7 @@ struct Sender<E: Env> {
     /// How many bytes of the log were sent since the last scan chunk.
     log_bytes: usize,
     progress: Arc<Progress>,
-    told_committed: Seq,
+    sent_committed: Seq,
     /// None until the stream follows the log.
     grant_due_at: Option<Mono>,
     checker: Checker<E>,
@@ -223,9 +223,9 @@ struct Sender<E: Env> {
 }
 
 impl<E: Env> Sender<E> {
-    async fn run(&mut self) -> Result<(), Ended> {
+    async fn run(&mut self) -> Result<(), StreamError> {
         let start = loop {
-            match self.orders.recv().await.ok_or(Ended::Closed)? {
+            match self.orders.recv().await.ok_or(StreamError::Closed)? {
                 Order::Core(Output::OpenStream { epoch, start, .. }) => {
                     self.epoch = epoch;
                     break start;
@@ -236,7 +236,7 @@ impl<E: Env> Sender<E> {
                     return Ok(());
                 }
                 Order::Core(_) | Order::Check(_) | Order::Compared { .. } => {}
-                Order::Broken => return Err(Ended::Closed),
+                Order::Broken => return Err(StreamError::Closed),
             }
         };
         let bytes_total = self.driver.engine().data_bytes();
@@ -244,28 +244,28 @@ impl<E: Env> Sender<E> {
         self.send(&accepted, &[]).await?;
         match start {
             StreamStart::After(seq) => self.send_from_disk(seq).await?,
-            StreamStart::Walk => self.walk().await?,
+            StreamStart::Walk => self.send_scan().await?,
         }
         self.follow_log().await
     }
 
     /// Sends the records after `after` from the disk, if the in-memory log has dropped them. Continues until that log
     /// holds the next records and is not about to drop them, or until the disk has no more.
-    async fn send_from_disk(&mut self, after: Seq) -> Result<(), Ended> {
+    async fn send_from_disk(&mut self, after: Seq) -> Result<(), StreamError> {
         let (driver, engine) = (Arc::clone(&self.driver), Arc::clone(self.driver.engine()));
-        let is_kept_well = |after| {
+        let is_safely_in_memory = |after| {
             let lag = engine.log().lag_after(after);
             after >= engine.log().kept_after() && lag.lacks_bytes < lag.room_bytes
         };
         self.sent = after;
         let mut reader = None;
-        while (self.sent > after || after < engine.log().kept_after()) && !is_kept_well(self.sent) {
-            let anew = || Some(disk::logs_after(&driver, self.sent)?.read_after(self.sent));
-            let Some(reading) = reader.take().or_else(anew) else { break };
-            self.progress.note_disk(true);
+        while (self.sent > after || after < engine.log().kept_after()) && !is_safely_in_memory(self.sent) {
+            let reopen = || Some(disk::logs_after(&driver, self.sent)?.read_after(self.sent));
+            let Some(reading) = reader.take().or_else(reopen) else { break };
+            self.progress.set_reads_disk(true);
             self.to.flush().await.map_err(FrameError::from)?;
             let Some((reading, batches)) = disk::read_some(&driver, reading, self.sent).await else { break };
-            self.obey_pending().await?;
+            self.handle_orders().await?;
             // A handover's release has already sent the remaining records from memory.
             if batches.first().is_some_and(|batch| batch.first != self.sent.next()) {
                 break;
@@ -275,49 +275,49 @@ impl<E: Env> Sender<E> {
             }
             reader = (!batches.is_empty()).then_some(reading);
         }
-        self.progress.note_disk(false);
+        self.progress.set_reads_disk(false);
         Ok(())
     }
 
     /// Sends a full sync: all data, interleaved with changes to the data that was already sent.
-    async fn walk(&mut self) -> Result<(), Ended> {
+    async fn send_scan(&mut self) -> Result<(), StreamError> {
         let engine = Arc::clone(self.driver.engine());
-        self.progress.note_disk(false);
-        self.progress.note_walk();
+        self.progress.set_reads_disk(false);
+        self.progress.start_scan();
         let mut scan = Scan::new(ScanScope::FullSync, engine.log().end(), RECORDS_BYTES_MAX);
         self.sent = scan.position().seq;
         let mut heartbeat_at = self.driver.env().now();
         loop {
             if scan.is_between_chunks() {
-                self.obey_pending().await?;
+                self.handle_orders().await?;
                 self.send_hints().await?;
                 if self.driver.env().now() >= heartbeat_at {
                     self.heartbeat().await?;
                     heartbeat_at = self.driver.env().now().plus(HEARTBEAT);
                 }
             }
-            match next_step(&mut scan, &engine, self.log_bytes.clamp(WALK_BYTES_MIN, WALK_BYTES_MAX)).await? {
+            match next_step(&mut scan, &engine, self.log_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)).await? {
                 ScanStep::Records(batch) => self.send_batch(&batch).await?,
                 ScanStep::Chunk(chunk) if chunk.is_empty() => {}
                 ScanStep::Chunk(chunk) => {
                     self.send(&PrimaryFrame::Walk { epoch: self.epoch, next: scan.cursor() }, &chunk).await?;
                     self.log_bytes = 0;
-                    self.progress.note_sent(self.sent, self.driver.env().now());
+                    self.progress.record_sent(self.sent, self.driver.env().now());
                     // Acknowledgements and the records of other streams are handled between two chunks.
                     tokio::task::yield_now().await;
-                    let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
+                    let pause = self.bandwidth.charge(chunk.len(), self.driver.env().now());
                     self.drain_log_for(pause, &mut scan).await?;
                 }
-                ScanStep::Busy => self.drain_log_for(LANE_BUSY, &mut scan).await?,
+                ScanStep::Busy => self.drain_log_for(BUSY_LANE_DELAY, &mut scan).await?,
                 ScanStep::Done => break,
             }
         }
         let end = engine.log().end();
         self.send_log_through(end.seq).await?;
         // An order that came during these writes may have ended the stream. The data may then be gone, too.
-        self.obey_pending().await?;
+        self.handle_orders().await?;
         if engine.log().end().seq < self.sent {
-            return Err(Ended::Closed);
+            return Err(StreamError::Closed);
         }
         let history = self.driver.history();
         self.send(&PrimaryFrame::WalkDone { epoch: self.epoch, end, history }, &[]).await?;
@@ -326,11 +326,11 @@ impl<E: Env> Sender<E> {
     }
 
     /// Pauses the scan, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
-    async fn drain_log_for(&mut self, pause: Duration, scan: &mut Scan) -> Result<(), Ended> {
+    async fn drain_log_for(&mut self, pause: Duration, scan: &mut Scan) -> Result<(), StreamError> {
         let env = self.driver.env().clone();
         let until = env.now().plus(pause);
         while env.now() < until {
-            self.obey_pending().await?;
+            self.handle_orders().await?;
             let end = self.driver.engine().log().end().seq;
             while let Some(batch) = scan.records(self.driver.engine(), end)? {
                 self.send_batch(&batch).await?;
@@ -341,7 +341,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    async fn follow_log(&mut self) -> Result<(), Ended> {
+    async fn follow_log(&mut self) -> Result<(), StreamError> {
         let env = self.driver.env().clone();
         self.grant_due_at = Some(Mono::ZERO);
         self.ask_for_grant(env.now()).await?;
@@ -349,25 +349,25 @@ impl<E: Env> Sender<E> {
         let mut timer = pin!(env.sleep(HEARTBEAT));
         let (mut is_idle, mut sent_before) = (true, self.sent);
         loop {
-            let news = self.driver.log_news();
-            let moved = OptionFuture::from(is_idle.then(|| self.driver.committed_news()));
+            let appended = self.driver.next_append();
+            let moved = OptionFuture::from(is_idle.then(|| self.driver.next_commit()));
             // Read the log's end before the orders, so that no record written after a close order is sent.
             let end = self.driver.engine().log().end().seq;
-            self.obey_pending().await?;
+            self.handle_orders().await?;
             self.send_log_through(end).await?;
             self.send_hints().await?;
             self.to.flush().await.map_err(FrameError::from)?;
             if self.checker.poll(self.epoch, end) {
                 self.send_probe().await?;
             }
-            if is_idle && self.driver.committed() > self.told_committed {
+            if is_idle && self.driver.committed() > self.sent_committed {
                 (is_idle, sent_before) = (false, self.sent);
                 timer.set(env.sleep(MARK_DELAY));
             }
             tokio::select! {
                 biased;
-                order = self.orders.recv() => self.obey(order.unwrap_or(Order::Broken)).await?,
-                () = news => {}
+                order = self.orders.recv() => self.handle_order(order.unwrap_or(Order::Broken)).await?,
+                () = appended => {}
                 _ = moved, if is_idle => {}
                 () = &mut timer => {
                     is_idle = std::mem::replace(&mut sent_before, self.sent) == self.sent;
@@ -387,7 +387,7 @@ impl<E: Env> Sender<E> {
         }
     }
 
-    async fn send_hints(&mut self) -> Result<(), Ended> {
+    async fn send_hints(&mut self) -> Result<(), StreamError> {
         for hints in self.hints.poll(self.driver.env(), self.driver.engine()) {
             self.send(&PrimaryFrame::Hints, &hints).await?;
         }
@@ -395,38 +395,38 @@ impl<E: Env> Sender<E> {
     }
 
     /// Sends the consistency check's next probe, directly after the record at which its digests were computed.
-    async fn send_probe(&mut self) -> Result<(), Ended> {
+    async fn send_probe(&mut self) -> Result<(), StreamError> {
         self.task.go_home().await;
         let Some((at, items)) = self.checker.probe() else { return Ok(()) };
-        self.obey_pending().await?;
+        self.handle_orders().await?;
         self.send_log_through(at).await?;
         self.send(&PrimaryFrame::Probe { at }, &items).await?;
         self.to.flush().await.map_err(FrameError::from)?;
         Ok(())
     }
 
-    async fn heartbeat(&mut self) -> Result<(), Ended> {
+    async fn heartbeat(&mut self) -> Result<(), StreamError> {
         let committed = self.driver.committed();
         let end = self.driver.engine().log().end().seq;
-        self.told_committed = committed;
+        self.sent_committed = committed;
         self.send(&PrimaryFrame::Heartbeat { epoch: self.epoch, end, committed }, &[]).await?;
         self.ask_for_grant(self.driver.env().now()).await?;
         self.to.flush().await.map_err(FrameError::from)?;
-        self.progress.note_sent(self.sent, self.driver.env().now());
+        self.progress.record_sent(self.sent, self.driver.env().now());
         Ok(())
     }
 
-    async fn obey_pending(&mut self) -> Result<(), Ended> {
+    async fn handle_orders(&mut self) -> Result<(), StreamError> {
         while let Ok(order) = self.orders.try_recv() {
-            self.obey(order).await?;
+            self.handle_order(order).await?;
         }
         Ok(())
     }
 
-    async fn obey(&mut self, order: Order) -> Result<(), Ended> {
+    async fn handle_order(&mut self, order: Order) -> Result<(), StreamError> {
         match order {
             Order::Core(Output::Release { epoch, last, .. }) => self.release(epoch, last).await,
-            Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(Ended::Closed),
+            Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(StreamError::Closed),
             Order::Check(result) => {
                 self.checker.request(result);
                 Ok(())
@@ -440,7 +440,7 @@ impl<E: Env> Sender<E> {
     }
 
     /// Sends the last records under the successor's epoch, and then the release.
-    async fn release(&mut self, epoch: ShardEpoch, last: Position) -> Result<(), Ended> {
+    async fn release(&mut self, epoch: ShardEpoch, last: Position) -> Result<(), StreamError> {
         self.epoch = epoch;
         self.send_log_through(last.seq).await?;
         self.send(&PrimaryFrame::Release { epoch, last }, &[]).await?;
@@ -449,7 +449,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    async fn send_log_through(&mut self, through: Seq) -> Result<(), Ended> {
+    async fn send_log_through(&mut self, through: Seq) -> Result<(), StreamError> {
         let engine = Arc::clone(self.driver.engine());
         let mut bytes = 0_usize;
         while let Some(batch) = engine.log().read_through(self.sent, through, RECORDS_BYTES_MAX)? {
@@ -462,7 +462,7 @@ impl<E: Env> Sender<E> {
         Ok(())
     }
 
-    async fn send_batch(&mut self, batch: &Batch) -> Result<(), Ended> {
+    async fn send_batch(&mut self, batch: &Batch) -> Result<(), StreamError> {
         let committed = self.driver.committed();
         let frame = PrimaryFrame::Records {
             epoch: self.epoch,
@@ -476,22 +476,22 @@ impl<E: Env> Sender<E> {
         self.sent = batch.last;
         self.log_bytes = self.log_bytes.saturating_add(batch.bytes.len());
         let now = self.driver.env().now();
-        self.progress.note_sent(self.sent, now);
-        self.told_committed = committed;
+        self.progress.record_sent(self.sent, now);
+        self.sent_committed = committed;
         self.ask_for_grant(now).await
     }
 
     /// Adds a lease grant request to the write buffer, if one is due.
-    async fn ask_for_grant(&mut self, now: Mono) -> Result<(), Ended> {
+    async fn ask_for_grant(&mut self, now: Mono) -> Result<(), StreamError> {
         let Some(due_at) = self.grant_due_at.as_mut().filter(|due_at| now >= **due_at) else { return Ok(()) };
-        *due_at = now.plus(GRANT_EVERY);
+        *due_at = now.plus(GRANT_INTERVAL);
         match self.driver.inspect(|core| core.grant_request(now)).flatten() {
             Some(request) => self.send(&PrimaryFrame::AskGrant(request), &[]).await,
             None => Ok(()),
         }
     }
 
-    async fn send(&mut self, frame: &PrimaryFrame, payload: &[u8]) -> Result<(), Ended> {
+    async fn send(&mut self, frame: &PrimaryFrame, payload: &[u8]) -> Result<(), StreamError> {
         write_with_payload(&mut self.to, frame, payload).await?;
         Ok(())
     }

@@ -17,10 +17,10 @@ use super::{Host, StorageReport};
 
 /// For how long, and how often, failed reads are retried. This disk may be the shard's only copy. The timeout is
 /// limited because the shard may be waiting for this disk instead of recovering from another.
-const READ_LIMIT: Duration = Duration::from_secs(60);
-const READ_EVERY: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const READ_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the loader checks whether the disk tier has freed memory.
-const TIER_LOOK: Duration = Duration::from_millis(1);
+const TIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Loads the files, claims them for this boot, and reports their contents to the core. After an in-process restart,
 /// `in_memory` describes the engine's data. Returns `None` if the process shuts down meanwhile.
@@ -39,14 +39,14 @@ pub(super) fn load(
     let found = match read(&*host, &config, &report, in_memory.is_none())? {
         Ok(found) => found,
         Err(problem) => {
-            go_without(&*host, &report, problem, in_memory);
+            run_without_disk(&*host, &report, problem, in_memory);
             return Some(LogWriter::new(host, volumes, FileState::Unusable, report));
         }
     };
     let held = in_memory.unwrap_or_else(|| found.held().clone());
     let (position, written_ms) = (found.position(), found.written_ms());
-    let is_beginning = *found.held() == held || held.history.is_prefix(position, held.end);
-    let boots = found.boots().iter().filter(|_| is_beginning);
+    let is_prefix = *found.held() == held || held.history.is_prefix(position, held.end);
+    let boots = found.boots().iter().filter(|_| is_prefix);
     let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
     let (keys, took_ms) = (host.engine().key_count(), host.now().ms_since(began));
     if let dropped_bytes @ 1.. = found.torn_bytes() {
@@ -54,17 +54,22 @@ pub(super) fn load(
     }
     tracing::info!(%position, keys, took_ms, "the disk is loaded");
     report.update(|facts| (facts.keys_loaded, facts.problem) = (keys, None));
-    let files = FileState::Found { found: Box::new(found), lineage: is_beginning.then_some(duty.lineage) };
-    let mut keeper = LogWriter::new(Arc::clone(&host), volumes, files, report);
+    let files = FileState::Unclaimed { found: Box::new(found), lineage: is_prefix.then_some(duty.lineage) };
+    let mut writer = LogWriter::new(Arc::clone(&host), volumes, files, report);
     // The ring may recover the shard from this disk as soon as it is announced, so the manifest must list this boot
     // first.
-    keeper.claim(duty);
-    host.tell(Input::Loaded { held, boots, written_ms });
-    Some(keeper)
+    writer.claim(duty);
+    host.send_input(Input::Loaded { held, boots, written_ms });
+    Some(writer)
 }
 
 /// Runs the member without its disk: reports to the core that the disk is empty and stopped.
-pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: StorageProblem, in_memory: Option<HeldLog>) {
+pub(super) fn run_without_disk(
+    host: &dyn Host,
+    report: &StorageReport,
+    problem: StorageProblem,
+    in_memory: Option<HeldLog>,
+) {
     tracing::error!(
         why = problem.message,
         "the files are left as they are: this member keeps its data in memory alone"
@@ -74,8 +79,8 @@ pub(super) fn go_without(host: &dyn Host, report: &StorageReport, problem: Stora
         lazy_free::drop_now(host.engine().clear());
     }
     report.update(|facts| (facts.state, facts.problem) = (StorageState::Stopped, Some(problem)));
-    host.tell(Input::Loaded { held, boots: Vec::new(), written_ms: 0 });
-    host.tell(Input::DiskStopped);
+    host.send_input(Input::Loaded { held, boots: Vec::new(), written_ms: 0 });
+    host.send_input(Input::DiskStopped);
 }
 
 /// Opens the files and, with `fills`, loads their data into the engine. Returns `None` if the process shuts down
@@ -102,12 +107,12 @@ fn read(
             Err(error) if error.io_kind().is_none() || !fills => return Some(Err(problem(&error))),
             Err(error) => error,
         };
-        if host.now().since(*failed_at.get_or_insert(host.now())) >= READ_LIMIT {
+        if host.now().since(*failed_at.get_or_insert(host.now())) >= READ_TIMEOUT {
             return Some(Err(StorageProblem { cause: StorageCause::Failing, message: error.to_string() }));
         }
         tracing::error!(%error, "the disk cannot be read, and is tried again");
         report.update(|facts| (facts.errors, facts.problem) = (facts.errors + 1, Some(problem(&error))));
-        host.pause(READ_EVERY);
+        host.pause(READ_RETRY_INTERVAL);
     }
 }
 
@@ -117,17 +122,17 @@ fn fill_engine(
     report: &StorageReport,
 ) -> Result<ControlFlow<()>, StoreError> {
     report.update(|facts| facts.load_bytes = (0, found.bytes()));
-    let goes_on = |bytes| {
+    let on_progress = |bytes| {
         report.update(|facts| facts.load_bytes.0 += bytes);
         // Replaying the log repeats all the writes that fragmented the previous process's memory.
         defrag::finish();
         while host.engine().is_tier_overloaded() && host.duty().is_some() {
-            std::thread::sleep(TIER_LOOK);
+            std::thread::sleep(TIER_POLL_INTERVAL);
         }
         if host.duty().is_some() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     let fill = || {
-        if found.load_snapshot(host.engine(), goes_on)?.is_break() {
+        if found.load_snapshot(host.engine(), on_progress)?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
         // If no primary answers, load the whole log. If a new primary has replaced its tail, that costs a full sync.
@@ -138,7 +143,7 @@ fn fill_engine(
                 tracing::info!(records, "the log's last records were never acknowledged, and are left out");
             }
         }
-        found.load_log(host.engine(), goes_on)
+        found.load_log(host.engine(), on_progress)
     };
     // Load on a temporary thread. Memory belongs to the heap of the thread that allocated it, and only after that
     // thread exits can serving threads reuse what they free.

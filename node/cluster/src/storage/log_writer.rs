@@ -17,9 +17,9 @@ use ringmaster_store::{Files, OpenedStore, Store, StoreError, Volumes, WrittenSn
 use rustix::io::Errno;
 
 use super::report::problem;
-use super::snapshot::Snapshotting;
+use super::snapshot::SnapshotJob;
 use super::{Host, StorageReport};
-use crate::replication::Appended;
+use crate::replication::DiskProgress;
 
 /// How long a write may stay unsynced when no reply waits for the fsync.
 const SYNC_AFTER: Duration = Duration::from_millis(900);
@@ -35,13 +35,13 @@ const LOG_BYTES: u64 = 1 << 30;
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The delay before retrying the log after an error. The delay between snapshots starts here too, and doubles while
 /// errors persist.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 pub(super) enum FileState {
     /// Opened, but this boot is not in the manifest yet. `lineage` is set if the files hold a prefix of that lineage's
     /// data.
-    Found {
+    Unclaimed {
         found: Box<OpenedStore>,
         lineage: Option<u64>,
     },
@@ -56,7 +56,7 @@ pub(super) enum Failure {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("the disk is slower than the writes: the log in memory has dropped records that it lacks")]
-    LostTouch,
+    FellBehind,
     /// The data was discarded. This is not a disk problem.
     #[error("the data was dropped meanwhile")]
     Outdated,
@@ -64,16 +64,16 @@ pub(super) enum Failure {
 
 enum Snapshot {
     None,
-    Written(Snapshotting),
+    Writing(SnapshotJob),
     /// Written, but adopted only once its last record is committed, because a restart could not roll back past it.
-    Waits(WrittenSnapshot),
+    Pending(WrittenSnapshot),
 }
 
 /// The last error of the log or the snapshots, and the time of the next retry.
 #[derive(Default)]
-struct Setback {
+struct RetryState {
     problem: Option<StorageProblem>,
-    again_at: Mono,
+    retry_at: Mono,
 }
 
 pub(super) struct LogWriter {
@@ -93,16 +93,16 @@ pub(super) struct LogWriter {
     covered_at: Mono,
     is_listed_as_complete: bool,
     has_sync_failed: bool,
-    log: Setback,
+    log: RetryState,
     snapshot: Snapshot,
-    snapshots: Setback,
+    snapshots: RetryState,
     snapshot_pause: Duration,
     /// Forces a snapshot, regardless of the log's size.
     wants_snapshot: bool,
     /// The in-memory log dropped records that the disk lacks, and no snapshot has closed that gap yet.
     is_behind: bool,
     /// The last report to the core: a lineage and its synced sequence, or `Err` if the disk has stopped.
-    told: Option<Result<(u64, Seq), ()>>,
+    reported: Option<Result<(u64, Seq), ()>>,
     measured_at: Mono,
 }
 
@@ -120,13 +120,13 @@ impl LogWriter {
             unsynced_bytes: 0,
             is_listed_as_complete: false,
             has_sync_failed: false,
-            log: Setback::default(),
+            log: RetryState::default(),
             snapshot: Snapshot::None,
-            snapshots: Setback::default(),
-            snapshot_pause: AGAIN_AFTER,
+            snapshots: RetryState::default(),
+            snapshot_pause: RETRY_DELAY,
             wants_snapshot: false,
             is_behind: false,
-            told: None,
+            reported: None,
             measured_at: Mono::ZERO,
         }
     }
@@ -136,7 +136,7 @@ impl LogWriter {
     pub(super) fn step(&mut self) -> Option<Seq> {
         let duty = self.host.duty()?;
         self.work(duty, false);
-        let follows = duty.is_urgent && duty.may_change && self.log.problem.is_none() && self.is_of(duty);
+        let follows = duty.is_urgent && duty.may_change && self.log.problem.is_none() && self.has_lineage_of(duty);
         match &self.files {
             FileState::Claimed(store) if follows => Some(store.end()),
             _ => None,
@@ -148,9 +148,9 @@ impl LogWriter {
     pub(super) fn close(&mut self, end: Seq) -> ControlFlow<()> {
         let Some(duty) = self.host.duty().filter(|duty| duty.is_whole) else { return ControlFlow::Break(()) };
         self.work(DiskDuty { is_urgent: true, ..duty }, true);
-        let (is_of_data, is_healthy) = (self.is_of(duty), self.log.problem.is_none());
+        let (is_current, is_healthy) = (self.has_lineage_of(duty), self.log.problem.is_none());
         let FileState::Claimed(store) = &mut self.files else { return ControlFlow::Break(()) };
-        if is_of_data && store.synced().is_some_and(|synced| synced >= end) {
+        if is_current && store.synced().is_some_and(|synced| synced >= end) {
             self.snapshot = Snapshot::None;
             match store.complete().and_then(|()| store.abort_snapshot()) {
                 Ok(()) => tracing::info!(%end, "the files are closed in good order"),
@@ -158,8 +158,8 @@ impl LogWriter {
             }
             return ControlFlow::Break(());
         }
-        let may_get_there = duty.may_change && is_healthy && self.snapshots.problem.is_none();
-        if may_get_there { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        let may_finish = duty.may_change && is_healthy && self.snapshots.problem.is_none();
+        if may_finish { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 
     /// Tries to add this process to the manifest.
@@ -169,42 +169,43 @@ impl LogWriter {
         }
     }
 
-    fn work(&mut self, duty: DiskDuty, closes: bool) {
-        if self.host.now() >= self.log.again_at && !matches!(self.files, FileState::Unusable) {
-            match self.try_claim(duty).and_then(|()| self.tend_log(duty)) {
+    fn work(&mut self, duty: DiskDuty, is_closing: bool) {
+        if self.host.now() >= self.log.retry_at && !matches!(self.files, FileState::Unusable) {
+            match self.try_claim(duty).and_then(|()| self.maintain_log(duty)) {
                 Ok(()) if self.log.problem.take().is_some() => tracing::info!("the disk takes writes again"),
                 Ok(()) => {}
                 Err(failure) => self.log_failed(failure),
             }
         }
         // Report the sync before the snapshot work, because replies are waiting for it.
-        self.tell();
+        self.notify_core();
         if duty.may_change
-            && self.is_of(duty)
-            && let Err(failure) = self.tend_snapshot(duty.lineage, closes)
+            && self.has_lineage_of(duty)
+            && let Err(failure) = self.maintain_snapshot(duty.lineage, is_closing)
         {
             self.snapshot_failed(failure);
         }
-        self.tell();
+        self.notify_core();
         self.publish();
     }
 
-    fn is_of(&self, duty: DiskDuty) -> bool {
+    fn has_lineage_of(&self, duty: DiskDuty) -> bool {
         self.lineage == Some(duty.lineage)
     }
 
     fn try_claim(&mut self, duty: DiskDuty) -> Result<(), Failure> {
-        let FileState::Found { found, lineage } = &self.files else { return Ok(()) };
+        let FileState::Unclaimed { found, lineage } = &self.files else { return Ok(()) };
         // The core does not know the ring yet. With `always`, a process that starts from a complete disk must leave it
         // complete, however soon it exits.
-        let goes_on_so = self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
-        let is_complete = duty.is_complete || goes_on_so;
+        let stays_complete =
+            self.report.sync() == SyncMode::Always && found.boots().iter().any(|boot| boot.is_complete);
+        let is_complete = duty.is_complete || stays_complete;
         let store = if *lineage == Some(duty.lineage) {
             let store = found.claim(is_complete)?;
             (self.lineage, self.appended) = (*lineage, found.position());
             // Publish the progress now. Catch-up records may arrive before the first step, and must not outrun the
             // disk.
-            self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: false }));
+            self.host.set_progress(Some(DiskProgress { seq: store.end(), at: self.host.now(), is_urgent: false }));
             store
         } else if duty.may_change {
             found.claim_cleared(is_complete)?
@@ -215,7 +216,7 @@ impl LogWriter {
         Ok(())
     }
 
-    fn tend_log(&mut self, duty: DiskDuty) -> Result<(), Failure> {
+    fn maintain_log(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         if !duty.may_change {
             return Ok(());
@@ -223,8 +224,8 @@ impl LogWriter {
         let log = self.host.engine().log();
         if self.lineage.is_some_and(|lineage| lineage != duty.lineage) {
             (self.lineage, self.snapshot, self.is_behind) = (None, Snapshot::None, false);
-            (self.snapshots, self.appended) = (Setback::default(), Position::default());
-            self.host.note_appended(None);
+            (self.snapshots, self.appended) = (RetryState::default(), Position::default());
+            self.host.set_progress(None);
             store.clear()?;
         }
         if self.lineage.is_none() {
@@ -245,7 +246,7 @@ impl LogWriter {
         }
         if self.log.problem.is_some() {
             // Resuming requires twice the reserve, so that the log does not stop and restart with every record.
-            check_room(&*self.volumes.log, 2, "the log")?;
+            check_space(&*self.volumes.log, 2, "the log")?;
             store.prepare()?;
         }
         store.forget_former_boots()?;
@@ -274,10 +275,10 @@ impl LogWriter {
                 Ok(None) => break,
                 Ok(Some(batch)) => {
                     let (volume, bytes) = (&*self.volumes.log, batch.bytes.len() as u64);
-                    if check_room_after(volume, buffered_bytes + bytes, 1, "the log").is_err() {
+                    if check_space_after(volume, buffered_bytes + bytes, 1, "the log").is_err() {
                         store.flush()?;
                         buffered_bytes = 0;
-                        check_room_after(volume, bytes, 1, "the log")?;
+                        check_space_after(volume, bytes, 1, "the log")?;
                     }
                     buffered_bytes += bytes;
                     store.append(&batch, self.host.wall_ms())?;
@@ -296,7 +297,7 @@ impl LogWriter {
             }
         }
         store.flush()?;
-        self.host.note_appended(Some(Appended { seq: store.end(), at: self.host.now(), is_urgent: duty.is_urgent }));
+        self.host.set_progress(Some(DiskProgress { seq: store.end(), at: self.host.now(), is_urgent: duty.is_urgent }));
         let is_late = now.since(self.synced_at) >= SYNC_AFTER || self.unsynced_bytes >= UNSYNCED_BYTES_MAX;
         if duty.is_urgent || is_late || self.log.problem.is_some() {
             self.unsynced_bytes = 0;
@@ -311,20 +312,20 @@ impl LogWriter {
         Ok(())
     }
 
-    fn tend_snapshot(&mut self, lineage: u64, closes: bool) -> Result<(), Failure> {
+    fn maintain_snapshot(&mut self, lineage: u64, is_closing: bool) -> Result<(), Failure> {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let is_needed = store.needs_snapshot() || self.log.problem.is_some();
         let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
         let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
-        if let Snapshot::Written(snapshotting) = &self.snapshot {
+        if let Snapshot::Writing(snapshotting) = &self.snapshot {
             // A throttled snapshot could be so much slower than the writes that the log fills the volume first.
             if is_needed || store.replay_bytes() > long_bytes + long_bytes / 4 {
                 snapshotting.hurry();
             }
             let Some(outcome) = snapshotting.outcome() else { return Ok(()) };
-            self.snapshot = Snapshot::Waits(outcome?);
+            self.snapshot = Snapshot::Pending(outcome?);
         }
-        if let Snapshot::Waits(written) = &self.snapshot {
+        if let Snapshot::Pending(written) = &self.snapshot {
             let is_reached = store.end() >= written.seq() || self.log.problem.is_some();
             // With `always`, records are committed only once this disk has them, and a stopped log cannot store them.
             // So adopt the snapshot uncommitted: it still holds every earlier record. If a new primary lacks its last
@@ -341,71 +342,71 @@ impl LogWriter {
                 self.report.update(|facts| facts.snapshots += 1);
                 (self.snapshot, self.is_behind, self.snapshots.problem) = (Snapshot::None, false, None);
                 if self.log.problem.is_none() {
-                    self.snapshot_pause = AGAIN_AFTER;
+                    self.snapshot_pause = RETRY_DELAY;
                 }
             }
             return Ok(());
         }
         let is_long = store.replay_bytes() > long_bytes;
-        self.wants_snapshot |= self.report.is_snapshot_asked_for();
-        let is_due = store.needs_snapshot() || (!closes && (is_long || self.wants_snapshot));
-        if is_due && self.host.now() >= self.snapshots.again_at {
+        self.wants_snapshot |= self.report.is_snapshot_requested();
+        let is_due = store.needs_snapshot() || (!is_closing && (is_long || self.wants_snapshot));
+        if is_due && self.host.now() >= self.snapshots.retry_at {
             // Data is smaller in a snapshot than in memory, but rarely below a quarter of that size.
             let room = self.volumes.main.space().ok().filter(|room| room.capacity_bytes > 0);
             if let Some(room) = room.filter(|room| room.free_bytes < data_bytes / 4) {
-                return Err(no_room("a snapshot", room.free_bytes).into());
+                return Err(no_space("a snapshot", room.free_bytes).into());
             }
-            check_room(&*self.volumes.main, 2, "a snapshot")?;
+            check_space(&*self.volumes.main, 2, "a snapshot")?;
             let (host, files) = (Arc::clone(&self.host), Arc::clone(&self.volumes.main));
-            let begun = Snapshotting::begin(host, files, store.begin_snapshot()?, lineage);
+            let begun = SnapshotJob::begin(host, files, store.begin_snapshot()?, lineage);
             let failed = |error| StoreError::Io { file: "the snapshot's thread".to_owned(), error };
-            (self.snapshot, self.wants_snapshot) = (Snapshot::Written(begun.map_err(failed)?), false);
+            (self.snapshot, self.wants_snapshot) = (Snapshot::Writing(begun.map_err(failed)?), false);
             self.report.update(|facts| (facts.is_snapshotting, facts.is_snapshot_requested) = (true, false));
             if self.log.problem.is_some() {
-                self.put_off_snapshots();
+                self.delay_snapshots();
             }
         }
         Ok(())
     }
 
     fn log_failed(&mut self, failure: Failure) {
-        let Some(problem) = self.note(&failure) else { return };
+        let Some(problem) = self.record_failure(&failure) else { return };
         if self.log.problem.as_ref().is_none_or(|before| before.cause != problem.cause) {
             tracing::error!(%failure, "the log is not written to the disk");
             // A snapshot replaces the log files, which frees their space and discards any damage from a failed fsync.
             let has_log = matches!(&self.files, FileState::Claimed(store) if store.replay_bytes() > 0);
             self.wants_snapshot |= has_log && problem.cause != StorageCause::ReadOnly;
         }
-        self.log = Setback { problem: Some(problem), again_at: self.host.now().plus(AGAIN_AFTER) };
+        self.log = RetryState { problem: Some(problem), retry_at: self.host.now().plus(RETRY_DELAY) };
         self.unsynced_bytes = 0;
-        self.host.note_appended(None);
-        self.make_room();
+        self.host.set_progress(None);
+        self.free_space();
     }
 
     fn snapshot_failed(&mut self, failure: Failure) {
         self.snapshot = Snapshot::None;
-        let is_outdated = self.host.duty().is_none_or(|duty| !self.is_of(duty));
-        if let Some(problem) = self.note(&failure).filter(|_| !is_outdated) {
+        let is_outdated = self.host.duty().is_none_or(|duty| !self.has_lineage_of(duty));
+        if let Some(problem) = self.record_failure(&failure).filter(|_| !is_outdated) {
             if self.snapshots.problem.as_ref().is_none_or(|before| before.cause != problem.cause) {
                 tracing::error!(%failure, "a snapshot could not be written");
             }
             (self.snapshots.problem, self.wants_snapshot) = (Some(problem), true);
-            self.put_off_snapshots();
+            self.delay_snapshots();
         }
         // If this fails, the next snapshot removes the file.
         if let FileState::Claimed(store) = &mut self.files {
             drop(store.abort_snapshot());
         }
-        self.make_room();
+        self.free_space();
     }
 
-    fn put_off_snapshots(&mut self) {
-        self.snapshots.again_at = self.host.now().plus(self.snapshot_pause);
-        self.snapshot_pause = (self.snapshot_pause * 2).min(AGAIN_AFTER_MAX);
+    fn delay_snapshots(&mut self) {
+        self.snapshots.retry_at = self.host.now().plus(self.snapshot_pause);
+        self.snapshot_pause = (self.snapshot_pause * 2).min(RETRY_DELAY_MAX);
     }
 
     /// On a full volume, deletes the old log files that were kept only for replicas.
-    fn make_room(&mut self) {
+    fn free_space(&mut self) {
         let mut problems = [&self.log, &self.snapshots].into_iter().flat_map(|setback| &setback.problem);
         if problems.any(|problem| problem.cause == StorageCause::Full)
             && let FileState::Claimed(store) = &mut self.files
@@ -416,15 +417,15 @@ impl LogWriter {
 
     /// Records a failure, and returns the disk problem that it indicates, if any. A second failed fsync stops all
     /// writing permanently.
-    fn note(&mut self, failure: &Failure) -> Option<StorageProblem> {
+    fn record_failure(&mut self, failure: &Failure) -> Option<StorageProblem> {
         let error = match failure {
             Failure::Outdated => return None,
-            Failure::LostTouch | Failure::Store(StoreError::OutOfOrder(_)) => return Some(lost_touch()),
+            Failure::FellBehind | Failure::Store(StoreError::OutOfOrder(_)) => return Some(fell_behind()),
             Failure::Store(error) => error,
         };
         self.report.update(|facts| facts.errors += 1);
         let problem = problem(error);
-        let is_bad_sync = is_of_fsync(error) && problem.cause == StorageCause::IoError;
+        let is_bad_sync = is_fsync_failure(error) && problem.cause == StorageCause::IoError;
         if is_bad_sync && std::mem::replace(&mut self.has_sync_failed, true) {
             tracing::error!(%error, "a second fsync has failed: this member writes to its disk no more");
             (self.snapshot, self.files) = (Snapshot::None, FileState::Unusable);
@@ -435,32 +436,32 @@ impl LogWriter {
     }
 
     /// Reports the synced sequence, or that the disk has stopped, to the core if that has changed.
-    fn tell(&mut self) {
+    fn notify_core(&mut self) {
         let store = match &self.files {
             FileState::Claimed(store) => Some(store),
-            FileState::Found { .. } | FileState::Unusable => None,
+            FileState::Unclaimed { .. } | FileState::Unusable => None,
         };
         let synced = self.lineage.zip(store.and_then(|store| store.synced()));
         let is_stopped = matches!(self.files, FileState::Unusable)
             || self.log.problem.is_some()
             || self.is_behind
             || (synced.is_none() && self.snapshots.problem.is_some());
-        let news = if is_stopped { Some(Err(())) } else { synced.map(Ok) };
-        let Some(news) = news.filter(|news| self.told != Some(*news)) else { return };
-        self.told = Some(news);
-        self.host.offer(news.ok().zip(store).map(|((lineage, _), store)| (lineage, store.logs())));
-        self.host.tell(news.map_or(Input::DiskStopped, |(lineage, seq)| Input::Synced { lineage, seq }));
+        let update = if is_stopped { Some(Err(())) } else { synced.map(Ok) };
+        let Some(update) = update.filter(|update| self.reported != Some(*update)) else { return };
+        self.reported = Some(update);
+        self.host.offer(update.ok().zip(store).map(|((lineage, _), store)| (lineage, store.logs())));
+        self.host.send_input(update.map_or(Input::DiskStopped, |(lineage, seq)| Input::Synced { lineage, seq }));
     }
 
     fn publish(&mut self) {
         let now = self.host.now();
-        if self.measured_at == Mono::ZERO || now.since(self.measured_at) >= AGAIN_AFTER {
+        if self.measured_at == Mono::ZERO || now.since(self.measured_at) >= RETRY_DELAY {
             self.measured_at = now;
             let rooms = [&self.volumes.main, &self.volumes.log].map(|files| files.space().unwrap_or_default());
             let has_grown =
                 rooms.iter().zip(self.report.rooms()).any(|(is, was)| is.capacity_bytes > was.capacity_bytes);
             if has_grown {
-                (self.snapshots.again_at, self.snapshot_pause) = (now, AGAIN_AFTER);
+                (self.snapshots.retry_at, self.snapshot_pause) = (now, RETRY_DELAY);
             }
             self.report.update(|facts| facts.disk_space = rooms);
         }
@@ -472,7 +473,7 @@ impl LogWriter {
                 return;
             }
             let problem = self.log.problem.as_ref().or(self.snapshots.problem.as_ref());
-            facts.problem = problem.cloned().or_else(|| self.is_behind.then(lost_touch));
+            facts.problem = problem.cloned().or_else(|| self.is_behind.then(fell_behind));
             let FileState::Claimed(store) = &self.files else { return };
             facts.state = match store.synced() {
                 _ if self.log.problem.is_some() => StorageState::Stopped,
@@ -491,29 +492,29 @@ impl LogWriter {
 
 /// Whether the fsync itself failed. Syncing a directory opens it first, and running out of file descriptors there is
 /// not a disk problem.
-fn is_of_fsync(error: &StoreError) -> bool {
+fn is_fsync_failure(error: &StoreError) -> bool {
     let StoreError::Sync { error, .. } = error else { return false };
     !matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
-fn lost_touch() -> StorageProblem {
-    StorageProblem { cause: StorageCause::Slow, message: Failure::LostTouch.to_string() }
+fn fell_behind() -> StorageProblem {
+    StorageProblem { cause: StorageCause::Slow, message: Failure::FellBehind.to_string() }
 }
 
 /// Fails unless the volume has `times` its reserve free. A volume of unknown size always passes.
-pub(super) fn check_room(files: &dyn Files, times: u64, what: &str) -> Result<(), StoreError> {
-    check_room_after(files, 0, times, what)
+pub(super) fn check_space(files: &dyn Files, times: u64, what: &str) -> Result<(), StoreError> {
+    check_space_after(files, 0, times, what)
 }
 
 /// Like [`check_space`], assuming that `bytes` more are written first.
-fn check_room_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
+fn check_space_after(files: &dyn Files, bytes: u64, times: u64, what: &str) -> Result<(), StoreError> {
     let room = files.space().unwrap_or_default();
     let reserve_bytes = times * RESERVE_BYTES.min(room.capacity_bytes / 32);
     let has_room = room.capacity_bytes == 0 || room.free_bytes >= bytes + reserve_bytes;
-    if has_room { Ok(()) } else { Err(no_room(what, room.free_bytes)) }
+    if has_room { Ok(()) } else { Err(no_space(what, room.free_bytes)) }
 }
 
-fn no_room(what: &str, free_bytes: u64) -> StoreError {
+fn no_space(what: &str, free_bytes: u64) -> StoreError {
     let why = format!("the volume has only {free_bytes} bytes free");
     StoreError::Io { file: what.to_owned(), error: io::Error::new(io::ErrorKind::StorageFull, why) }
 }

@@ -77,7 +77,7 @@ impl StorageReport {
         if log.capacity_bytes == 0 { self.target_bytes } else { log.capacity_bytes.min(self.target_bytes) }
     }
 
-    pub(super) fn is_snapshot_asked_for(&self) -> bool {
+    pub(super) fn is_snapshot_requested(&self) -> bool {
         self.facts.lock().is_snapshot_requested
     }
 
@@ -105,7 +105,7 @@ impl Persistence for StorageReport {
             gauge("tier_exhausted", "1 if memory is full of what does not move", counts.is_exhausted.into()),
             counter("tier_writes", "Values moved to the tier", facts.values_written),
             counter("tier_reads", "Values read from the tier", tier.values_read()),
-            counter("tier_async_reads", "Of these, values for which no thread waited", tier.values_read_quickly()),
+            counter("tier_async_reads", "Of these, values for which no thread waited", tier.values_read_async()),
             counter("tier_held_reads", "Waits for the tier with lanes held", counts.blocking_reads),
             counter("tier_errors", "Errors of the disk under the tier", facts.errors),
         ]
@@ -117,9 +117,9 @@ impl Persistence for StorageReport {
 
     fn request_snapshot(&self) -> bool {
         let mut facts = self.facts.lock();
-        let is_taken = facts.state == StorageState::Writing && !facts.is_snapshotting;
-        facts.is_snapshot_requested |= is_taken;
-        is_taken
+        let is_accepted = facts.state == StorageState::Writing && !facts.is_snapshotting;
+        facts.is_snapshot_requested |= is_accepted;
+        is_accepted
     }
 
     fn status(&self, now: Mono) -> StorageStatus {

@@ -14,24 +14,24 @@ use ringmaster_runtime::env::DIRECT_BYTES_MIN;
 use ringmaster_store::{Files, NewSnapshot, SnapshotEnd, SnapshotError, SnapshotScan, SnapshotStep, WrittenSnapshot};
 
 use super::Host;
-use super::log_writer::{Failure, check_room};
+use super::log_writer::{Failure, check_space};
 use super::throttle::Throttle;
 
 /// Roughly how many bytes are read per lock of a lane, for an urgent snapshot and for a throttled one.
 const CHUNK_BYTES: usize = 64 << 10;
-const CHUNK_BYTES_AT_LEISURE: usize = 16 << 10;
+const THROTTLED_CHUNK_BYTES: usize = 16 << 10;
 /// How many bytes may be unsynced. More would delay the log's next fsync.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 /// A write occupies a CPU while it submits pages to the disk. So a throttled snapshot's writes are just large enough to
 /// bypass the page cache.
-const WRITE_BYTES_AT_LEISURE: u64 = (DIRECT_BYTES_MIN + CHUNK_BYTES_AT_LEISURE) as u64;
+const THROTTLED_WRITE_BYTES: u64 = (DIRECT_BYTES_MIN + THROTTLED_CHUNK_BYTES) as u64;
 /// How long to wait before retrying a lane that a command holds.
-const LANE_BUSY: Duration = Duration::from_micros(200);
+const BUSY_LANE_DELAY: Duration = Duration::from_micros(200);
 /// How often to check whether the core has seen the snapshot's last record.
-const CORE_LOOK: Duration = Duration::from_millis(2);
+const CORE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A snapshot that is being written. Dropping it stops the thread.
-pub(super) struct Snapshotting {
+pub(super) struct SnapshotJob {
     thread: Option<JoinHandle<()>>,
     outcome: std::sync::mpsc::Receiver<Result<WrittenSnapshot, Failure>>,
     orders: Arc<SnapshotOrders>,
@@ -39,11 +39,11 @@ pub(super) struct Snapshotting {
 
 #[derive(Default)]
 struct SnapshotOrders {
-    ends: AtomicBool,
-    hurries: AtomicBool,
+    is_cancelled: AtomicBool,
+    is_urgent: AtomicBool,
 }
 
-impl Snapshotting {
+impl SnapshotJob {
     /// Starts a thread that writes the data of `lineage` to `new`, a file in `files`.
     pub(super) fn begin(
         host: Arc<dyn Host>,
@@ -51,11 +51,11 @@ impl Snapshotting {
         new: NewSnapshot,
         lineage: u64,
     ) -> io::Result<Self> {
-        let ((tell, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
+        let ((sender, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
         let writer = SnapshotThread { host: Arc::clone(&host), files, lineage, orders: Arc::clone(&orders) };
         let thread = thread::Builder::new().name("snapshot".into()).spawn(move || {
             // The log writer may have cancelled the snapshot.
-            drop(tell.send(writer.write(new)));
+            drop(sender.send(writer.write(new)));
             host.wake();
         })?;
         Ok(Self { thread: Some(thread), outcome, orders })
@@ -63,7 +63,7 @@ impl Snapshotting {
 
     /// Turns off throttling for the rest of the snapshot.
     pub(super) fn hurry(&self) {
-        self.orders.hurries.store(true, Ordering::Relaxed);
+        self.orders.is_urgent.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn outcome(&self) -> Option<Result<WrittenSnapshot, Failure>> {
@@ -71,9 +71,9 @@ impl Snapshotting {
     }
 }
 
-impl Drop for Snapshotting {
+impl Drop for SnapshotJob {
     fn drop(&mut self) {
-        self.orders.ends.store(true, Ordering::Relaxed);
+        self.orders.is_cancelled.store(true, Ordering::Relaxed);
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the snapshot's thread panicked");
         }
@@ -90,33 +90,33 @@ struct SnapshotThread {
 impl SnapshotThread {
     fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
         let engine = self.host.engine();
-        let (mut walk, mut leisure) = (SnapshotScan::begin(engine), Throttle::begin());
+        let (mut scan, mut throttle) = (SnapshotScan::begin(engine), Throttle::begin());
         let (mut flushed_bytes, mut synced_bytes) = (0, 0);
         let position = loop {
-            self.check_wanted()?;
+            self.check_cancelled()?;
             // The log has priority for the remaining space.
-            check_room(&*self.files, 2, "the snapshot")?;
-            let hurries = self.orders.hurries.load(Ordering::Relaxed);
-            match walk.step(engine, if hurries { CHUNK_BYTES } else { CHUNK_BYTES_AT_LEISURE }, &mut new.writer) {
+            check_space(&*self.files, 2, "the snapshot")?;
+            let is_urgent = self.orders.is_urgent.load(Ordering::Relaxed);
+            match scan.step(engine, if is_urgent { CHUNK_BYTES } else { THROTTLED_CHUNK_BYTES }, &mut new.writer) {
                 Ok(SnapshotStep::Done(position)) => break position,
                 Ok(SnapshotStep::Continue) => {}
-                Ok(SnapshotStep::Busy) => thread::sleep(LANE_BUSY),
+                Ok(SnapshotStep::Busy) => thread::sleep(BUSY_LANE_DELAY),
                 Err(SnapshotError::Io(error)) => return Err(new.failed(error).into()),
-                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(Failure::LostTouch),
+                Err(SnapshotError::Scan(ScanError::Trimmed(_))) => return Err(Failure::FellBehind),
                 Err(SnapshotError::Scan(error)) => return Err(new.failed(io::Error::other(error)).into()),
             }
             let bytes = new.writer.bytes();
             if bytes - synced_bytes > UNSYNCED_BYTES_MAX {
                 new.sync()?;
                 (flushed_bytes, synced_bytes) = (bytes, bytes);
-            } else if !hurries && bytes - flushed_bytes > WRITE_BYTES_AT_LEISURE {
+            } else if !is_urgent && bytes - flushed_bytes > THROTTLED_WRITE_BYTES {
                 new.writer.get_mut().flush().map_err(|error| new.failed(error))?;
                 flushed_bytes = bytes;
             }
-            if !hurries {
+            if !is_urgent {
                 // Yield now, so that a serving thread does not wait for this CPU until the next sleep.
                 thread::yield_now();
-                leisure.rest_if_due();
+                throttle.sleep_if_due();
             }
         };
         let (keys, wall_ms) = (engine.key_count(), self.host.wall_ms());
@@ -128,19 +128,19 @@ impl SnapshotThread {
     /// also verifies that the lineage did not change during the scan.
     fn history_through(&self, position: Position) -> Result<History, Failure> {
         loop {
-            self.check_wanted()?;
-            match self.host.whole() {
+            self.check_cancelled()?;
+            match self.host.complete_data() {
                 Some((lineage, _)) if lineage != self.lineage => return Err(Failure::Outdated),
                 Some((_, held)) if held.history.epoch_at(position.seq) == Some(position.epoch) => {
                     return Ok(held.history);
                 }
                 _ => {}
             }
-            thread::sleep(CORE_LOOK);
+            thread::sleep(CORE_POLL_INTERVAL);
         }
     }
 
-    fn check_wanted(&self) -> Result<(), Failure> {
-        if self.orders.ends.load(Ordering::Relaxed) { Err(Failure::Outdated) } else { Ok(()) }
+    fn check_cancelled(&self) -> Result<(), Failure> {
+        if self.orders.is_cancelled.load(Ordering::Relaxed) { Err(Failure::Outdated) } else { Ok(()) }
     }
 }

@@ -24,8 +24,8 @@ struct TestHost {
     /// An optional real core, which then provides the duty. All its lease requests are granted.
     core: Option<Mutex<MemberCore>>,
     committed: AtomicU64,
-    told: Mutex<Vec<Input>>,
-    appended: Mutex<Option<Appended>>,
+    inputs: Mutex<Vec<Input>>,
+    appended: Mutex<Option<DiskProgress>>,
 }
 
 impl Host for TestHost {
@@ -45,7 +45,7 @@ impl Host for TestHost {
         self.core.as_ref().map_or_else(|| Some(*self.duty.lock()), |core| core.lock().disk_duty())
     }
 
-    fn whole(&self) -> Option<(u64, HeldLog)> {
+    fn complete_data(&self) -> Option<(u64, HeldLog)> {
         let (duty, mut history) = (*self.duty.lock(), History::new());
         history.begin(ShardEpoch(1), Seq(1));
         duty.is_whole.then(|| (duty.lineage, HeldLog { history, end: self.engine.log().end().seq }))
@@ -59,21 +59,21 @@ impl Host for TestHost {
         None
     }
 
-    fn tell(&self, input: Input) {
-        self.told.lock().push(input.clone());
+    fn send_input(&self, input: Input) {
+        self.inputs.lock().push(input.clone());
         let Some(core) = &self.core else { return };
         let mut outputs = Vec::new();
         core.lock().handle(input, self.now(), &mut outputs);
         for output in outputs {
             if let Output::AskLease { ask, .. } = output {
-                self.tell(Input::LeaseGranted { ask, prev_over: true, is_long: false });
+                self.send_input(Input::LeaseGranted { ask, prev_over: true, is_long: false });
             }
         }
     }
 
     fn offer(&self, _: Option<(u64, Logs)>) {}
 
-    fn note_appended(&self, appended: Option<Appended>) {
+    fn set_progress(&self, appended: Option<DiskProgress>) {
         *self.appended.lock() = appended;
     }
 
@@ -87,7 +87,7 @@ impl Host for TestHost {
 struct Process {
     host: Arc<TestHost>,
     report: Arc<StorageReport>,
-    keeper: LogWriter,
+    writer: LogWriter,
     disk: MemoryDisk,
 }
 
@@ -97,7 +97,7 @@ fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
     StoreConfig { volumes: disk.volumes(), origin, log_file_bytes: 64 << 10, boots_max: 8 }
 }
 
-fn found(disk: &MemoryDisk) -> OpenedStore {
+fn open_store(disk: &MemoryDisk) -> OpenedStore {
     Store::open(config(disk, 99)).unwrap()
 }
 
@@ -121,10 +121,10 @@ impl Process {
         let report = Arc::new(report(Arc::clone(&engine)));
         let (now_ms, committed) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
         let (duty, core) = (Mutex::new(DUTY), core.map(Mutex::new));
-        let (told, appended) = Default::default();
-        let host = Arc::new(TestHost { engine, now_ms, duty, core, committed, told, appended });
-        let keeper = load::load(Arc::clone(&host) as Arc<dyn Host>, config(disk, boot), Arc::clone(&report), None);
-        Self { host, report, keeper: keeper.unwrap(), disk: disk.clone() }
+        let (inputs, appended) = Default::default();
+        let host = Arc::new(TestHost { engine, now_ms, duty, core, committed, inputs, appended });
+        let writer = load::load(Arc::clone(&host) as Arc<dyn Host>, config(disk, boot), Arc::clone(&report), None);
+        Self { host, report, writer: writer.unwrap(), disk: disk.clone() }
     }
 
     fn run(&self, words: &[&str]) -> String {
@@ -146,16 +146,16 @@ impl Process {
         self.host.engine.log().end().seq
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance(&mut self, ms: u64) {
         self.host.now_ms.fetch_add(ms, Ordering::Relaxed);
-        self.keeper.step();
+        self.writer.step();
     }
 
     fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
         let began = Instant::now();
         while !holds(self) {
             assert!(began.elapsed() < Duration::from_secs(60), "{what}: {:?}", self.status());
-            self.pass(250);
+            self.advance(250);
             thread::sleep(Duration::from_micros(200));
         }
     }
@@ -175,7 +175,7 @@ impl Process {
     /// The synced sequence last reported to the core for the current lineage. `None` if the last report was that the
     /// disk has stopped.
     fn synced(&self) -> Option<Seq> {
-        match self.host.told.lock().last() {
+        match self.host.inputs.lock().last() {
             Some(Input::Synced { lineage, seq }) if *lineage == self.host.duty.lock().lineage => Some(*seq),
             _ => None,
         }
@@ -183,9 +183,9 @@ impl Process {
 
     /// Simulates a power cut, and returns the last record that the next process recovers.
     fn cut_power(self) -> Seq {
-        let Self { disk, keeper, .. } = self;
+        let Self { disk, writer, .. } = self;
         disk.fail_after(0, Fault::Crash);
-        drop(keeper);
+        drop(writer);
         disk.cut_power();
         let next = Self::start(&disk, 2);
         let seq = next.run(&["GET", "{k}seq"]).lines().nth(1).map_or(0, |seq| seq.parse().unwrap());
@@ -204,12 +204,12 @@ fn records_that_wait_together_share_an_fsync_which_comes_within_a_second() {
     process.host.duty.lock().is_urgent = false;
     for _ in 0..8 {
         process.write(5);
-        process.pass(100);
+        process.advance(100);
     }
     assert_eq!((process.synced(), process.status().unsynced_ms), (Some(Seq(0)), 800));
-    process.pass(100);
+    process.advance(100);
     assert_eq!((process.synced(), process.status().unsynced_ms), (Some(Seq(40)), 0));
-    assert_eq!(process.host.told.lock().len(), 3, "loaded, and synced twice");
+    assert_eq!(process.host.inputs.lock().len(), 3, "loaded, and synced twice");
     // A disk that hangs is still reported as slow.
     process.write(1);
     process.host.now_ms.fetch_add(2_001, Ordering::Relaxed);
@@ -222,21 +222,21 @@ fn a_process_that_is_killed_loses_no_record_that_the_disk_has_seen() {
     let mut process = process();
     process.host.duty.lock().is_urgent = false;
     process.run(&["SET", "short", "record"]);
-    process.pass(1);
+    process.advance(1);
     assert_eq!(process.synced(), Some(Seq(0)));
-    let Process { disk, keeper, .. } = process;
-    drop(keeper);
+    let Process { disk, writer, .. } = process;
+    drop(writer);
     assert_eq!(Process::start(&disk, 2).end(), Seq(1));
 }
 
 #[test]
-fn a_record_that_is_longer_than_the_room_leaves_the_reserve_alone() {
+fn a_record_larger_than_the_free_space_does_not_use_the_reserve() {
     let mut process = process();
     process.disk.resize(1 << 20);
     process.write(1);
     process.until_synced();
     process.run(&["SET", "long", &"x".repeat(1 << 20)]);
-    process.pass(1);
+    process.advance(1);
     assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
     let logs = process.disk.files().into_iter().filter(|(name, _)| name.starts_with("log-"));
     assert!(logs.map(|(_, bytes)| bytes.len()).sum::<usize>() < 2_000);
@@ -245,26 +245,26 @@ fn a_record_that_is_longer_than_the_room_leaves_the_reserve_alone() {
 }
 
 #[test]
-fn a_log_that_lost_touch_is_followed_by_a_snapshot_and_the_old_files_count_until_then() {
+fn a_log_gap_triggers_a_snapshot_and_the_old_files_stay_valid_until_then() {
     let mut process = process();
     process.write(5);
     process.until_synced();
     process.write(1_000);
-    process.pass(1);
+    process.advance(1);
     assert_eq!((process.synced(), process.health()), (None, (StorageState::Snapshotting, Some(StorageCause::Slow))));
-    assert_eq!(found(&process.disk).held().end, Seq(5));
+    assert_eq!(open_store(&process.disk).held().end, Seq(5));
     process.write(5);
     process.until_synced();
     assert_eq!(process.cut_power(), Seq(1_010));
 }
 
 #[test]
-fn streams_know_how_far_the_disk_is_as_soon_as_it_is_loaded() {
+fn the_disks_progress_is_published_as_soon_as_it_is_loaded() {
     let mut process = process();
     process.write(5);
     process.until_synced();
-    let Process { disk, keeper, .. } = process;
-    drop(keeper);
+    let Process { disk, writer, .. } = process;
+    drop(writer);
     let next = Process::start(&disk, 2);
     assert_eq!(next.host.appended.lock().map(|appended| appended.seq), Some(Seq(5)));
 }
@@ -275,7 +275,7 @@ fn a_small_volume_takes_many_times_its_size_of_writes() {
     process.disk.resize(6 << 20);
     for _ in 0..150 {
         process.write(100);
-        process.pass(100);
+        process.advance(100);
         process.until("the snapshot", |it| !it.report.facts().is_snapshotting);
         assert_eq!(process.health(), (StorageState::Writing, None));
     }
@@ -310,7 +310,7 @@ fn with_sync_always_a_stopped_log_adopts_an_uncommitted_snapshot_and_loses_no_re
         it.disk.files().iter().any(|(name, bytes)| name.starts_with("snap") && bytes.ends_with(b"}"))
     });
     for _ in 0..20 {
-        process.pass(1_000);
+        process.advance(1_000);
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(process.report.facts().snapshots, 0, "a working log waits for the commit");
@@ -319,12 +319,12 @@ fn with_sync_always_a_stopped_log_adopts_an_uncommitted_snapshot_and_loses_no_re
     process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
     process.write(1);
     process.until("it counts", |it| it.report.facts().snapshots == 1);
-    assert!(found(&process.disk).boots().iter().any(|listed| listed.boot == BootId(1)), "the disk stays eligible");
+    assert!(open_store(&process.disk).boots().iter().any(|listed| listed.boot == BootId(1)), "the disk stays eligible");
     assert_eq!(process.cut_power(), Seq(5));
 }
 
 #[test]
-fn a_snapshot_counts_only_once_its_last_record_is_committed() {
+fn a_snapshot_is_adopted_only_once_its_last_record_is_committed() {
     let mut process = process();
     process.write(5);
     process.until_synced();
@@ -335,7 +335,7 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
         it.disk.files().iter().any(|(name, bytes)| name.starts_with("snap") && is_whole(bytes))
     });
     for _ in 0..20 {
-        process.pass(1_000);
+        process.advance(1_000);
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(process.report.facts().snapshots, 0);
@@ -344,7 +344,7 @@ fn a_snapshot_counts_only_once_its_last_record_is_committed() {
     let free_bytes = process.disk.volumes().main.space().unwrap().free_bytes as usize;
     process.disk.put("somebody else's", Some(&vec![0; free_bytes - (32 << 10)]));
     process.write(1);
-    process.pass(1);
+    process.advance(1);
     assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
     assert_eq!(process.report.facts().snapshots, 0);
     process.host.committed.store(5, Ordering::Relaxed);
@@ -359,25 +359,25 @@ fn a_backlog_of_records_does_not_eat_into_the_reserve() {
     let free_bytes = |process: &Process| process.disk.volumes().main.space().unwrap().free_bytes as usize;
     process.disk.put("somebody else's", Some(&vec![0; free_bytes(&process) - (200 << 10)]));
     process.write(180);
-    process.pass(1);
+    process.advance(1);
     assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
     assert!(free_bytes(&process) >= 64 << 10);
 }
 
 #[test]
-fn a_full_disk_stops_before_its_last_byte_and_goes_on_when_it_has_grown() {
+fn a_full_disk_keeps_its_reserve_and_resumes_after_it_grows() {
     let mut process = process();
     process.disk.resize(2 << 20);
     process.disk.put("somebody else's", Some(&vec![0; 1_900_000]));
     process.until_synced();
     while process.synced().is_some() {
         process.write(10);
-        process.pass(1);
+        process.advance(1);
     }
     assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::Full)));
     assert!(process.disk.volumes().main.space().unwrap().free_bytes > 32 << 10);
     process.write(1_000);
-    process.pass(5_000);
+    process.advance(5_000);
     assert_eq!(process.synced(), None);
     process.disk.resize(64 << 20);
     process.until_synced();
@@ -391,7 +391,7 @@ fn a_read_only_disk_is_loaded_and_claimed_once_it_takes_writes() {
     first.until_synced();
     first.disk.set_read_only(true);
     let mut process = Process::start(&first.disk, 2);
-    process.pass(1);
+    process.advance(1);
     assert_eq!((process.end(), process.synced()), (Seq(5), None));
     assert_eq!(process.health(), (StorageState::Stopped, Some(StorageCause::ReadOnly)));
     process.disk.set_read_only(false);
@@ -408,7 +408,7 @@ fn a_failed_fsync_is_followed_by_new_files_and_a_second_one_ends_the_writing() {
         process.until_synced();
         process.write(1);
         process.disk.fail_after(1, Fault::Error(ErrorKind::Other, 0));
-        process.pass(1);
+        process.advance(1);
         assert!(process.status().problem.unwrap().message.contains("fsync"));
     };
     fail_an_fsync(&mut process);
@@ -417,7 +417,7 @@ fn a_failed_fsync_is_followed_by_new_files_and_a_second_one_ends_the_writing() {
     fail_an_fsync(&mut process);
     let calls = process.disk.calls();
     process.write(5);
-    process.pass(100_000);
+    process.advance(100_000);
     assert_eq!((process.health(), process.disk.calls()), ((StorageState::Stopped, Some(StorageCause::Failing)), calls));
     assert_eq!(process.cut_power(), Seq(11));
 }
@@ -433,7 +433,7 @@ fn a_disk_that_cannot_be_read_is_tried_again_for_a_minute_and_then_left_alone() 
     first.disk.fail_after(1, Fault::Error(ErrorKind::Other, 1_000));
     let mut process = Process::start(&first.disk, 3);
     process.disk.restart();
-    process.pass(5_000);
+    process.advance(5_000);
     assert_eq!((process.end(), process.health()), (Seq(0), (StorageState::Stopped, Some(StorageCause::Failing))));
     assert!(process.disk.files() == files);
 }
@@ -448,14 +448,14 @@ fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed
         let (me, boot, held) = (ME.member, ME.boot, HeldLog::default());
         let core = MemberCore::new(MemberCoreConfig { me, boot, shard: ShardId(0), drift_ppm: 0, held });
         let mut process = Process::start_with(&MemoryDisk::new(call), 1, Some(core.with_disk(SyncMode::Always, true)));
-        process.host.tell(Input::Ring(Arc::clone(&ring)));
+        process.host.send_input(Input::Ring(Arc::clone(&ring)));
         process.disk.fail_after(call, Fault::Crash);
         let mut committed = Seq(0);
         for round in 0..20 {
             process.write(9);
-            process.host.tell(Input::LogEnd(process.end()));
+            process.host.send_input(Input::LogEnd(process.end()));
             if round % 2 == 0 {
-                process.pass(5);
+                process.advance(5);
             }
             committed = committed.max(process.host.core.as_ref().unwrap().lock().gate_state().committed);
         }
@@ -466,23 +466,23 @@ fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed
 }
 
 #[test]
-fn the_files_stand_until_they_may_change_and_claim_nothing_during_a_full_sync() {
+fn files_are_untouched_until_they_may_change_and_list_no_boot_during_a_full_sync() {
     let mut process = process();
     process.write(5);
     process.until_synced();
     *process.host.duty.lock() = DiskDuty { may_change: false, lineage: 1, is_whole: false, ..DUTY };
     drop(process.host.engine.clear());
     let files = process.disk.files();
-    process.pass(5_000);
+    process.advance(5_000);
     assert!(process.disk.files() == files);
     process.host.duty.lock().may_change = true;
     process.write(7);
-    process.pass(5_000);
-    assert_eq!((found(&process.disk).boots(), process.synced()), (&[][..], None));
+    process.advance(5_000);
+    assert_eq!((open_store(&process.disk).boots(), process.synced()), (&[][..], None));
     process.host.engine.finish_scan(process.host.engine.log().end());
     process.host.duty.lock().is_whole = true;
     process.until_synced();
-    assert_eq!(found(&process.disk).boots().len(), 1);
+    assert_eq!(open_store(&process.disk).boots().len(), 1);
     assert_eq!(process.cut_power(), Seq(7));
 }
 
@@ -492,17 +492,17 @@ fn files_are_closed_as_complete_only_with_every_record() {
         let mut process = process();
         process.write(1_000);
         process.disk.set_read_only(is_read_only);
-        while process.keeper.close(Seq(1_000)).is_continue() {
+        while process.writer.close(Seq(1_000)).is_continue() {
             thread::yield_now();
         }
         process.disk.cut_power();
-        let found = found(&process.disk);
+        let found = open_store(&process.disk);
         assert_eq!((found.boots()[0].is_complete, found.held().end == Seq(1_000)), (!is_read_only, !is_read_only));
     }
 }
 
 #[test]
-fn whichever_call_fails_a_power_cut_loses_nothing_that_the_core_was_told() {
+fn whichever_call_fails_a_power_cut_loses_nothing_reported_as_synced() {
     for call in 0..150 {
         let mut process = Process::start(&MemoryDisk::new(call), 1);
         let kind = [ErrorKind::StorageFull, ErrorKind::Other][call as usize % 2];
@@ -513,7 +513,7 @@ fn whichever_call_fails_a_power_cut_loses_nothing_that_the_core_was_told() {
             if round == 3 {
                 process.report.request_snapshot();
             }
-            process.pass(700);
+            process.advance(700);
             process.until("the snapshot", |it| !it.report.facts().is_snapshotting);
             promised = promised.max(process.synced().unwrap_or_default());
         }

@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 /// latency.
 const SLICE: Duration = Duration::from_micros(50);
 /// How long the work then sleeps, so that few requests overlap with it.
-const REST: Duration = Duration::from_micros(200);
+const SLEEP: Duration = Duration::from_micros(200);
 
 pub(super) struct Throttle {
-    rested_at: Instant,
+    slept_at: Instant,
 }
 
 impl Throttle {
     pub(super) fn begin() -> Self {
-        Self { rested_at: Instant::now() }
+        Self { slept_at: Instant::now() }
     }
 
     /// Call this between short steps, while no lane is locked.
-    pub(super) fn rest_if_due(&mut self) {
-        if self.rested_at.elapsed() > SLICE {
-            thread::sleep(REST);
-            self.rested_at = Instant::now();
+    pub(super) fn sleep_if_due(&mut self) {
+        if self.slept_at.elapsed() > SLICE {
+            thread::sleep(SLEEP);
+            self.slept_at = Instant::now();
         }
     }
 }

@@ -13,7 +13,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quick::QuickReads;
+use quick::AsyncReads;
 use reads::Reads;
 use ringmaster_engine::{ColdStore, Engine, Fetch, TierConfig, UnixMs};
 use ringmaster_ring::{StorageCause, StorageProblem};
@@ -22,7 +22,7 @@ use ringmaster_runtime::memory::defrag;
 use ringmaster_runtime::threads::idle;
 use ringmaster_store::{Files, Origin, SegmentReader, Segments, StoreError};
 
-use super::log_writer::check_room;
+use super::log_writer::check_space;
 use super::report::problem;
 use super::throttle::Throttle;
 
@@ -33,17 +33,17 @@ const SEGMENT_DIVISOR: u64 = 32;
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// How often the mover thread checks memory usage, unless it is woken earlier.
-const LOOK: Duration = Duration::from_millis(10);
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// After a round that found too few values to move, the thread sleeps for this multiple of the search time.
-const REST_FACTOR: u32 = 10;
+const BACKOFF_FACTOR: u32 = 10;
 /// How many compaction steps may follow one round of moving values. Together they read several times as much as a round
 /// writes.
 const REWRITES_MAX: usize = 8;
 /// If one write or read takes longer than this, the disk is reported as slow, and client writes stop waiting for it.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// How long a process keeps running after it has lost a value, so that the operator sees the problem.
-const LOST_TOLD_FOR: Duration = Duration::from_secs(30);
+const RELOAD_DELAY: Duration = Duration::from_secs(30);
 
 /// The state of a member's disk tier. Any thread may read it without blocking on the disk.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct Tier {
     engine: Weak<Engine>,
     reads: Arc<Reads>,
     /// `None` if the system does not support asynchronous reads.
-    quick: Option<QuickReads>,
+    async_reads: Option<AsyncReads>,
     mover: OnceLock<Thread>,
     facts: Mutex<TierFacts>,
 }
@@ -75,9 +75,9 @@ struct Handle(Arc<Tier>);
 
 impl ColdStore for Handle {
     fn fetch(&self, fetch: Fetch) {
-        match &self.0.quick {
-            Some(quick) => quick.ask(fetch),
-            None => self.0.reads.ask(fetch),
+        match &self.0.async_reads {
+            Some(async_reads) => async_reads.enqueue(fetch),
+            None => self.0.reads.enqueue(fetch),
         }
     }
 
@@ -88,8 +88,8 @@ impl ColdStore for Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.0.quick.iter().for_each(QuickReads::end);
-        self.0.reads.end();
+        self.0.async_reads.iter().for_each(AsyncReads::stop);
+        self.0.reads.stop();
     }
 }
 
@@ -106,19 +106,19 @@ impl Tier {
     ) -> io::Result<Arc<Self>> {
         let (reads, mover, facts) = Default::default();
         let reader = SegmentReader::new(Arc::clone(&files) as Arc<dyn Files>, origin);
-        let quick = QuickReads::new(Arc::clone(&files), reader.clone(), Arc::clone(&reads))
+        let async_reads = AsyncReads::new(Arc::clone(&files), reader.clone(), Arc::clone(&reads))
             .inspect_err(|error| tracing::info!(%error, "on this system a thread waits for each read of the tier"))
             .ok();
-        let tier = Arc::new(Self { engine: Arc::downgrade(engine), reads, quick, mover, facts });
+        let tier = Arc::new(Self { engine: Arc::downgrade(engine), reads, async_reads, mover, facts });
         let config = TierConfig { size_bytes, value_bytes_min: VALUE_BYTES_MIN };
         engine.attach_tier(config, Box::new(Handle(Arc::clone(&tier))));
         let own = Arc::clone(&tier);
         thread::Builder::new()
             .name("tier-ask".into())
-            .spawn(move || own.quick.iter().for_each(QuickReads::begin_all))?;
+            .spawn(move || own.async_reads.iter().for_each(AsyncReads::run_submitter))?;
         for number in 0..reads::THREADS {
             let (tier, reader) = (Arc::clone(&tier), reader.clone());
-            let read = move || tier.reads.serve(number, &reader, |error| tier.note_loss(error));
+            let read = move || tier.reads.serve(number, &reader, |error| tier.record_loss(error));
             thread::Builder::new().name("tier-read".into()).spawn(read)?;
         }
         let segment_bytes = (size_bytes / SEGMENT_DIVISOR).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX) as u32;
@@ -128,7 +128,7 @@ impl Tier {
             reader,
             segment_bytes,
             segments: None,
-            rests_until: None,
+            backoff_until: None,
             rewrites_from: Instant::now(),
         };
         let thread = thread::Builder::new().name("tier".into()).spawn(move || mover.run())?;
@@ -139,8 +139,8 @@ impl Tier {
     /// Completes the asynchronous reads that parked clients wait for. One serving thread runs this alongside its
     /// connections.
     pub(super) async fn finish_reads(&self) {
-        if let Some(quick) = &self.quick {
-            quick.finish_all().await;
+        if let Some(async_reads) = &self.async_reads {
+            async_reads.run_completions().await;
         }
     }
 
@@ -157,12 +157,12 @@ impl Tier {
 
     /// Whether a value was lost more than [`RELOAD_DELAY`] ago. Only reloading the snapshot and the log can restore it.
     pub(super) fn needs_reload(&self) -> bool {
-        self.facts.lock().lost.as_ref().is_some_and(|(_, at)| at.elapsed() > LOST_TOLD_FOR)
+        self.facts.lock().lost.as_ref().is_some_and(|(_, at)| at.elapsed() > RELOAD_DELAY)
     }
 
     pub(super) fn problem(&self) -> Option<StorageProblem> {
         let TierFacts { lost, stopped, writes_since, .. } = self.facts();
-        let waits_since = [writes_since, self.reads.oldest(), self.quick.as_ref().and_then(QuickReads::oldest)];
+        let waits_since = [writes_since, self.reads.oldest(), self.async_reads.as_ref().and_then(AsyncReads::oldest)];
         let is_slow = waits_since.into_iter().flatten().any(|since| since.elapsed() > SLOW_AFTER);
         let slow = is_slow.then(|| StorageProblem {
             cause: StorageCause::Slow,
@@ -177,15 +177,15 @@ impl Tier {
 
     /// How many values were read.
     pub(super) fn values_read(&self) -> u64 {
-        self.reads.count() + self.quick.as_ref().map_or(0, QuickReads::count)
+        self.reads.count() + self.async_reads.as_ref().map_or(0, AsyncReads::count)
     }
 
     /// How many values were read without blocking a thread.
-    pub(super) fn values_read_quickly(&self) -> u64 {
-        self.quick.as_ref().map_or(0, QuickReads::count_in_time)
+    pub(super) fn values_read_async(&self) -> u64 {
+        self.async_reads.as_ref().map_or(0, AsyncReads::count_in_time)
     }
 
-    fn note_loss(&self, error: &StoreError) {
+    fn record_loss(&self, error: &StoreError) {
         let cause = if error.io_kind().is_some() { StorageCause::Failing } else { StorageCause::Damaged };
         let mut facts = self.facts.lock();
         facts.errors += 1;
@@ -207,7 +207,7 @@ struct Mover {
     segments: Option<Segments>,
     /// Set if the last round found too few values to move. No new round starts before this time, unless a write is
     /// waiting for it.
-    rests_until: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// After a read error, no segment is compacted before this time, in case the error is transient.
     rewrites_from: Instant,
 }
@@ -222,37 +222,37 @@ impl Mover {
             let pause = defrag::step();
             match outcome {
                 Ok(true) => idle::record_activity(),
-                Ok(false) if pause.is_none() && idle::is_idle() => thread::park_timeout(super::IDLE_LOOK),
-                Ok(false) => thread::park_timeout(pause.map_or(LOOK, |pause| pause.min(LOOK))),
-                Err(_) => thread::sleep(AGAIN_AFTER),
+                Ok(false) if pause.is_none() && idle::is_idle() => thread::park_timeout(super::IDLE_POLL_INTERVAL),
+                Ok(false) => thread::park_timeout(pause.map_or(POLL_INTERVAL, |pause| pause.min(POLL_INTERVAL))),
+                Err(_) => thread::sleep(RETRY_DELAY),
             }
         }
     }
 
     /// Does the work that is due. Returns whether the next step should follow immediately.
     fn step(&mut self, engine: &Engine) -> Result<bool, StoreError> {
-        let Self { tier, files, rests_until, rewrites_from, .. } = self;
+        let Self { tier, files, backoff_until, rewrites_from, .. } = self;
         let segments = match &mut self.segments {
             Some(segments) => segments,
-            none => none.insert(on_disk(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
+            none => none.insert(timed(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
         };
-        on_disk(tier, || segments.remove_unused())?;
+        timed(tier, || segments.remove_unused())?;
         let (bytes, began) = (engine.bytes_to_offload(), Instant::now());
-        let is_resting = rests_until.is_some_and(|until| began < until) && !engine.must_wait_for_round();
+        let is_backing_off = backoff_until.is_some_and(|until| began < until) && !engine.must_wait_for_round();
         let mut cooled = Ok(0);
         if bytes == 0 {
             engine.end_round(false);
-        } else if !is_resting {
+        } else if !is_backing_off {
             // The remaining space goes to the log and snapshots first, then to compaction, and only then to new values.
-            cooled = check_room(&**files, 4, "the tier").and_then(|()| {
-                let mut leisure = Throttle::begin();
+            cooled = check_space(&**files, 4, "the tier").and_then(|()| {
+                let mut throttle = Throttle::begin();
                 let choice = engine.choose_outgoing(bytes, UnixMs(wall_now_ms()), || {
                     if !engine.needs_round_soon() {
-                        leisure.rest_if_due();
+                        throttle.sleep_if_due();
                     }
                 });
-                *rests_until = choice.is_short.then(|| Instant::now() + began.elapsed() * REST_FACTOR);
-                let cooled = on_disk(tier, || segments.cool(engine, &choice.values))?;
+                *backoff_until = choice.is_short.then(|| Instant::now() + began.elapsed() * BACKOFF_FACTOR);
+                let cooled = timed(tier, || segments.cool(engine, &choice.values))?;
                 engine.end_round(choice.is_short);
                 tier.facts.lock().values_written += cooled as u64;
                 Ok(cooled)
@@ -261,24 +261,24 @@ impl Mover {
         // Compact even after an error, because that may free the missing space.
         let mut rewrites = 0;
         while rewrites < REWRITES_MAX && Instant::now() >= *rewrites_from && segments.wants_rewrite() {
-            check_room(&**files, 3, "the tier")?;
-            let rewritten = on_disk(tier, || segments.rewrite_some(engine));
+            check_space(&**files, 3, "the tier")?;
+            let rewritten = timed(tier, || segments.rewrite_some(engine));
             if let Some(error) = segments.take_loss() {
-                tier.note_loss(&error);
+                tier.record_loss(&error);
             }
             // A read error here does not stop the tier: writes may still work, and the unreadable bytes may belong to a
             // deleted value.
             if let Some(error) = segments.take_read_error() {
                 tier.facts.lock().errors += 1;
                 tracing::warn!(%error, "the live values of a segment are copied one by one");
-                *rewrites_from = Instant::now() + AGAIN_AFTER;
+                *rewrites_from = Instant::now() + RETRY_DELAY;
             }
             if !rewritten? {
                 break;
             }
             rewrites += 1;
         }
-        Ok(cooled? > 0 && rests_until.is_none() || rewrites > 0)
+        Ok(cooled? > 0 && backoff_until.is_none() || rewrites > 0)
     }
 
     fn publish(&self, engine: &Engine, error: Option<&StoreError>) {
@@ -297,7 +297,7 @@ impl Mover {
 }
 
 /// Runs `work`, and records its start time so that a hanging disk can be detected.
-fn on_disk<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
+fn timed<T>(tier: &Tier, work: impl FnOnce() -> T) -> T {
     tier.facts.lock().writes_since = Some(Instant::now());
     let outcome = work();
     tier.facts.lock().writes_since = None;
@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_of_a_read_pauses_the_rewriting_and_nothing_else() {
+    fn a_read_error_pauses_only_the_compaction() {
         let (engine, disk) = (Arc::new(Engine::new(EngineConfig::default())), MemoryDisk::new(0));
         let run = |line: &str| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
@@ -321,7 +321,7 @@ mod tests {
             engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
         };
         let (reads, mover, facts) = Default::default();
-        let tier = Arc::new(Tier { engine: Arc::downgrade(&engine), reads, quick: None, mover, facts });
+        let tier = Arc::new(Tier { engine: Arc::downgrade(&engine), reads, async_reads: None, mover, facts });
         engine
             .attach_tier(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(Handle(Arc::clone(&tier))));
         let (cluster, generation, files) = (ClusterUuid(1), Generation(1), disk.volumes().main);
@@ -333,11 +333,12 @@ mod tests {
         assert_eq!(segments.cool(&engine, &engine.choose_outgoing(usize::MAX, UnixMs(1), || {}).values).unwrap(), 2);
         run("DEL dead");
         let (segments, began) = (Some(segments), Instant::now());
-        let mut mover = Mover { tier, files, reader, segment_bytes, segments, rests_until: None, rewrites_from: began };
+        let mut mover =
+            Mover { tier, files, reader, segment_bytes, segments, backoff_until: None, rewrites_from: began };
 
         disk.fail_after(0, Fault::Error(io::ErrorKind::Other, u64::MAX));
         assert!(!mover.step(&engine).unwrap());
-        assert!(mover.rewrites_from >= began + AGAIN_AFTER);
+        assert!(mover.rewrites_from >= began + RETRY_DELAY);
         assert_eq!((mover.tier.facts().errors, mover.tier.problem()), (1, None));
 
         disk.restart();

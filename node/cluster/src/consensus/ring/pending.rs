@@ -12,9 +12,9 @@ use ringmaster_ring::Command;
 type Entry = (u64, Command);
 
 #[derive(Debug, Default)]
-pub(super) struct Pending(Mutex<Vec<Weak<Entry>>>);
+pub(super) struct PendingProposals(Mutex<Vec<Weak<Entry>>>);
 
-impl Pending {
+impl PendingProposals {
     /// Registers a command as pending until the returned value is dropped. Returns `None` if it duplicates a pending
     /// shard change or announcement. Those are conditional on a version, so only one of the duplicates could be
     /// applied.
@@ -40,10 +40,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repetition_is_left_out_while_the_first_waits_in_the_same_term() {
+    fn a_duplicate_is_dropped_while_the_first_is_pending_in_the_same_term() {
         let presence = ring_of_one().members.remove(&ME.member).unwrap().present.unwrap();
         let command = Command::Announce { member: ME.member, if_version: Version(1), presence };
-        let pending = Pending::default();
+        let pending = PendingProposals::default();
         let first = pending.admit(1, &command).unwrap();
         assert!(pending.admit(1, &command).is_none() && pending.admit(2, &command).is_some());
         drop(first);

@@ -7,7 +7,7 @@ use ringmaster_ring::{CheckResult, Command, Feature, Holder, MemberId, Ring, Seq
 use ringmaster_runtime::env::{Env, within};
 use tokio::sync::oneshot;
 
-use super::{Driver, Following, RingRequest};
+use super::{Driver, RingRequest, Upstream};
 use crate::replication::{CheckCounters, Order, ReplicaFrame};
 
 /// How long a replica that cannot apply a record delays its exit, so that the ring can record the difference.
@@ -51,7 +51,7 @@ impl<E: Env> Driver<E> {
     }
 
     /// Compares a probe from the primary with this replica's data, and sends the answer.
-    pub(crate) fn answer_probe(&self, following: Following, at: Seq, items: &[u8]) {
+    pub(crate) fn answer_probe(&self, following: Upstream, at: Seq, items: &[u8]) {
         let cpu_before = self.env.thread_cpu_time();
         let comparison = self.engine.compare(at, items);
         let took = self.env.thread_cpu_time().saturating_sub(cpu_before);

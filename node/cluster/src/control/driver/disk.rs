@@ -11,18 +11,18 @@ use super::Driver;
 
 /// The core's last [`DiskDuty`], and the callback to run when it changes.
 #[derive(Default)]
-pub(super) struct DutyNews {
-    told: Mutex<Option<DiskDuty>>,
+pub(super) struct DutyWatch {
+    last: Mutex<Option<DiskDuty>>,
     listener: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-impl DutyNews {
+impl DutyWatch {
     /// Stores the duty, and returns whether it changed. Call this while the core is locked.
-    pub(super) fn note(&self, duty: DiskDuty) -> bool {
-        self.told.lock().replace(duty) != Some(duty)
+    pub(super) fn update(&self, duty: DiskDuty) -> bool {
+        self.last.lock().replace(duty) != Some(duty)
     }
 
-    pub(super) fn tell(&self) {
+    pub(super) fn notify(&self) {
         if let Some(listener) = self.listener.get() {
             listener();
         }
@@ -38,12 +38,12 @@ impl<E: Env> Driver<E> {
     /// Registers `listener` to run whenever [`Self::disk_duty`] changes, on the thread that changed it. Later
     /// registrations are ignored.
     pub fn on_disk_duty(&self, listener: Box<dyn Fn() + Send + Sync>) {
-        let _once = self.duty_news.listener.set(listener);
+        let _once = self.duty_watch.listener.set(listener);
     }
 
     /// Permanently stops this member's acknowledgements and replies, and returns the core. Commands may still run, but
     /// none is acknowledged, so a disk that holds the log up to this point is complete.
-    pub fn fall_silent(&self) -> Option<MemberCore> {
+    pub fn stop_serving(&self) -> Option<MemberCore> {
         let core = self.replica.lock().take();
         // From now on, the gate refuses all commands.
         if self.gate.publish(&GateState::default()) {

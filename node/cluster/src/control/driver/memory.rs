@@ -19,7 +19,7 @@ pub(super) struct OwnMemory {
 impl<E: Env> Driver<E> {
     /// Records this member's memory demand, and forwards it to the primary. Call this often: the demand is sent
     /// repeatedly, because the stream to the primary may be new.
-    pub fn note_memory(&self, demand: Demand, is_exhausted: bool) {
+    pub fn report_memory(&self, demand: Demand, is_exhausted: bool) {
         {
             let mut at = self.memory.exhausted_at_bytes.lock();
             *at = is_exhausted.then(|| at.unwrap_or_else(|| self.engine.used_bytes()));
@@ -35,7 +35,7 @@ impl<E: Env> Driver<E> {
 
     /// Whether the container is out of memory and the data has grown since then. The second condition lets deletions
     /// and evictions through.
-    pub(crate) fn has_no_room_for_data(&self) -> bool {
+    pub(crate) fn is_memory_exhausted(&self) -> bool {
         self.memory.exhausted_at_bytes.lock().is_some_and(|bytes| self.engine.used_bytes() > bytes)
     }
 

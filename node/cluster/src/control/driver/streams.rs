@@ -11,29 +11,29 @@ use ringmaster_ring::{Holder, Seq, ShardEpoch};
 use ringmaster_runtime::env::Env;
 
 use super::Driver;
-use crate::replication::{Reached, ReplicaStream, Stage};
+use crate::replication::{ReplicaStream, Stage, StreamPosition};
 
 /// While this guard exists, the log retains records, even in a shard of one member. Writers never wait for the guard's
 /// owner.
-pub(crate) struct LogKept<E: Env>(Arc<Driver<E>>);
+pub(crate) struct LogGuard<E: Env>(Arc<Driver<E>>);
 
-impl<E: Env> Drop for LogKept<E> {
+impl<E: Env> Drop for LogGuard<E> {
     fn drop(&mut self) {
         self.0.log_readers.fetch_sub(1, Ordering::SeqCst);
-        self.0.keep_log();
+        self.0.update_log_retention();
     }
 }
 
 impl<E: Env> Driver<E> {
-    pub(crate) fn keep_log_for_reader(self: &Arc<Self>) -> LogKept<E> {
+    pub(crate) fn retain_log(self: &Arc<Self>) -> LogGuard<E> {
         self.log_readers.fetch_add(1, Ordering::SeqCst);
-        self.keep_log();
-        LogKept(Arc::clone(self))
+        self.update_log_retention();
+        LogGuard(Arc::clone(self))
     }
 
     pub(crate) fn register_stream(&self, replica: Holder, id: StreamId, stream: ReplicaStream) {
         self.streams.lock().insert((replica, id), stream);
-        self.keep_log();
+        self.update_log_retention();
     }
 
     /// Throttles writers as needed for lagging replicas and for copies that are short of memory, and makes the log
@@ -43,26 +43,26 @@ impl<E: Env> Driver<E> {
         let shard = ring.members.get(&self.holder.member).and_then(|member| ring.shards.get(&member.shard?));
         let (log, now) = (self.engine.log(), self.env.now());
         let mut writers = self.writers.lock();
-        writers.note(log.appended_bytes(), now);
+        writers.record(log.appended_bytes(), now);
         // On a replica, use the committed sequence from the stream: the primary holds at least those records.
         let in_sync = self.gate.committed().max(self.gate.replica_mark());
         let mut all = in_sync;
         let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;
         let mut consider = |stream: &mut ReplicaStream, stage: &dyn Fn(bool) -> Stage| {
-            let Some(Reached { seq, walks }) = stream.progress.reached(now) else { return };
-            wait = wait.max(stream.pace.wait(stage(walks), log.lag_after(seq), &writers, now, period));
+            let Some(StreamPosition { seq, is_scanning }) = stream.progress.reached(now) else { return };
+            wait = wait.max(stream.pace.wait(stage(is_scanning), log.lag_after(seq), &writers, now, period));
             all = all.min(seq);
         };
         for ((replica, _), stream) in self.streams.lock().iter_mut() {
-            consider(stream, &|walks| match shard {
+            consider(stream, &|is_scanning| match shard {
                 Some(shard) if shard.has_in_sync(*replica) => Stage::InSync,
                 None => Stage::InSync,
-                Some(_) if walks => Stage::Walks,
-                Some(_) => Stage::CatchesUp,
+                Some(_) if is_scanning => Stage::Scanning,
+                Some(_) => Stage::CatchingUp,
             });
         }
         // The log must retain the records that a migration target lacks, as it does for a replica in a full sync.
-        self.moves.each_stream(|stream| consider(stream, &|_| Stage::TakesSlots));
+        self.moves.each_stream(|stream| consider(stream, &|_| Stage::Importing));
         if let Some((seq, for_disk)) = self.disk_link.pace(log, &writers, now, period) {
             (all, wait) = (all.min(seq), wait.max(for_disk));
         }
@@ -70,10 +70,10 @@ impl<E: Env> Driver<E> {
         if log.is_awaited() {
             (self.wake)();
         }
-        writers.note_held(wait);
-        self.moves.note_writers_wait(now.plus(wait));
+        writers.record_pause(wait);
+        self.moves.set_writers_wait(now.plus(wait));
         if !wait.is_zero() {
-            self.activity.note(now);
+            self.activity.record(now);
             (self.hold_writes)(wait);
         }
     }
@@ -81,26 +81,26 @@ impl<E: Env> Driver<E> {
     /// Makes the log retain records only if they have a reader, or may soon. A shard of one member has no replica to
     /// read them, and a later spare starts with a full sync anyway. But a migration target resumes from the log after
     /// its stream broke, and a disk reads the log like a replica.
-    pub(crate) fn keep_log(&self) {
+    pub(crate) fn update_log_retention(&self) {
         // Hold this lock until the log is updated, so that the latest decision wins.
         let streams = self.streams.lock();
-        let nobody_comes = self.view.ring().is_some_and(|ring| {
+        let expects_no_reader = self.view.ring().is_some_and(|ring| {
             let shard = ring.members.get(&self.holder.member).and_then(|member| member.shard);
             let is_alone = shard.is_some_and(|shard| ring.members_of(shard).count() <= 1);
             ring.settings.copies <= 1 && is_alone && ring.moves.iter().all(|other| Some(other.from) != shard)
         });
         let is_read = !streams.is_empty() || self.moves.has_streams() || self.log_readers.load(Ordering::SeqCst) > 0;
-        self.has_readers.store(!nobody_comes || is_read, Ordering::SeqCst);
-        self.engine.log().set_retaining(!nobody_comes || is_read || self.has_disk);
+        self.has_readers.store(!expects_no_reader || is_read, Ordering::SeqCst);
+        self.engine.log().set_retaining(!expects_no_reader || is_read || self.has_disk);
     }
 
     pub(crate) fn unregister_stream(&self, replica: Holder, stream: StreamId) {
         self.streams.lock().remove(&(replica, stream));
-        self.keep_log();
+        self.update_log_retention();
         self.handle(Input::ReplicaLost { stream, from: replica });
     }
 
-    pub(crate) fn acknowledged(
+    pub(crate) fn handle_ack(
         &self,
         stream: StreamId,
         from: Holder,
@@ -108,7 +108,7 @@ impl<E: Env> Driver<E> {
         seq: Seq,
         disk: Option<DiskAck>,
     ) {
-        self.tell_log_end();
+        self.report_log_end();
         self.handle(match disk {
             None => Input::Ack { stream, from, epoch, seq },
             Some(disk) => Input::AckWithDisk { stream, from, epoch, seq, disk },

@@ -21,7 +21,7 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn note(&self, now: Mono) {
+    pub(super) fn record(&self, now: Mono) {
         let was_idle = self.is_idle(now);
         self.last_at.store(now.0, Ordering::Relaxed);
         if was_idle {

@@ -11,7 +11,7 @@ use ringmaster_ring::{MemberId, Settings, ShardEpoch};
 /// How long an in-flight request suppresses its repeats.
 pub(super) const REPEAT_AFTER: Duration = Duration::from_millis(80);
 /// Without answers, the delay between requests is the time since the first unanswered one, divided by this.
-const BACKOFF_PART: u32 = 4;
+const BACKOFF_DIVISOR: u32 = 4;
 /// Smaller rings cannot flood their leader, and resume sooner without a backoff.
 const BACKOFF_MEMBERS_MIN: usize = 32;
 /// The backoff resets after this long without a request.
@@ -29,7 +29,7 @@ pub(super) struct Throttle {
     subject: (Option<MemberId>, ShardEpoch),
     offered_at: Mono,
     sent_at: Mono,
-    under_way: Weak<()>,
+    in_flight: Weak<()>,
     unanswered_since: Option<Mono>,
 }
 
@@ -46,15 +46,15 @@ impl Throttle {
         if now.since(std::mem::replace(&mut self.offered_at, now)) > FORGET_AFTER {
             self.end_backoff();
         }
-        let backoff = (now.since(self.unanswered_since.unwrap_or(now)) / BACKOFF_PART).min(backoff_max);
-        let pause = if self.under_way.strong_count() > 0 { backoff.max(REPEAT_AFTER) } else { backoff };
+        let backoff = (now.since(self.unanswered_since.unwrap_or(now)) / BACKOFF_DIVISOR).min(backoff_max);
+        let pause = if self.in_flight.strong_count() > 0 { backoff.max(REPEAT_AFTER) } else { backoff };
         if (leader, epoch) == self.subject && now.since(self.sent_at) < pause {
             return None;
         }
-        let under_way = Arc::new(());
-        (self.subject, self.sent_at, self.under_way) = ((leader, epoch), now, Arc::downgrade(&under_way));
+        let in_flight = Arc::new(());
+        (self.subject, self.sent_at, self.in_flight) = ((leader, epoch), now, Arc::downgrade(&in_flight));
         self.unanswered_since.get_or_insert(now);
-        Some(under_way)
+        Some(in_flight)
     }
 
     pub(super) fn end_backoff(&mut self) {

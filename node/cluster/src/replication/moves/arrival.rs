@@ -14,14 +14,14 @@ use ringmaster_ring::Seq;
 
 /// The longest wait for the copies. The source tracks each piece until it is reported, so a stopped disk must not delay
 /// the report forever.
-const SPREADS_MAX: Duration = Duration::from_secs(10);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Arrival {
-    Walking,
+    Scanning,
     /// The scan ended with the target's record `own`. Only the first `reported` pieces are reported until its copies
     /// hold that record.
-    Spreading {
+    Replicating {
         own: Seq,
         reported: u64,
         since: Mono,
@@ -32,16 +32,16 @@ pub(super) enum Arrival {
 impl Arrival {
     /// Records that the scan ended with the record `own`. Only the first call counts, because later records keep
     /// arriving and the wait would never end.
-    pub(super) fn note_whole(&mut self, own: Seq, reported: u64, now: Mono) {
-        if matches!(self, Self::Walking) {
-            *self = Self::Spreading { own, reported, since: now };
+    pub(super) fn record_scan_end(&mut self, own: Seq, reported: u64, now: Mono) {
+        if matches!(self, Self::Scanning) {
+            *self = Self::Replicating { own, reported, since: now };
         }
     }
 
     /// Returns how many of the `written` pieces may be reported to the source.
     pub(super) fn report(&mut self, written: u64, now: Mono, is_held: impl FnOnce(Seq) -> bool) -> u64 {
-        if let Self::Spreading { own, reported, since } = *self {
-            if now.since(since) < SPREADS_MAX && !is_held(own) {
+        if let Self::Replicating { own, reported, since } = *self {
+            if now.since(since) < REPLICATION_TIMEOUT && !is_held(own) {
                 return reported;
             }
             *self = Self::Reported;
@@ -55,21 +55,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_the_walk_waits_for_the_copies_and_later_pieces_do_not() {
-        let (mut arrival, now) = (Arrival::Walking, Mono::ZERO);
+    fn the_end_of_the_scan_waits_for_the_copies_and_later_pieces_do_not() {
+        let (mut arrival, now) = (Arrival::Scanning, Mono::ZERO);
         assert_eq!(arrival.report(3, now, |_| false), 3);
-        arrival.note_whole(Seq(50), 3, now);
-        arrival.note_whole(Seq(60), 5, now);
+        arrival.record_scan_end(Seq(50), 3, now);
+        arrival.record_scan_end(Seq(60), 5, now);
         assert_eq!(arrival.report(6, now, |own| own <= Seq(49)), 3);
         assert_eq!(arrival.report(6, now, |own| own <= Seq(50)), 6);
-        arrival.note_whole(Seq(70), 6, now);
+        arrival.record_scan_end(Seq(70), 6, now);
         assert_eq!(arrival.report(7, now, |_| false), 7);
     }
 
     #[test]
-    fn copies_that_never_catch_up_are_given_up_on() {
-        let mut arrival = Arrival::Walking;
-        arrival.note_whole(Seq(50), 3, Mono::ZERO);
-        assert_eq!(arrival.report(6, Mono::ZERO.plus(SPREADS_MAX), |_| false), 6);
+    fn the_wait_for_lagging_copies_times_out() {
+        let mut arrival = Arrival::Scanning;
+        arrival.record_scan_end(Seq(50), 3, Mono::ZERO);
+        assert_eq!(arrival.report(6, Mono::ZERO.plus(REPLICATION_TIMEOUT), |_| false), 6);
     }
 }

@@ -12,27 +12,27 @@ use std::time::Duration;
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// How long clients may write between two pauses.
-pub(super) const WRITES_FOR: Duration = Duration::from_millis(1);
+pub(super) const WRITE_WINDOW: Duration = Duration::from_millis(1);
 /// The target counts as catching up if its lag fell below this many eighths of the previous lag.
 const EIGHTHS_LEFT: usize = 7;
 
 #[derive(Debug, Default)]
 pub(super) struct Pauses {
     last: Duration,
-    lacked_bytes: usize,
+    last_lag_bytes: usize,
 }
 
 impl Pauses {
     /// Returns the next pause. `lag_bytes` is `None` if the target is close enough, and then there is no pause.
-    pub(super) fn next(&mut self, lacks_bytes: Option<usize>) -> Option<Duration> {
-        let Some(lacks_bytes) = lacks_bytes else {
+    pub(super) fn next(&mut self, lag_bytes: Option<usize>) -> Option<Duration> {
+        let Some(lag_bytes) = lag_bytes else {
             *self = Self::default();
             return None;
         };
-        if lacks_bytes >= self.lacked_bytes / 8 * EIGHTHS_LEFT {
+        if lag_bytes >= self.last_lag_bytes / 8 * EIGHTHS_LEFT {
             self.last = (self.last * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
         }
-        self.lacked_bytes = lacks_bytes;
+        self.last_lag_bytes = lag_bytes;
         Some(self.last)
     }
 }
@@ -41,45 +41,45 @@ impl Pauses {
 mod tests {
     use super::*;
 
-    const MAY_LACK: usize = 128 << 10;
+    const LAG_MAX: usize = 128 << 10;
 
     /// Simulates one second in 1 ms steps, with speeds in bytes per ms. Returns when the lag first became small enough,
     /// and the longest pause.
-    fn run(mut lacks: usize, writers: usize, target: usize) -> (Option<usize>, usize) {
-        let (mut pauses, mut paused_until, mut look_at, mut longest) = (Pauses::default(), 0, 0, 0);
+    fn run(mut lag: usize, writers: usize, target: usize) -> (Option<usize>, usize) {
+        let (mut pauses, mut paused_until, mut check_at, mut longest) = (Pauses::default(), 0, 0, 0);
         for ms in 0..1_000 {
             // The target reports each piece, so the source freezes the slots at once.
-            if lacks <= MAY_LACK {
+            if lag <= LAG_MAX {
                 return (Some(ms), longest);
             }
-            if ms == look_at {
-                let pause = pauses.next(Some(lacks)).unwrap().as_millis() as usize;
+            if ms == check_at {
+                let pause = pauses.next(Some(lag)).unwrap().as_millis() as usize;
                 paused_until = ms + pause;
-                look_at = paused_until + WRITES_FOR.as_millis() as usize;
+                check_at = paused_until + WRITE_WINDOW.as_millis() as usize;
                 longest = longest.max(pause);
             }
             let written = if ms >= paused_until { writers } else { 0 };
-            lacks = (lacks + written).saturating_sub(target);
+            lag = (lag + written).saturating_sub(target);
         }
         (None, longest)
     }
 
     #[test]
-    fn a_target_lacks_little_within_moments_also_where_writers_are_faster() {
-        for (lacks, writers, target) in
+    fn a_target_catches_up_quickly_even_with_faster_writers() {
+        for (lag, writers, target) in
             [(200_000, 1_000, 100_000), (200_000, 50_000, 50_000), (1_000_000, 400_000, 50_000), (4_000_000, 0, 10_000)]
         {
-            let (close_after, longest) = run(lacks, writers, target);
+            let (close_after, longest) = run(lag, writers, target);
             assert!(close_after.is_some_and(|ms| ms < 500), "{writers} against {target}: {close_after:?}");
             assert!(longest <= 10, "{writers} against {target}: a pause of {longest} ms");
         }
     }
 
     #[test]
-    fn nobody_pauses_for_a_target_that_lacks_little_and_the_next_pause_begins_short() {
+    fn a_small_lag_causes_no_pause_and_resets_the_pause_length() {
         let mut pauses = Pauses::default();
-        let looks = [Some(9_000), Some(9_000), Some(9_000), None, Some(9_000)];
-        let pauses = looks.map(|lacks| pauses.next(lacks).map(|pause| pause.as_millis()));
+        let lags = [Some(9_000), Some(9_000), Some(9_000), None, Some(9_000)];
+        let pauses = lags.map(|lag| pauses.next(lag).map(|pause| pause.as_millis()));
         assert_eq!(pauses, [Some(1), Some(2), Some(4), None, Some(1)]);
     }
 }

@@ -18,10 +18,10 @@ use tokio::io::{AsyncWriteExt, BufWriter, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 
 use super::frame::{SourceFrame, Taken, TargetFrame};
-use super::pause::{Pauses, WRITES_FOR};
+use super::pause::{Pauses, WRITE_WINDOW};
 use crate::control::Driver;
 use crate::peer::{FrameError, Peer, read_frame};
-use crate::replication::chunk::{LANE_BUSY, next_step};
+use crate::replication::chunk::{BUSY_LANE_DELAY, next_step};
 use crate::replication::frame::write_with_payload;
 use crate::replication::limiter::Bandwidth;
 use crate::replication::pace::Progress;
@@ -31,34 +31,34 @@ use crate::replication::sender::{Order, ReplicaStream};
 /// touch.
 const RECORDS_BYTES_MAX: usize = 128 << 10;
 /// The size of a scan chunk. Encoding it here and applying it on the target each block the clients of one lane.
-const WALK_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 /// How long the scan runs before it yields the CPU. A serving thread may be waiting for that CPU, and the kernel would
 /// preempt only at its next tick, milliseconds later. Yielding after every chunk halves the scan's speed on a busy
 /// machine.
-const WALK_TURN: Duration = Duration::from_micros(750);
+const SCAN_TIME_SLICE: Duration = Duration::from_micros(750);
 /// How long records are batched before they are sent, because the target writes one log record per frame.
-const COLLECTED: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// How often the source sends its log position while nothing changes in the slots.
 const HEARTBEAT: Duration = Duration::from_millis(20);
 /// A target that lags by at most this much catches up quickly enough for the slots to be frozen.
 const CLOSE_BYTES: usize = 128 << 10;
 /// The slots are not frozen while more than this much of the log is still unfiltered. Most of it usually concerns other
 /// slots, and is not sent.
-const UNSEEN_BYTES_MAX: usize = 2 << 20;
+const UNFILTERED_BYTES_MAX: usize = 2 << 20;
 /// The target's stored position is refreshed once its lag reaches the log's remaining capacity divided by this.
-const UNNOTED_DIVISOR: usize = 4;
+const CHECKPOINT_DIVISOR: usize = 4;
 /// A target answers every heartbeat. If it is silent for this long, it would not take over frozen slots quickly either.
-const PROMPT: Duration = Duration::from_millis(100);
+const RESPONSIVE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a target may take to send its first frame, and how long it may be silent afterwards.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum StreamError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("the scan cannot continue: {0}")]
-    Walk(#[from] ScanError),
+    Scan(#[from] ScanError),
     #[error("the target was silent for too long")]
     Silent,
     #[error("the slots do not move there any more, or the role ended")]
@@ -68,7 +68,7 @@ enum Ended {
 /// Serves a target that connected, until either side ends the stream.
 pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, stream: E::Stream, peer: Peer) {
     let (mut reading, writing) = split(stream);
-    let first = within(driver.env(), ASK_LIMIT, read_frame::<TargetFrame>(&mut reading)).await;
+    let first = within(driver.env(), REQUEST_TIMEOUT, read_frame::<TargetFrame>(&mut reading)).await;
     let Some(Ok(TargetFrame::Ask { stream: id, from, to, slots, begun, epoch, has })) = first else { return };
     if (from.member, from.boot) != (peer.member, peer.boot) {
         return;
@@ -76,11 +76,11 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
     let (sender, orders) = ReplicaStream::open();
     let progress = Arc::clone(&sender.progress);
     driver.register_move((from, id), slots, sender);
-    driver.tell_log_end();
+    driver.report_log_end();
     let log = driver.engine().log();
     let (kept_after, log_end, at) = (log.kept_after(), log.end(), has.map(|has| has.position));
     driver.handle(Input::MoveAsked { stream: id, from, to, slots, begun, epoch, at, kept_after, log_end: log_end.seq });
-    let sent = Sent::default();
+    let sent = SendState::default();
     let mut source = Source {
         driver: Arc::clone(&driver),
         bandwidth,
@@ -88,7 +88,7 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
         orders,
         slots,
         scan: Scan::new(ScanScope::Slots { slots, slots_done: 0 }, log_end, RECORDS_BYTES_MAX),
-        noted: log_end.seq,
+        checkpoint: log_end.seq,
         progress: &progress,
         sent: &sent,
         heartbeat_at: driver.env().now(),
@@ -105,16 +105,16 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
 
 /// The sender's progress, shared with the tasks that read the target's reports and that pause writers.
 #[derive(Debug, Default)]
-struct Sent {
+struct SendState {
     pieces: Mutex<Pieces>,
     /// The last record that was filtered. It is stored only after the piece with its changes was counted.
     passed: AtomicU64,
     /// The number of pieces at the end of the scan, plus one. 0 until then.
-    walked: AtomicU64,
+    scan_pieces: AtomicU64,
     /// The target has reported all pieces of the scan.
-    is_whole: AtomicBool,
+    has_scan: AtomicBool,
     /// The target has been accepted and answers promptly.
-    is_prompt: AtomicBool,
+    is_responsive: AtomicBool,
 }
 
 /// The pieces that were sent.
@@ -122,47 +122,48 @@ struct Sent {
 struct Pieces {
     count: u64,
     /// The sizes of the pieces that the target has not reported yet.
-    under_way: VecDeque<usize>,
-    bytes_under_way: usize,
+    in_flight: VecDeque<usize>,
+    bytes_in_flight: usize,
 }
 
 impl Pieces {
     fn send(&mut self, bytes: usize) {
         self.count += 1;
-        self.under_way.push_back(bytes);
-        self.bytes_under_way += bytes;
+        self.in_flight.push_back(bytes);
+        self.bytes_in_flight += bytes;
     }
 
     /// Records that the target has received `count` pieces in total.
-    fn arrived(&mut self, count: u64) {
-        while self.under_way.len() as u64 > self.count.saturating_sub(count)
-            && let Some(bytes) = self.under_way.pop_front()
+    fn acknowledge(&mut self, count: u64) {
+        while self.in_flight.len() as u64 > self.count.saturating_sub(count)
+            && let Some(bytes) = self.in_flight.pop_front()
         {
-            self.bytes_under_way -= bytes;
+            self.bytes_in_flight -= bytes;
         }
     }
 }
 
-impl Sent {
+impl SendState {
     /// Processes a target's report. Returns the sequence up to which it has the log, and whether it has the whole scan.
     fn reached(&self, seq: Seq, pieces: u64) -> (Seq, bool) {
         let passed = Seq(self.passed.load(Ordering::Acquire));
         let mut sent = self.pieces.lock();
-        sent.arrived(pieces);
-        let has_all = sent.under_way.is_empty();
+        sent.acknowledge(pieces);
+        let has_all = sent.in_flight.is_empty();
         drop(sent);
-        let is_whole = self.walked.load(Ordering::Acquire).checked_sub(1).is_some_and(|walked| pieces >= walked);
-        self.is_whole.store(is_whole, Ordering::Relaxed);
-        (if has_all { seq.max(passed) } else { seq }, is_whole)
+        let has_scan =
+            self.scan_pieces.load(Ordering::Acquire).checked_sub(1).is_some_and(|scan_pieces| pieces >= scan_pieces);
+        self.has_scan.store(has_scan, Ordering::Relaxed);
+        (if has_all { seq.max(passed) } else { seq }, has_scan)
     }
 
     /// Returns the target's lag in bytes if it is too large for a freeze, and otherwise `None`.
-    fn lacks_too_much(&self, log: &ShardLog) -> Option<usize> {
-        let unseen = log.lag_after(Seq(self.passed.load(Ordering::Acquire))).lacks_bytes;
+    fn excessive_lag(&self, log: &ShardLog) -> Option<usize> {
+        let unfiltered = log.lag_after(Seq(self.passed.load(Ordering::Acquire))).lacks_bytes;
         // Until the scan has arrived, most bytes in flight belong to the scan, and pausing writers would not reduce
         // them.
-        let under_way = if self.is_whole.load(Ordering::Relaxed) { self.pieces.lock().bytes_under_way } else { 0 };
-        (under_way > CLOSE_BYTES || unseen > UNSEEN_BYTES_MAX).then_some(under_way + unseen)
+        let in_flight = if self.has_scan.load(Ordering::Relaxed) { self.pieces.lock().bytes_in_flight } else { 0 };
+        (in_flight > CLOSE_BYTES || unfiltered > UNFILTERED_BYTES_MAX).then_some(in_flight + unfiltered)
     }
 }
 
@@ -172,23 +173,23 @@ async fn read_reports<E: Env>(
     reading: &mut ReadHalf<E::Stream>,
     (from, stream): (Holder, StreamId),
     progress: &Progress,
-    sent: &Sent,
-) -> Ended {
+    sent: &SendState,
+) -> StreamError {
     let (mut was_close, mut last) = (false, None);
-    let mut tell = |is_close| {
+    let mut set_close = |is_close| {
         if std::mem::replace(&mut was_close, is_close) != is_close {
-            driver.tell_log_end();
+            driver.report_log_end();
             driver.handle(Input::MoveReached { stream, from, is_close });
         }
     };
     loop {
         let mut next = pin!(read_frame::<TargetFrame>(reading));
-        let mut report = within(driver.env(), PROMPT, &mut next).await;
+        let mut report = within(driver.env(), RESPONSIVE_TIMEOUT, &mut next).await;
         let is_late = report.is_none();
         if is_late {
-            sent.is_prompt.store(false, Ordering::Relaxed);
-            tell(false);
-            report = within(driver.env(), SILENCE_MAX, next).await;
+            sent.is_responsive.store(false, Ordering::Relaxed);
+            set_close(false);
+            report = within(driver.env(), SILENCE_TIMEOUT, next).await;
         }
         match report {
             Some(Ok(TargetFrame::Reached { seq, pieces })) => {
@@ -196,32 +197,32 @@ async fn read_reports<E: Env>(
                 if last.replace((seq, pieces)) == Some((seq, pieces)) && is_late {
                     continue;
                 }
-                let (seq, is_whole) = sent.reached(seq, pieces);
-                if is_whole {
-                    progress.note_acknowledged(seq, driver.env().now());
+                let (seq, has_scan) = sent.reached(seq, pieces);
+                if has_scan {
+                    progress.record_ack(seq, driver.env().now());
                 }
-                sent.is_prompt.store(true, Ordering::Relaxed);
-                let is_close = is_whole && sent.lacks_too_much(driver.engine().log()).is_none();
-                tell(is_close && !driver.engine().is_any_suspended());
+                sent.is_responsive.store(true, Ordering::Relaxed);
+                let is_close = has_scan && sent.excessive_lag(driver.engine().log()).is_none();
+                set_close(is_close && !driver.engine().is_any_suspended());
             }
-            Some(Ok(TargetFrame::Ask { .. })) => return Ended::Closed,
+            Some(Ok(TargetFrame::Ask { .. })) => return StreamError::Closed,
             Some(Err(error)) => return error.into(),
-            None => return Ended::Silent,
+            None => return StreamError::Silent,
         }
     }
 }
 
 /// Pauses client writes to the slots while the target lags too much to catch up by itself.
-async fn pause_writers<E: Env>(driver: &Driver<E>, slots: SlotRange, sent: &Sent) -> Infallible {
+async fn pause_writers<E: Env>(driver: &Driver<E>, slots: SlotRange, sent: &SendState) -> Infallible {
     let (env, mut pauses) = (driver.env(), Pauses::default());
     loop {
-        let is_prompt = sent.is_prompt.load(Ordering::Relaxed);
-        let lacks_bytes = sent.lacks_too_much(driver.engine().log()).filter(|_| is_prompt);
-        if let Some(pause) = pauses.next(lacks_bytes) {
-            let _until_then = driver.pause_writes(slots);
+        let is_responsive = sent.is_responsive.load(Ordering::Relaxed);
+        let lag_bytes = sent.excessive_lag(driver.engine().log()).filter(|_| is_responsive);
+        if let Some(pause) = pauses.next(lag_bytes) {
+            let _guard = driver.pause_writes(slots);
             env.sleep(pause).await;
         }
-        env.sleep(WRITES_FOR).await;
+        env.sleep(WRITE_WINDOW).await;
     }
 }
 
@@ -234,22 +235,22 @@ struct Source<'a, E: Env> {
     /// Tracks what was sent: all changes before its cursor, up to its log position.
     scan: Scan,
     /// The log position of the last piece sent, which the target stores as its resume point.
-    noted: Seq,
+    checkpoint: Seq,
     progress: &'a Progress,
-    sent: &'a Sent,
+    sent: &'a SendState,
     heartbeat_at: Mono,
 }
 
 impl<E: Env> Source<'_, E> {
-    async fn run(&mut self, has: Option<Taken>) -> Result<(), Ended> {
+    async fn run(&mut self, has: Option<Taken>) -> Result<(), StreamError> {
         let start = loop {
-            match self.orders.recv().await.ok_or(Ended::Closed)? {
+            match self.orders.recv().await.ok_or(StreamError::Closed)? {
                 Order::Core(Output::OpenMove { start, .. }) => break start,
                 Order::Core(Output::RefuseMove { .. }) => {
                     self.send(&SourceFrame::Refused, &[]).await?;
                     return self.flush().await;
                 }
-                Order::Core(Output::CloseMove { .. }) | Order::Broken => return Err(Ended::Closed),
+                Order::Core(Output::CloseMove { .. }) | Order::Broken => return Err(StreamError::Closed),
                 Order::Core(_) | Order::Check(_) | Order::Compared { .. } => {}
             }
         };
@@ -259,22 +260,22 @@ impl<E: Env> Source<'_, E> {
             _ => (self.driver.engine().log().end(), 0),
         };
         self.scan = Scan::new(ScanScope::Slots { slots: self.slots, slots_done: whole }, position, RECORDS_BYTES_MAX);
-        self.noted = self.scan.position().seq;
+        self.checkpoint = self.scan.position().seq;
         self.sent.passed.store(self.scan.position().seq.0, Ordering::Release);
-        let accepted = SourceFrame::Accepted { start, at: self.scan.position(), bytes_total: self.bytes_behind(whole) };
+        let accepted = SourceFrame::Accepted { start, at: self.scan.position(), bytes_total: self.bytes_left(whole) };
         self.send(&accepted, &[]).await?;
         self.flush().await?;
         if !self.scan.cursor().is_end() {
-            self.walk().await?;
+            self.send_scan().await?;
         }
         let pieces = self.sent.pieces.lock().count;
-        self.sent.walked.store(pieces.saturating_add(1), Ordering::Release);
+        self.sent.scan_pieces.store(pieces.saturating_add(1), Ordering::Release);
         self.follow_log().await
     }
 
     /// Estimates the bytes left to scan when the target has `whole` complete slots, assuming that all slots have the
     /// same size.
-    fn bytes_behind(&self, whole: u16) -> u64 {
+    fn bytes_left(&self, whole: u16) -> u64 {
         let ring = self.driver.ring();
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_slot(self.slots.first));
         let owned: usize = shard.map_or(1, |(_, shard)| shard.slots.iter().map(SlotRange::count).sum());
@@ -283,40 +284,40 @@ impl<E: Env> Source<'_, E> {
     }
 
     /// Sends the slots' data, interleaved with changes to the data that was already sent.
-    async fn walk(&mut self) -> Result<(), Ended> {
+    async fn send_scan(&mut self) -> Result<(), StreamError> {
         let engine = Arc::clone(self.driver.engine());
-        self.progress.note_walk();
-        let mut turn_began = self.driver.env().now();
-        let mut noted = self.noted;
+        self.progress.start_scan();
+        let mut slice_began = self.driver.env().now();
+        let mut checkpoint = self.checkpoint;
         loop {
             if self.scan.is_between_chunks() {
-                if self.driver.env().now() >= turn_began.plus(WALK_TURN) {
+                if self.driver.env().now() >= slice_began.plus(SCAN_TIME_SLICE) {
                     std::thread::yield_now();
-                    turn_began = self.driver.env().now();
+                    slice_began = self.driver.env().now();
                 }
-                self.obey_pending().await?;
+                self.handle_orders().await?;
                 self.heartbeat_if_due().await?;
-                noted = self.noted;
+                checkpoint = self.checkpoint;
             }
-            match next_step(&mut self.scan, &engine, WALK_BYTES).await? {
-                ScanStep::Records(batch) => self.pass(&batch).await?,
+            match next_step(&mut self.scan, &engine, CHUNK_BYTES).await? {
+                ScanStep::Records(batch) => self.forward(&batch).await?,
                 ScanStep::Chunk(chunk) => {
-                    self.flush_records_after(noted).await?;
+                    self.flush_records_after(checkpoint).await?;
                     if !chunk.is_empty() || self.scan.cursor().is_end() {
-                        self.send_piece(&SourceFrame::Walk { now: self.taken() }, &chunk).await?;
+                        self.send_piece(&SourceFrame::Walk { now: self.target_progress() }, &chunk).await?;
                         tokio::task::yield_now().await;
-                        let pause = self.bandwidth.book(chunk.len(), self.driver.env().now());
+                        let pause = self.bandwidth.charge(chunk.len(), self.driver.env().now());
                         self.send_log_for(pause).await?;
                     }
                 }
-                ScanStep::Busy => self.send_log_for(LANE_BUSY).await?,
+                ScanStep::Busy => self.send_log_for(BUSY_LANE_DELAY).await?,
                 ScanStep::Done => return self.flush().await,
             }
         }
     }
 
     /// Pauses the scan, for the bandwidth limit or for a busy lane, and sends the log meanwhile.
-    async fn send_log_for(&mut self, pause: Duration) -> Result<(), Ended> {
+    async fn send_log_for(&mut self, pause: Duration) -> Result<(), StreamError> {
         let env = self.driver.env().clone();
         let until = env.now().plus(pause);
         while env.now() < until {
@@ -327,23 +328,23 @@ impl<E: Env> Source<'_, E> {
         Ok(())
     }
 
-    async fn follow_log(&mut self) -> Result<(), Ended> {
+    async fn follow_log(&mut self) -> Result<(), StreamError> {
         let env = self.driver.env().clone();
         loop {
-            let news = self.driver.log_news();
+            let appended = self.driver.next_append();
             self.send_log().await?;
             self.keep_resumable().await?;
             self.heartbeat_if_due().await?;
             let collect = async {
                 tokio::select! {
                     biased;
-                    () = news => env.sleep(COLLECTED).await,
+                    () = appended => env.sleep(BATCH_DELAY).await,
                     () = env.sleep(HEARTBEAT) => {}
                 }
             };
             tokio::select! {
                 biased;
-                order = self.orders.recv() => self.obey(order.unwrap_or(Order::Broken)).await?,
+                order = self.orders.recv() => self.handle_order(order.unwrap_or(Order::Broken)).await?,
                 () = collect => {}
             }
         }
@@ -351,21 +352,21 @@ impl<E: Env> Source<'_, E> {
 
     /// Advances the target's stored position before writes to other slots push it out of the log. Otherwise the next
     /// stream would have to restart the import.
-    async fn keep_resumable(&mut self) -> Result<(), Ended> {
+    async fn keep_resumable(&mut self) -> Result<(), StreamError> {
         let engine = self.driver.engine();
         // Once the slots are frozen, the target may have proposed `TakeSlots`, and then writes nothing more to them.
-        if self.noted >= self.scan.position().seq || engine.slots().of(self.slots.first) != SlotState::Served {
+        if self.checkpoint >= self.scan.position().seq || engine.slots().of(self.slots.first) != SlotState::Served {
             return Ok(());
         }
-        let lag = engine.log().lag_after(self.noted);
-        if lag.lacks_bytes < lag.room_bytes / UNNOTED_DIVISOR {
+        let lag = engine.log().lag_after(self.checkpoint);
+        if lag.lacks_bytes < lag.room_bytes / CHECKPOINT_DIVISOR {
             return Ok(());
         }
-        self.send_records(&nothing_at(self.scan.position())).await?;
+        self.send_records(&noop_at(self.scan.position())).await?;
         self.flush().await
     }
 
-    async fn heartbeat_if_due(&mut self) -> Result<(), Ended> {
+    async fn heartbeat_if_due(&mut self) -> Result<(), StreamError> {
         let now = self.driver.env().now();
         if now < self.heartbeat_at {
             return Ok(());
@@ -375,27 +376,27 @@ impl<E: Env> Source<'_, E> {
         self.flush().await
     }
 
-    async fn obey_pending(&mut self) -> Result<(), Ended> {
+    async fn handle_orders(&mut self) -> Result<(), StreamError> {
         while let Ok(order) = self.orders.try_recv() {
-            self.obey(order).await?;
+            self.handle_order(order).await?;
         }
         Ok(())
     }
 
-    async fn obey(&mut self, order: Order) -> Result<(), Ended> {
+    async fn handle_order(&mut self, order: Order) -> Result<(), StreamError> {
         match order {
             Order::Core(Output::ReleaseMove { epoch, version, last, .. }) => self.release(epoch, version, last).await,
-            Order::Core(Output::CloseMove { .. }) | Order::Broken => Err(Ended::Closed),
+            Order::Core(Output::CloseMove { .. }) | Order::Broken => Err(StreamError::Closed),
             Order::Core(_) | Order::Check(_) | Order::Compared { .. } => Ok(()),
         }
     }
 
     /// Sends the remaining records, makes the target store the final position, and then sends the release.
-    async fn release(&mut self, epoch: ShardEpoch, version: Version, last: Position) -> Result<(), Ended> {
+    async fn release(&mut self, epoch: ShardEpoch, version: Version, last: Position) -> Result<(), StreamError> {
         if Rule::TakeNeedsLog.holds() {
             self.send_log_through(last.seq).await?;
-            if self.noted < last.seq {
-                self.send_records(&nothing_at(self.scan.position())).await?;
+            if self.checkpoint < last.seq {
+                self.send_records(&noop_at(self.scan.position())).await?;
             }
         }
         self.send(&SourceFrame::Released { epoch, version, last }, &[]).await?;
@@ -405,70 +406,70 @@ impl<E: Env> Source<'_, E> {
     /// Sends the slots' changes up to the current end of the log. After `TakeSlots`, the source empties the slots, but
     /// only after ordering this stream to close. Reading the log's end before checking the orders ensures that this
     /// deletion is never sent.
-    async fn send_log(&mut self) -> Result<(), Ended> {
+    async fn send_log(&mut self) -> Result<(), StreamError> {
         let end = self.driver.engine().log().end().seq;
-        self.obey_pending().await?;
+        self.handle_orders().await?;
         self.send_log_through(end).await
     }
 
-    async fn send_log_through(&mut self, through: Seq) -> Result<(), Ended> {
-        let noted = self.noted;
+    async fn send_log_through(&mut self, through: Seq) -> Result<(), StreamError> {
+        let checkpoint = self.checkpoint;
         while let Some(batch) = self.scan.records(self.driver.engine(), through)? {
-            self.pass(&batch).await?;
+            self.forward(&batch).await?;
         }
-        self.flush_records_after(noted).await
+        self.flush_records_after(checkpoint).await
     }
 
     /// Sends the scan's latest records, unless they change nothing in the slots.
-    async fn pass(&mut self, batch: &Batch) -> Result<(), Ended> {
-        if !is_void(batch) {
+    async fn forward(&mut self, batch: &Batch) -> Result<(), StreamError> {
+        if !is_noop(batch) {
             self.send_records(batch).await?;
         }
         self.sent.passed.store(batch.last.0, Ordering::Release);
         Ok(())
     }
 
-    async fn flush_records_after(&mut self, noted: Seq) -> Result<(), Ended> {
-        if self.noted > noted { self.flush().await } else { Ok(()) }
+    async fn flush_records_after(&mut self, checkpoint: Seq) -> Result<(), StreamError> {
+        if self.checkpoint > checkpoint { self.flush().await } else { Ok(()) }
     }
 
-    async fn send_records(&mut self, batch: &Batch) -> Result<(), Ended> {
+    async fn send_records(&mut self, batch: &Batch) -> Result<(), StreamError> {
         let Batch { entry_epoch, first, last, .. } = *batch;
-        let frame = SourceFrame::Records { entry_epoch, first, last, now: self.taken() };
+        let frame = SourceFrame::Records { entry_epoch, first, last, now: self.target_progress() };
         self.send_piece(&frame, &batch.bytes).await
     }
 
-    async fn send_piece(&mut self, frame: &SourceFrame, payload: &[u8]) -> Result<(), Ended> {
+    async fn send_piece(&mut self, frame: &SourceFrame, payload: &[u8]) -> Result<(), StreamError> {
         self.sent.pieces.lock().send(payload.len());
         self.send(frame, payload).await?;
-        self.noted = self.scan.position().seq;
-        self.progress.note_sent(self.scan.position().seq, self.driver.env().now());
+        self.checkpoint = self.scan.position().seq;
+        self.progress.record_sent(self.scan.position().seq, self.driver.env().now());
         Ok(())
     }
 
     /// The target's progress once it has written everything that was sent.
-    fn taken(&self) -> Taken {
+    fn target_progress(&self) -> Taken {
         Taken { position: self.scan.position(), whole: self.scan.cursor().slots_done(&self.slots) }
     }
 
-    async fn flush(&mut self) -> Result<(), Ended> {
+    async fn flush(&mut self) -> Result<(), StreamError> {
         self.to.flush().await.map_err(FrameError::from)?;
         Ok(())
     }
 
-    async fn send(&mut self, frame: &SourceFrame, payload: &[u8]) -> Result<(), Ended> {
+    async fn send(&mut self, frame: &SourceFrame, payload: &[u8]) -> Result<(), StreamError> {
         write_with_payload(&mut self.to, frame, payload).await?;
         Ok(())
     }
 }
 
 /// Whether the batch has no changes. Each such record is the single byte of an empty frame.
-fn is_void(batch: &Batch) -> bool {
+fn is_noop(batch: &Batch) -> bool {
     batch.bytes.len() as u64 <= batch.last.0.saturating_sub(batch.first.0) + 1
 }
 
 /// A batch of one record without changes.
-fn nothing_at(position: Position) -> Batch {
+fn noop_at(position: Position) -> Batch {
     let Position { epoch: entry_epoch, seq } = position;
     Batch { entry_epoch, first: seq, last: seq, filtered: true, bytes: Bytes::from_static(&[0]) }
 }

@@ -16,14 +16,14 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 
 use super::arrival::Arrival;
 use super::frame::{SourceFrame, Taken, TargetFrame};
-use crate::control::{Driver, Importing, Imports, Piece, is_whole};
+use crate::control::{Driver, ImportRequest, Imports, Piece, is_scan_done};
 use crate::peer::{Identity, Purpose, write_frame};
-use crate::replication::receive::{Lost, reach, read_whole};
+use crate::replication::receive::{ReceiveError, connect_to, read_with_payload};
 
 /// How often a target repeats its last report while it has no new one.
-const STILL_THERE: Duration = Duration::from_millis(500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before retrying a piece that cannot be written yet, for example because this shard's replicas lag.
-const LOOK_AGAIN: Duration = Duration::from_millis(2);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 /// How many bytes may be read but not yet written, plus one more piece of any size.
 const READ_AHEAD_BYTES: u32 = 4 << 20;
 /// A write of at least this many bytes means that the source is ahead, and more pieces are waiting.
@@ -32,13 +32,13 @@ const BEHIND_BYTES: usize = 256 << 10;
 const FRAME_BYTES: u32 = 1 << 10;
 
 #[derive(Debug, thiserror::Error)]
-enum Broken {
+enum StreamError {
     #[error(transparent)]
-    Lost(#[from] Lost),
+    Lost(#[from] ReceiveError),
     #[error("what it sent cannot be applied: {0}")]
     BadRecord(#[from] BadRecord),
     #[error("it sent what has no place here")]
-    NotTaken,
+    Unexpected,
     #[error("it refused")]
     Refused,
     #[error("the slots are not wanted any more")]
@@ -65,7 +65,7 @@ pub async fn import_slots<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
 }
 
 /// A frame that was read ahead.
-struct Arrived<'a> {
+struct BufferedFrame<'a> {
     frame: SourceFrame,
     payload: Bytes,
     /// The frame's share of [`READ_AHEAD_BYTES`].
@@ -76,35 +76,35 @@ struct Arrived<'a> {
 type Pieces = VecDeque<(Taken, Piece)>;
 
 /// Buffered pieces that are written together.
-struct Gathered<'a> {
-    together: Pieces,
+struct PieceGroup<'a> {
+    queue: Pieces,
     room: Vec<SemaphorePermit<'a>>,
     bytes: usize,
     /// The frame or error that followed the pieces. It is handled after they are written.
-    behind: Result<Option<SourceFrame>, Lost>,
+    trailing: Result<Option<SourceFrame>, ReceiveError>,
 }
 
-impl<'a> Gathered<'a> {
-    fn beginning_with(
-        first: Result<Arrived<'a>, Lost>,
-        arrived: &mut mpsc::UnboundedReceiver<Result<Arrived<'a>, Lost>>,
+impl<'a> PieceGroup<'a> {
+    fn collect(
+        first: Result<BufferedFrame<'a>, ReceiveError>,
+        arrived: &mut mpsc::UnboundedReceiver<Result<BufferedFrame<'a>, ReceiveError>>,
     ) -> Self {
-        let mut gathered = Self { together: VecDeque::new(), room: Vec::new(), bytes: 0, behind: Ok(None) };
+        let mut group = Self { queue: VecDeque::new(), room: Vec::new(), bytes: 0, trailing: Ok(None) };
         let mut next = Some(first);
         while let Some(one) = next {
-            gathered.behind = one.map(|one| gathered.add(one));
+            group.trailing = one.map(|one| group.add(one));
             // Leave the other half of the read-ahead budget for frames that arrive during the write.
-            let goes_on = matches!(gathered.behind, Ok(None)) && gathered.bytes < READ_AHEAD_BYTES as usize / 2;
-            next = if goes_on { arrived.try_recv().ok() } else { None };
+            let wants_more = matches!(group.trailing, Ok(None)) && group.bytes < READ_AHEAD_BYTES as usize / 2;
+            next = if wants_more { arrived.try_recv().ok() } else { None };
         }
-        gathered
+        group
     }
 
     /// Adds the frame if it is a piece, and otherwise returns it.
-    fn add(&mut self, Arrived { frame, payload, room }: Arrived<'a>) -> Option<SourceFrame> {
+    fn add(&mut self, BufferedFrame { frame, payload, room }: BufferedFrame<'a>) -> Option<SourceFrame> {
         self.bytes += payload.len();
-        self.together.push_back(match frame {
-            SourceFrame::Walk { now } => (now, Piece::Walk(payload)),
+        self.queue.push_back(match frame {
+            SourceFrame::Walk { now } => (now, Piece::Scan(payload)),
             SourceFrame::Records { entry_epoch, first, last, now } => {
                 (now, Piece::Log(Batch { entry_epoch, first, last, filtered: true, bytes: payload }))
             }
@@ -118,50 +118,50 @@ impl<'a> Gathered<'a> {
 /// One stream from one source.
 struct Session<E: Env> {
     driver: Arc<Driver<E>>,
-    importing: Importing,
+    importing: ImportRequest,
     wanted: watch::Receiver<Imports>,
 }
 
 impl<E: Env> Session<E> {
     async fn run(mut self, identity: Identity) {
-        let Importing { stream, slots, source, .. } = self.importing;
+        let ImportRequest { stream, slots, source, .. } = self.importing;
         let mut wanted = self.wanted.clone();
         let stopped = async move { drop(wanted.wait_for(|imports| !imports.contains_key(&stream)).await) };
         let broken = tokio::select! {
             biased;
-            () = stopped => Broken::Stopped,
+            () = stopped => StreamError::Stopped,
             broken = self.try_run(&identity) => match broken {
                 Ok(never) => match never {},
                 Err(broken) => broken,
             },
         };
         tracing::info!(%slots, source = %source.member, %broken, "the stream of slots ended");
-        if let Broken::BadRecord(error) = &broken {
+        if let StreamError::BadRecord(error) = &broken {
             tracing::error!(%slots, %error, "the slots are taken in anew");
         }
         self.driver.import_ended(stream);
     }
 
-    async fn try_run(&mut self, identity: &Identity) -> Result<Infallible, Broken> {
-        let Importing { stream: id, slots, begun, from: shard, source, epoch, .. } = self.importing;
+    async fn try_run(&mut self, identity: &Identity) -> Result<Infallible, StreamError> {
+        let ImportRequest { stream: id, slots, begun, from: shard, source, epoch, .. } = self.importing;
         let driver = Arc::clone(&self.driver);
         let env = driver.env();
-        let (mut reading, writing) = reach(&driver, identity, source, Purpose::Slots).await?;
-        let (say, said) = mpsc::unbounded_channel();
-        env.spawn(write_frames(env.clone(), writing, said));
-        let has = self.apart(move |driver| driver.taken_in(id)).await?;
+        let (mut reading, writing) = connect_to(&driver, identity, source, Purpose::Slots).await?;
+        let (outbox, outgoing) = mpsc::unbounded_channel();
+        env.spawn(write_frames(env.clone(), writing, outgoing));
+        let has = self.run_blocking(move |driver| driver.stored_import(id)).await?;
         let taken = has.map(|import| Taken { position: import.position, whole: import.slots_done });
-        let to = driver.shard().ok_or(Broken::Stopped)?;
+        let to = driver.shard().ok_or(StreamError::Stopped)?;
         // Sending fails only if the connection broke, which the next read reports.
         let ask = TargetFrame::Ask { stream: id, from: driver.holder(), to, slots, begun, epoch, has: taken };
-        let _ = say.send(ask);
+        let _ = outbox.send(ask);
         let (start, at) = match self.read(&mut reading).await?.0 {
             SourceFrame::Accepted { start, at, bytes_total } => {
-                driver.import_begins(id, bytes_total);
+                driver.start_import_meter(id, bytes_total);
                 (start, at)
             }
-            SourceFrame::Refused => return Err(Broken::Refused),
-            _ => return Err(Broken::NotTaken),
+            SourceFrame::Refused => return Err(StreamError::Refused),
+            _ => return Err(StreamError::Unexpected),
         };
         driver.handle(Input::ImportAccepted { stream: id, start });
         let whole = match (start, taken) {
@@ -174,20 +174,20 @@ impl<E: Env> Session<E> {
             drop(self.wanted.wait_for(|imports| imports.get(&id).is_some_and(|import| import.may_begin)).await);
         }
         tracing::info!(%slots, from = %shard, ?start, whole, "slots are taken in");
-        let taken_in = Taken { position: at, whole };
-        if is_whole(slots, whole) {
-            driver.note_imported(id, at, true, driver.engine().log().end().seq);
+        let initial = Taken { position: at, whole };
+        if is_scan_done(slots, whole) {
+            driver.report_imported(id, at, true, driver.engine().log().end().seq);
         } else {
             // Empty any partly imported slot, which the source sends again in full.
-            self.write(VecDeque::from([(taken_in, Piece::Beginning)])).await?;
+            self.write(VecDeque::from([(initial, Piece::Start)])).await?;
         }
         // Writing takes most of the time, because it touches new memory. Read the next frames meanwhile.
         let room = Semaphore::new(READ_AHEAD_BYTES as usize);
-        let (hand_on, arrived) = mpsc::unbounded_channel();
+        let (buffer, arrived) = mpsc::unbounded_channel();
         tokio::select! {
             biased;
-            never = self.read_ahead(&mut reading, &room, hand_on) => match never {},
-            broken = self.take_in(arrived, taken_in, &say) => broken,
+            never = self.read_ahead(&mut reading, &room, buffer) => match never {},
+            broken = self.import(arrived, initial, &outbox) => broken,
         }
     }
 
@@ -196,7 +196,7 @@ impl<E: Env> Session<E> {
         &self,
         reading: &mut ReadHalf<E::Stream>,
         room: &'a Semaphore,
-        hand_on: mpsc::UnboundedSender<Result<Arrived<'a>, Lost>>,
+        buffer: mpsc::UnboundedSender<Result<BufferedFrame<'a>, ReceiveError>>,
     ) -> Infallible {
         // The semaphore is never closed, and the receiver lives as long as this future.
         while room.acquire_many(FRAME_BYTES).await.is_ok() {
@@ -204,10 +204,10 @@ impl<E: Env> Session<E> {
                 Ok((frame, payload)) => {
                     let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX).clamp(FRAME_BYTES, READ_AHEAD_BYTES);
                     let Ok(room) = room.acquire_many(bytes).await else { break };
-                    drop(hand_on.send(Ok(Arrived { frame, payload, room })));
+                    drop(buffer.send(Ok(BufferedFrame { frame, payload, room })));
                 }
                 Err(lost) => {
-                    drop(hand_on.send(Err(lost)));
+                    drop(buffer.send(Err(lost)));
                     break;
                 }
             }
@@ -217,40 +217,40 @@ impl<E: Env> Session<E> {
 
     /// Writes the buffered pieces, several at a time, and reports the progress to the source. `initial` is the progress
     /// at the start.
-    async fn take_in(
+    async fn import(
         &self,
-        mut arrived: mpsc::UnboundedReceiver<Result<Arrived<'_>, Lost>>,
-        had: Taken,
-        say: &mpsc::UnboundedSender<TargetFrame>,
-    ) -> Result<Infallible, Broken> {
-        let (Importing { stream, slots, .. }, env) = (self.importing, self.driver.env());
-        let (mut reached, mut written) = (had.position.seq, 0);
-        let mut arrival = if is_whole(slots, had.whole) { Arrival::Reported } else { Arrival::Walking };
+        mut arrived: mpsc::UnboundedReceiver<Result<BufferedFrame<'_>, ReceiveError>>,
+        initial: Taken,
+        outbox: &mpsc::UnboundedSender<TargetFrame>,
+    ) -> Result<Infallible, StreamError> {
+        let (ImportRequest { stream, slots, .. }, env) = (self.importing, self.driver.env());
+        let (mut reached, mut written) = (initial.position.seq, 0);
+        let mut arrival = if is_scan_done(slots, initial.whole) { Arrival::Reported } else { Arrival::Scanning };
         loop {
-            let first = arrived.recv().await.ok_or(Broken::Stopped)?;
-            let Gathered { together, room, bytes, behind } = Gathered::beginning_with(first, &mut arrived);
-            self.driver.note_import_bytes(stream, bytes);
-            if let Some(&(has, _)) = together.back() {
-                let count = together.len() as u64;
-                self.write(together).await?;
-                if is_whole(slots, has.whole) {
-                    arrival.note_whole(self.driver.engine().log().end().seq, written, env.now());
+            let first = arrived.recv().await.ok_or(StreamError::Stopped)?;
+            let PieceGroup { queue, room, bytes, trailing } = PieceGroup::collect(first, &mut arrived);
+            self.driver.add_import_bytes(stream, bytes);
+            if let Some(&(has, _)) = queue.back() {
+                let count = queue.len() as u64;
+                self.write(queue).await?;
+                if is_scan_done(slots, has.whole) {
+                    arrival.record_scan_end(self.driver.engine().log().end().seq, written, env.now());
                 }
                 (reached, written) = (has.position.seq, written + count);
             }
             drop(room);
-            let seq = match behind? {
+            let seq = match trailing? {
                 None => reached,
                 Some(SourceFrame::Passed { seq }) => seq.max(reached),
                 Some(SourceFrame::Released { epoch, version, last }) => {
                     self.driver.handle(Input::MoveReleased { stream, epoch, version, last });
                     reached
                 }
-                Some(_) => return Err(Broken::NotTaken),
+                Some(_) => return Err(StreamError::Unexpected),
             };
             let is_held = |own| self.driver.inspect(|core| core.copies_hold(own)) == Some(true);
             let pieces = arrival.report(written, env.now(), is_held);
-            let _ = say.send(TargetFrame::Reached { seq, pieces });
+            let _ = outbox.send(TargetFrame::Reached { seq, pieces });
             // With a backlog, pass the next pieces to the writing thread before reading more frames. Otherwise that
             // thread would be idle during the read.
             if bytes < BEHIND_BYTES {
@@ -261,34 +261,37 @@ impl<E: Env> Session<E> {
 
     /// Writes pieces to this shard's log and data, once the gate permits it and the replicas keep up. The write runs on
     /// a blocking thread, because this thread also feeds the replicas, and a script may hold a lane for a long time.
-    async fn write(&self, mut pieces: Pieces) -> Result<(), Broken> {
-        let Importing { stream, .. } = self.importing;
+    async fn write(&self, mut pieces: Pieces) -> Result<(), StreamError> {
+        let ImportRequest { stream, .. } = self.importing;
         loop {
             while !self.driver.has_room_for_import() {
-                self.driver.env().sleep(LOOK_AGAIN).await;
+                self.driver.env().sleep(RETRY_DELAY).await;
             }
-            pieces = self.apart(move |driver| write_permitted(driver, stream, pieces)).await??;
+            pieces = self.run_blocking(move |driver| write_permitted(driver, stream, pieces)).await??;
             if pieces.is_empty() {
                 return Ok(());
             }
-            self.driver.env().sleep(LOOK_AGAIN).await;
+            self.driver.env().sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn apart<T: Send + 'static>(&self, work: impl FnOnce(&Driver<E>) -> T + Send + 'static) -> Result<T, Broken> {
-        let (tell, told) = oneshot::channel();
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Driver<E>) -> T + Send + 'static,
+    ) -> Result<T, StreamError> {
+        let (sender, receiver) = oneshot::channel();
         let driver = Arc::clone(&self.driver);
         // The import may be stopped before the result is sent.
         self.driver.env().spawn_blocking(move || {
-            drop(tell.send(work(&driver)));
+            drop(sender.send(work(&driver)));
             // The imported data was allocated in this thread's heap, so this thread must defragment it.
             ringmaster_runtime::memory::defrag::finish();
         });
-        told.await.map_err(|_| Broken::Stopped)
+        receiver.await.map_err(|_| StreamError::Stopped)
     }
 
-    async fn read(&self, reading: &mut ReadHalf<E::Stream>) -> Result<(SourceFrame, Bytes), Lost> {
-        read_whole(self.driver.env(), reading, |_| {}).await
+    async fn read(&self, reading: &mut ReadHalf<E::Stream>) -> Result<(SourceFrame, Bytes), ReceiveError> {
+        read_with_payload(self.driver.env(), reading, |_| {}).await
     }
 }
 
@@ -312,17 +315,17 @@ fn write_permitted<E: Env>(driver: &Driver<E>, stream: StreamId, mut pieces: Pie
 async fn write_frames<E: Env>(
     env: E,
     mut writing: WriteHalf<E::Stream>,
-    mut said: mpsc::UnboundedReceiver<TargetFrame>,
+    mut outgoing: mpsc::UnboundedReceiver<TargetFrame>,
 ) {
     let mut last = TargetFrame::Reached { seq: Seq(0), pieces: 0 };
     loop {
-        let next = within(&env, STILL_THERE, said.recv()).await;
+        let next = within(&env, HEARTBEAT_INTERVAL, outgoing.recv()).await;
         let mut frame = match next {
             Some(Some(frame)) => frame,
             Some(None) => return,
             None => last,
         };
-        while let (TargetFrame::Reached { .. }, Ok(newer)) = (&frame, said.try_recv()) {
+        while let (TargetFrame::Reached { .. }, Ok(newer)) = (&frame, outgoing.try_recv()) {
             frame = newer;
         }
         if write_frame(&mut writing, &frame).await.is_err() || writing.flush().await.is_err() {

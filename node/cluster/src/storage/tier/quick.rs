@@ -23,50 +23,51 @@ const VALUE_BYTES_MAX: u32 = 32 << 10;
 /// itself.
 const OVERDUE: Duration = Duration::from_millis(4);
 /// The most reads that may queue for the submitting thread, which can get stuck if a disk blocks on asynchronous I/O.
-const ASKED_MAX: usize = 64;
+const QUEUE_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(super) struct QuickReads {
+pub(super) struct AsyncReads {
     aio: Aio<Fetch>,
     files: Arc<RealFiles>,
     reader: SegmentReader,
-    others: Arc<Reads>,
+    fallback: Arc<Reads>,
     /// The reads to submit. `None` once the engine is dropped.
-    asked: Mutex<Option<Vec<Fetch>>>,
-    is_asked: Condvar,
+    queue: Mutex<Option<Vec<Fetch>>>,
+    has_work: Condvar,
     /// Set if the file system does not support asynchronous reads.
-    is_refused: AtomicBool,
+    is_unsupported: AtomicBool,
     /// How many reads the serving thread has finished, and how many were overdue.
     in_time: AtomicU64,
     late: AtomicU64,
 }
 
-impl QuickReads {
+impl AsyncReads {
     /// # Errors
     /// The system does not support asynchronous reads.
-    pub(super) fn new(files: Arc<RealFiles>, reader: SegmentReader, others: Arc<Reads>) -> io::Result<Self> {
-        let (asked, (is_asked, is_refused, in_time, late)) = (Mutex::new(Some(Vec::new())), Default::default());
-        Ok(Self { aio: Aio::new()?, files, reader, others, asked, is_asked, is_refused, in_time, late })
+    pub(super) fn new(files: Arc<RealFiles>, reader: SegmentReader, fallback: Arc<Reads>) -> io::Result<Self> {
+        let (queue, (has_work, is_unsupported, in_time, late)) = (Mutex::new(Some(Vec::new())), Default::default());
+        Ok(Self { aio: Aio::new()?, files, reader, fallback, queue, has_work, is_unsupported, in_time, late })
     }
 
     /// Queues an asynchronous read if the value qualifies, and otherwise a blocking one.
-    pub(super) fn ask(&self, fetch: Fetch) {
-        let suits = fetch.is_async && fetch.locator.len <= VALUE_BYTES_MAX && !self.is_refused.load(Ordering::Relaxed);
-        let mut asked = self.asked.lock();
-        if let Some(fetches) = asked.as_mut().filter(|fetches| suits && fetches.len() < ASKED_MAX) {
+    pub(super) fn enqueue(&self, fetch: Fetch) {
+        let qualifies =
+            fetch.is_async && fetch.locator.len <= VALUE_BYTES_MAX && !self.is_unsupported.load(Ordering::Relaxed);
+        let mut queue = self.queue.lock();
+        if let Some(fetches) = queue.as_mut().filter(|fetches| qualifies && fetches.len() < QUEUE_MAX) {
             fetches.push(fetch);
-            drop(asked);
-            self.is_asked.notify_one();
+            drop(queue);
+            self.has_work.notify_one();
         } else {
-            drop(asked);
-            self.others.ask(fetch);
+            drop(queue);
+            self.fallback.enqueue(fetch);
         }
     }
 
-    pub(super) fn end(&self) {
-        let asked = self.asked.lock().take();
-        self.is_asked.notify_one();
-        drop(asked);
+    pub(super) fn stop(&self) {
+        let queue = self.queue.lock().take();
+        self.has_work.notify_one();
+        drop(queue);
     }
 
     /// How many values were read asynchronously.
@@ -84,10 +85,10 @@ impl QuickReads {
     }
 
     /// The main loop of the submitting thread.
-    pub(super) fn begin_all(&self) {
+    pub(super) fn run_submitter(&self) {
         while let Some(fetches) = self.next() {
             let wanted = fetches.into_iter().filter(Fetch::is_wanted).filter_map(|fetch| self.locate(fetch));
-            self.aio.begin(wanted.collect(), |fetch, error| self.hand_on(fetch, &error));
+            self.aio.begin(wanted.collect(), |fetch, error| self.fall_back(fetch, &error));
             if self.oldest().is_some_and(|began| began.elapsed() >= OVERDUE) {
                 self.finish_ended(&self.late);
             }
@@ -95,29 +96,29 @@ impl QuickReads {
     }
 
     /// Completes reads as they finish, for as long as the calling task lives. Never blocks on the disk.
-    pub(super) async fn finish_all(&self) {
+    pub(super) async fn run_completions(&self) {
         let Err(error) = self.aio.watch(|| self.finish_ended(&self.in_time)).await;
-        self.give_up(&error);
+        self.disable(&error);
     }
 
     /// Waits for values to read, or until a read may be overdue. None once the engine is gone.
     fn next(&self) -> Option<Vec<Fetch>> {
         let is_reading = self.oldest().is_some();
-        let mut asked = self.asked.lock();
-        if asked.as_ref()?.is_empty() {
+        let mut queue = self.queue.lock();
+        if queue.as_ref()?.is_empty() {
             if is_reading {
-                self.is_asked.wait_for(&mut asked, OVERDUE);
+                self.has_work.wait_for(&mut queue, OVERDUE);
             } else {
-                self.is_asked.wait(&mut asked);
+                self.has_work.wait(&mut queue);
             }
         }
-        asked.as_mut().map(std::mem::take)
+        queue.as_mut().map(std::mem::take)
     }
 
     /// Opening a file can be slow, so the first read of each file goes to the blocking threads.
     fn locate(&self, fetch: Fetch) -> Option<ReadRequest<Fetch>> {
         let Some(file) = self.files.opened_direct(&SegmentReader::file_of(&fetch.locator)) else {
-            self.others.ask(fetch);
+            self.fallback.enqueue(fetch);
             return None;
         };
         Some(ReadRequest { file, offset: fetch.locator.offset.into(), len: fetch.locator.len as usize, purpose: fetch })
@@ -129,20 +130,20 @@ impl QuickReads {
                 count.fetch_add(1, Ordering::Relaxed);
                 fetch.finish(payload);
             }
-            Ok(Err(_)) => self.others.ask(fetch),
-            Err(error) => self.hand_on(fetch, &error),
+            Ok(Err(_)) => self.fallback.enqueue(fetch),
+            Err(error) => self.fall_back(fetch, &error),
         });
     }
 
-    fn hand_on(&self, fetch: Fetch, error: &io::Error) {
+    fn fall_back(&self, fetch: Fetch, error: &io::Error) {
         if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput) {
-            self.give_up(error);
+            self.disable(error);
         }
-        self.others.ask(fetch);
+        self.fallback.enqueue(fetch);
     }
 
-    fn give_up(&self, error: &io::Error) {
-        if !self.is_refused.swap(true, Ordering::Relaxed) {
+    fn disable(&self, error: &io::Error) {
+        if !self.is_unsupported.swap(true, Ordering::Relaxed) {
             tracing::info!(%error, "from now on a thread waits for each read of the tier");
         }
     }

@@ -14,7 +14,7 @@ const PAUSES_BEFORE_RETRIES: [Duration; 3] =
 /// How many reads run concurrently. At half a millisecond per read, that gives 32,000 values per second.
 pub(super) const THREADS: usize = 16;
 /// How many of the threads may read for scans.
-const FOR_WALKS_MAX: usize = THREADS / 2;
+const SCAN_THREADS_MAX: usize = THREADS / 2;
 /// A scan's values are merged into one read if the gaps between them are at most this large, up to `RUN_BYTES_MAX` in
 /// total.
 const GAP_BYTES_MAX: u32 = 16 << 10;
@@ -24,15 +24,15 @@ const RUN_BYTES_MAX: u32 = 256 << 10;
 pub(super) struct Reads {
     queues: Mutex<Queues>,
     /// One for each thread.
-    asked: [Condvar; THREADS],
+    wakeups: [Condvar; THREADS],
 }
 
 #[derive(Debug, Default)]
 struct Queues {
     urgent: VecDeque<Fetch>,
-    of_walks: VecDeque<Fetch>,
+    for_scans: VecDeque<Fetch>,
     /// For each busy thread: when its read started, and whether it is for a client.
-    under_way: [Option<(Instant, bool)>; THREADS],
+    in_progress: [Option<(Instant, bool)>; THREADS],
     /// The threads that wait. The last one is woken first: its stack and buffer are still in the processor's cache.
     idle: Vec<usize>,
     count: u64,
@@ -40,21 +40,21 @@ struct Queues {
 }
 
 impl Reads {
-    pub(super) fn ask(&self, fetch: Fetch) {
+    pub(super) fn enqueue(&self, fetch: Fetch) {
         let mut queues = self.queues.lock();
-        let wakes = fetch.is_urgent || queues.of_walks.len() < FOR_WALKS_MAX;
-        if fetch.is_urgent { &mut queues.urgent } else { &mut queues.of_walks }.push_back(fetch);
+        let wakes = fetch.is_urgent || queues.for_scans.len() < SCAN_THREADS_MAX;
+        if fetch.is_urgent { &mut queues.urgent } else { &mut queues.for_scans }.push_back(fetch);
         let woken = queues.idle.pop_if(|_| wakes);
         drop(queues);
-        if let Some(asked) = woken.and_then(|number| self.asked.get(number)) {
-            asked.notify_one();
+        if let Some(wakeup) = woken.and_then(|number| self.wakeups.get(number)) {
+            wakeup.notify_one();
         }
     }
 
-    pub(super) fn end(&self) {
+    pub(super) fn stop(&self) {
         self.queues.lock().has_ended = true;
-        for asked in &self.asked {
-            asked.notify_one();
+        for wakeup in &self.wakeups {
+            wakeup.notify_one();
         }
     }
 
@@ -64,11 +64,11 @@ impl Reads {
 
     /// The start time of the oldest unfinished read.
     pub(super) fn oldest(&self) -> Option<Instant> {
-        self.queues.lock().under_way.iter().flatten().map(|(since, _)| *since).min()
+        self.queues.lock().in_progress.iter().flatten().map(|(since, _)| *since).min()
     }
 
     /// The main loop of reader thread `number`.
-    pub(super) fn serve(&self, number: usize, reader: &SegmentReader, note_loss: impl Fn(&StoreError)) {
+    pub(super) fn serve(&self, number: usize, reader: &SegmentReader, on_loss: impl Fn(&StoreError)) {
         let mut buffer = Vec::new();
         while let Some(mut run) = self.next(number) {
             run.retain(Fetch::is_wanted);
@@ -78,7 +78,7 @@ impl Reads {
                 Err(_) => run.into_iter().for_each(|fetch| {
                     match with_retries(|| reader.read(&fetch.locator, &mut buffer).map(<[u8]>::to_vec)) {
                         Ok(payload) => fetch.finish(&payload),
-                        Err(error) => note_loss(&error),
+                        Err(error) => on_loss(&error),
                     }
                 }),
             }
@@ -91,17 +91,17 @@ impl Reads {
     /// Waits for this thread's next values to read. Returns `None` once the engine is gone.
     fn next(&self, number: usize) -> Option<Vec<Fetch>> {
         let mut queues = self.queues.lock();
-        *queues.under_way.get_mut(number)? = None;
+        *queues.in_progress.get_mut(number)? = None;
         while !queues.has_ended {
-            let run = queues.urgent.pop_front().map_or_else(|| queues.run_of_walk(), |fetch| vec![fetch]);
+            let run = queues.urgent.pop_front().map_or_else(|| queues.next_scan_run(), |fetch| vec![fetch]);
             if let Some(first) = run.first() {
-                *queues.under_way.get_mut(number)? = Some((Instant::now(), first.is_urgent));
+                *queues.in_progress.get_mut(number)? = Some((Instant::now(), first.is_urgent));
                 queues.count += run.len() as u64;
                 return Some(run);
             }
             // `parking_lot`'s condition variable has no spurious wake-ups, so no thread is listed twice.
             queues.idle.push(number);
-            self.asked.get(number)?.wait(&mut queues);
+            self.wakeups.get(number)?.wait(&mut queues);
         }
         None
     }
@@ -109,12 +109,12 @@ impl Reads {
 
 impl Queues {
     /// Takes the next scan values that lie close together on the disk. Returns none while scans use all their threads.
-    fn run_of_walk(&mut self) -> Vec<Fetch> {
-        if self.under_way.iter().flatten().filter(|(_, is_urgent)| !is_urgent).count() >= FOR_WALKS_MAX {
+    fn next_scan_run(&mut self) -> Vec<Fetch> {
+        if self.in_progress.iter().flatten().filter(|(_, is_urgent)| !is_urgent).count() >= SCAN_THREADS_MAX {
             return Vec::new();
         }
         let mut run: Vec<Fetch> = Vec::new();
-        while let Some(next) = self.of_walks.pop_front_if(|next| {
+        while let Some(next) = self.for_scans.pop_front_if(|next| {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { return true };
             let (first, last, next) = (&first.locator, &last.locator, &next.locator);
             next.segment.serial() == first.segment.serial()
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_passes_loses_no_value_and_one_that_stays_does() {
+    fn a_transient_error_loses_no_value_and_a_permanent_one_does() {
         let io = || StoreError::Io { file: "tier".to_owned(), error: std::io::ErrorKind::OutOfMemory.into() };
         let damage = || StoreError::Damaged { file: "tier".to_owned(), why: "a wrong checksum".to_owned() };
         assert_eq!([outcome(3, io), outcome(4, io), outcome(1, damage)], [(true, 4), (false, 4), (false, 1)]);
