@@ -13,9 +13,7 @@ use ringmaster_engine::Eviction;
 use ringmaster_ring::{ClusterUuid, Generation, MemberId, ShardId, SyncMode};
 use ringmaster_runtime::env::Quota;
 use ringmaster_runtime::log::LogFormat;
-use ringmaster_server::{
-    ClientLimits, DebugCommand, OutsidePort, ProtocolPort, SentinelConfig, ServeConfig, set_limit,
-};
+use ringmaster_server::{ClientLimits, DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig, set_limit};
 use ringmaster_tls::{CertificateFiles, ClientCertificates, UserField};
 
 /// The default proxy port.
@@ -125,7 +123,7 @@ pub struct Options {
     pub memcached_port: Option<u16>,
     /// The timeout in milliseconds after which a memcached request gets SERVER_ERROR. Keep it below the clients' own
     /// timeout.
-    #[arg(long, env = "RINGMASTER_MEMCACHED_PATIENCE_MS", default_value_t = ServeConfig::default().memcached_patience_ms)]
+    #[arg(long, env = "RINGMASTER_MEMCACHED_PATIENCE_MS", default_value_t = ServeConfig::default().memcached_timeout_ms)]
     pub memcached_patience_ms: u64,
     /// The port for reading and writing keys over HTTP. 0 disables it. Default: 8080, while the cluster has a bucket.
     #[arg(long, env = "RINGMASTER_HTTP_API_PORT")]
@@ -307,11 +305,11 @@ impl Options {
 
     /// The proxy port, where the whole cluster looks like one server.
     #[must_use]
-    pub fn outside_port(&self) -> OutsidePort {
+    pub fn outside_port(&self) -> ProxyPort {
         match self.outside_port {
-            None => OutsidePort::IfFree(OUTSIDE_PORT),
-            Some(0) => OutsidePort::None,
-            Some(port) => OutsidePort::At(port),
+            None => ProxyPort::IfFree(OUTSIDE_PORT),
+            Some(0) => ProxyPort::None,
+            Some(port) => ProxyPort::At(port),
         }
     }
 
@@ -333,7 +331,7 @@ impl Options {
             (Some(given), ..) => given,
             (None, Some(_), 0) => 0,
             // A witness has no data, but it still runs in a pod with limited memory.
-            (None, _, data) => usize::try_from(ClientLimits::memory_beside(data)).unwrap_or(usize::MAX),
+            (None, _, data) => usize::try_from(ClientLimits::default_memory(data)).unwrap_or(usize::MAX),
         };
         let mut limits = ClientLimits { connections_max: self.connections_max, ..ClientLimits::with_memory(together) };
         for (name, value) in &self.client_limit {

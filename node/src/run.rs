@@ -251,13 +251,13 @@ impl Member {
         let (control, streams) = control_runtime.block_on(Control::start(parts))?;
         control_runtime.spawn(orphan::watch(Arc::downgrade(&control), options.seeds.clone()));
         shared.follow_ring(control.view().subscribe());
-        shared.trust(secrets.clone());
+        shared.set_secrets(secrets.clone());
         options.source_secret_dir.iter().for_each(|folder| shared.use_source_secret(folder.clone()));
         shared.attach(ControlHandle::new(&control, control_runtime.handle().clone()));
         let report = storage.map(|storage| storage.report(Arc::clone(&engine)));
-        report.iter().for_each(|report| shared.report_storage(Arc::clone(report) as _));
+        report.iter().for_each(|report| shared.set_storage(Arc::clone(report) as _));
         let (bus, outgoing) = Bus::new();
-        shared.send_messages_by(bus);
+        shared.set_bus(bus);
         let mut threads = Threads::default();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, graveyard)?;
@@ -265,11 +265,11 @@ impl Member {
         // Load the users before the first client connects.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(shared.acl()).context("--acl-file, --password-file")?;
-        users.keep(Arc::clone(&shared))?;
+        users.watch(Arc::clone(&shared))?;
         if let Some(files) = options.certificate_files() {
             let tls = Tls::new(files, options.client_certificates(), &options.tls_host, options.member, &secrets);
             let tls = Arc::new(tls.context("the keys of members")?);
-            tls.keep()?;
+            tls.watch_files()?;
             shared.offer_tls(tls);
         }
         let serving = serve::start(serve_config(options), Arc::clone(&shared))?;
@@ -377,7 +377,7 @@ async fn serve_on(
                 let is_awaited = has_begun_anew && control.view().ring().is_none() && !control.is_disbanded();
                 if control.is_leaving() && !is_awaited && control.may_exit(shared) {
                     if !control.is_disbanded() {
-                        tokio::time::sleep(shared.send_subscribers_on()).await;
+                        tokio::time::sleep(shared.redirect_subscribers()).await;
                     }
                     return None;
                 }
@@ -498,11 +498,11 @@ fn serve_config(options: &Options) -> ServeConfig {
     ServeConfig {
         bind: options.bind().to_owned(),
         client_port: options.client_port,
-        outside_port: options.outside_port(),
+        proxy_port: options.outside_port(),
         guest_port: options.guest_port,
         memcached_port,
         http_api_port,
-        memcached_patience_ms: options.memcached_patience_ms,
+        memcached_timeout_ms: options.memcached_patience_ms,
         threads: usize::from(options.threads),
         busy_reply_threshold_ms: options.busy_reply_threshold,
         script_memory_bytes_max: limits.script_bytes_max(),
@@ -599,7 +599,7 @@ fn start_housekeeper(
             crate::hit_curves::update(driver.engine(), &server, &mut curves_updated_at, now);
             let until = Instant::now() + HOUSEKEEPING / 4;
             while driver.engine().tag_cycle(HOUSEKEEPING_KEYS) && Instant::now() < until {}
-            serve::keep_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
+            serve::maintain_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
             // A flush or a slot migration can drop gigabytes. Free them in the background, so that expiry continues
             // meanwhile.
             let dropped = driver.engine().take_garbage();

@@ -4,7 +4,7 @@ mod decision;
 pub(crate) mod redirect_loop;
 pub(crate) mod scope;
 
-pub(crate) use decision::{Entry, Route, route};
+pub(crate) use decision::{ClientMode, Route, route};
 use ringmaster_engine::{CommandSpec, Flags, Keys};
 use ringmaster_ring::{Database, Slot};
 

@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use acl::Acl;
 use command_log::CommandLogs;
-use config::Kept;
+use config::StoredSettings;
 use handovers::Handovers;
 use latency::LatencyMonitor;
 use limits::{ClientLimits, Limits};
@@ -91,7 +91,7 @@ pub struct Shared {
     pub(crate) latency: LatencyMonitor,
     pub(crate) monitors: Monitors,
     pub(crate) traffic: traffic::Traffic,
-    pub(crate) kept: Kept,
+    pub(crate) stored_settings: StoredSettings,
     pub(crate) limits: Limits,
     pub(crate) bus: OnceLock<Bus>,
     /// The secrets with which members authenticate each other. Unset if nothing is forwarded.
@@ -107,9 +107,9 @@ pub struct Shared {
     pub(crate) startup_bytes: u64,
     /// The gate's last published role, and the epoch of the ring by which slots were last assigned.
     pub(crate) role: AtomicU64,
-    pub(crate) slots_by: AtomicU64,
+    pub(crate) slots_epoch: AtomicU64,
     /// Signals that slots may have left, so that clients which may have cached their keys can be notified.
-    pub(crate) slots_shared_out: Notify,
+    pub(crate) slots_reassigned: Notify,
     pub(crate) started: Mono,
     /// When a client last sent a data command, in ms since `started`, plus one. 0 means never.
     pub(crate) last_use: AtomicU64,
@@ -143,7 +143,7 @@ impl Shared {
             latency: LatencyMonitor::default(),
             monitors: Monitors::default(),
             traffic: traffic::Traffic::default(),
-            kept: Kept::default(),
+            stored_settings: StoredSettings::default(),
             limits: Limits::default(),
             bus: OnceLock::new(),
             secrets: OnceLock::new(),
@@ -154,8 +154,8 @@ impl Shared {
             used_bytes_peak: AtomicU64::new(0),
             startup_bytes: ringmaster_runtime::memory::resident_bytes().unwrap_or(0),
             role: AtomicU64::new(0),
-            slots_by: AtomicU64::new(0),
-            slots_shared_out: Notify::new(),
+            slots_epoch: AtomicU64::new(0),
+            slots_reassigned: Notify::new(),
             started: boot_now(),
             last_use: AtomicU64::new(0),
             control: OnceLock::new(),
@@ -167,7 +167,7 @@ impl Shared {
         let observer = Arc::downgrade(&shared);
         shared.engine.on_change(move |changed| {
             if let Some(shared) = observer.upgrade() {
-                shared.note_change(changed);
+                shared.on_key_change(changed);
             }
         });
         shared
@@ -211,7 +211,7 @@ impl Shared {
     }
 
     /// Sets the handle for querying storage. Later calls have no effect.
-    pub fn report_storage(&self, report: Arc<dyn Persistence>) {
+    pub fn set_storage(&self, report: Arc<dyn Persistence>) {
         let _first_wins = self.storage.set(report);
     }
 
@@ -220,7 +220,7 @@ impl Shared {
     }
 
     /// Sets the ring's secrets. Members that know them may act on behalf of their clients. Later calls have no effect.
-    pub fn trust(&self, secrets: Secrets) {
+    pub fn set_secrets(&self, secrets: Secrets) {
         let _first_wins = self.secrets.set(secrets);
     }
 
@@ -230,7 +230,7 @@ impl Shared {
     }
 
     /// Sets the bus that carries messages to other members. Later calls have no effect.
-    pub fn send_messages_by(&self, bus: Bus) {
+    pub fn set_bus(&self, bus: Bus) {
         let _first_wins = self.bus.set(bus);
     }
 
@@ -242,23 +242,23 @@ impl Shared {
         // Most calls are for committed writes. Load before swapping, so that those do not write to another shared cache
         // line.
         let has_other_slots =
-            self.slots_by.load(Ordering::SeqCst) != ring && self.slots_by.swap(ring, Ordering::SeqCst) != ring;
+            self.slots_epoch.load(Ordering::SeqCst) != ring && self.slots_epoch.swap(ring, Ordering::SeqCst) != ring;
         if self.role.swap(role, Ordering::SeqCst) != role || has_other_slots {
             self.registry.poke_role_listeners();
         }
         if has_other_slots {
             self.traffic.reset_foreign(self.engine.slots());
-            self.tracking.note_slots(self.engine.slots());
+            self.tracking.update_slots(self.engine.slots());
             if self.tracking.is_active() {
-                self.slots_shared_out.notify_one();
+                self.slots_reassigned.notify_one();
             }
         }
     }
 
     /// Pauses writes for `duration`, as CLIENT PAUSE does.
-    pub fn hold_writes(&self, span: Duration) {
+    pub fn hold_writes(&self, duration: Duration) {
         let now = boot_now();
-        self.pause.begin(self.ms_of(now.plus(span)), true, self.ms_of(now));
+        self.pause.begin(self.ms_of(now.plus(duration)), true, self.ms_of(now));
     }
 
     /// The setting `activedefrag`.
@@ -274,7 +274,7 @@ impl Shared {
 
     /// The longest string that a client can read and change.
     pub fn string_bytes_max(&self) -> usize {
-        let limits = self.limits.present();
+        let limits = self.limits.current();
         limits.argument_bytes_max.min(limits.replies.hard_bytes())
     }
 
@@ -318,7 +318,7 @@ impl Shared {
         Some(self.now_ms().saturating_sub(at))
     }
 
-    pub(crate) fn note_use(&self, now: Mono) {
+    pub(crate) fn record_use(&self, now: Mono) {
         let at = self.ms_of(now).saturating_add(1);
         // All threads share this cache line, so write it at most once per millisecond.
         if self.last_use.load(Ordering::Relaxed) < at {
@@ -328,7 +328,7 @@ impl Shared {
     }
 
     /// Samples the data's current size, and returns the highest sample so far.
-    pub(crate) fn note_used_bytes(&self) -> u64 {
+    pub(crate) fn sample_peak_bytes(&self) -> u64 {
         let used = self.engine.used_bytes();
         self.used_bytes_peak.fetch_max(used, Ordering::Relaxed).max(used)
     }

@@ -193,7 +193,7 @@ fn users_are_loaded_from_a_file_and_saved_to_it() {
     let node = Node::primary();
     let mut files = ringmaster_node::serve::UserFiles::new(Some(path.clone()), None);
     files.read_into(node.shared.acl()).unwrap();
-    files.keep(std::sync::Arc::clone(&node.shared)).unwrap();
+    files.watch(std::sync::Arc::clone(&node.shared)).unwrap();
     let mut admin = node.connect();
     assert_eq!(admin.ask("ACL USERS"), "[ann default]");
     assert_eq!(admin.ask("ACL SETUSER bob on"), "OK");

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmaster_engine::UnixMs;
-use ringmaster_node::serve::keep_buckets;
+use ringmaster_node::serve::maintain_buckets;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, FeatureLevel, Ring, ShardId, SlotRange};
 
 use super::forwarding::{until, waits_for_data};
@@ -244,7 +244,7 @@ fn a_bucket_s_scripts_go_with_it() {
     node.publish_ring(|ring| Arc::make_mut(&mut ring.buckets).buckets.get_mut("shop").unwrap().uid = "next".into());
     shop.expect_closed();
     assert!(log_in(node.port(), "shop").ask(&format!("EVALSHA {id} 0")).starts_with("-NOSCRIPT"));
-    keep_buckets(&node.engine, &|| Some(Arc::new(node.ring.clone())), (UnixMs(1), 1), &|_| true);
+    maintain_buckets(&node.engine, &|| Some(Arc::new(node.ring.clone())), (UnixMs(1), 1), &|_| true);
     assert_eq!(node.engine.buckets_with_scripts().len(), 1);
     assert_eq!(jobs.ask(&format!("EVALSHA {id} 0")), "secret");
 }

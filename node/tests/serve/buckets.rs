@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use ringmaster_engine::{Arity, CommandSpec, Flags, Handler, Keys, UnixMs, commands};
 use ringmaster_node::peer::Secrets;
-use ringmaster_node::serve::{OutsidePort, ServeConfig, keep_buckets};
+use ringmaster_node::serve::{ProxyPort, ServeConfig, maintain_buckets};
 use ringmaster_ring::{
     BootId, Bucket, BucketPlacement, Database, FeatureLevel, Holder, MemberId, Ring, Slot, SlotRange,
 };
@@ -237,7 +237,7 @@ fn a_deleted_bucket_loses_its_connections_and_keys_and_a_namesake_gets_neither()
     shop.expect_closed();
     assert_eq!(client_of(&node, "shop").ask("GET k"), "nil");
     let ring = Arc::new(node.ring.clone());
-    keep_buckets(&node.engine, &|| Some(Arc::clone(&ring)), (UnixMs(1), 100), &|_| true);
+    maintain_buckets(&node.engine, &|| Some(Arc::clone(&ring)), (UnixMs(1), 100), &|_| true);
     assert!(node.engine.bucket_uses().into_keys().eq([BLOG]));
     assert_eq!(blog.ask("GET k"), "v");
 }
@@ -245,23 +245,23 @@ fn a_deleted_bucket_loses_its_connections_and_keys_and_a_namesake_gets_neither()
 #[test]
 fn a_member_whose_ring_is_behind_brings_no_client_into_a_namesake() {
     let modes: [fn(&mut ServeConfig); 2] =
-        [|_| {}, |config| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0))];
+        [|_| {}, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0))];
     for mode in modes {
         let mut pair = Pair::with(mode);
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.publish_ring(|ring| put(ring, "shop", bucket(SHOP)));
         for node in [&pair.first, &pair.second] {
-            node.shared.trust(Secrets::parse("ring").unwrap());
+            node.shared.set_secrets(Secrets::parse("ring").unwrap());
             client_of(node, "shop");
         }
-        let port = pair.second.handle.as_ref().unwrap().outside_port().unwrap_or(pair.second.port());
+        let port = pair.second.handle.as_ref().unwrap().proxy_port().unwrap_or(pair.second.port());
         let (mut far, mut near) = (Client::connect(port), client_of(&pair.first, "shop"));
         assert_eq!([far.ask(&format!("AUTH shop {PASSWORD}")), far.ask("SET b first")], ["OK", "OK"]);
         pair.hand_over();
         assert_eq!(far.ask("SET b first"), "OK", "its own bucket takes it at the next primary");
         assert_eq!(client_of(&pair.second, "shop").ask("GET b"), "first");
 
-        let port = pair.first.handle.as_ref().unwrap().outside_port();
+        let port = pair.first.handle.as_ref().unwrap().proxy_port();
         if let Some(port) = port {
             near = Client::connect(port);
             assert_eq!(near.ask(&format!("AUTH shop {PASSWORD}")), "OK");
@@ -280,12 +280,12 @@ fn a_member_whose_ring_is_behind_brings_no_client_into_a_namesake() {
 
 #[test]
 fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
-    let configure = |config: &mut ServeConfig| config.outside_port = OutsidePort::At(0);
+    let configure = |config: &mut ServeConfig| config.proxy_port = ProxyPort::At(0);
     let holder = Holder { member: MemberId(3), boot: BootId(103) };
     let (mut source, mut target) = (Node::with(configure), Node::of(holder, configure, |_| {}));
     let ports = [(MemberId(1), source.port()), (holder.member, target.port())];
     for node in [&mut source, &mut target] {
-        node.shared.trust(Secrets::parse("ring").unwrap());
+        node.shared.set_secrets(Secrets::parse("ring").unwrap());
         node.publish_ring(|ring| {
             ring.feature_level = FeatureLevel::SUPPORTED;
             put(ring, "shop", bucket(SHOP));
@@ -295,7 +295,7 @@ fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
         });
         client_of(node, "shop");
     }
-    let mut client = Client::connect(source.handle.as_ref().unwrap().outside_port().unwrap());
+    let mut client = Client::connect(source.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!([client.ask(&format!("AUTH shop {PASSWORD}")), client.ask("SET c v")], ["OK", "OK"]);
     // On the upstream connection the flush is queued behind a request for the migrating slots, and is returned
     // unexecuted along with it. The slot of `c` does not migrate.

@@ -25,7 +25,7 @@ fn pair() -> Pair {
 fn in_cluster_mode(mut pair: Pair) -> Pair {
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     for node in [&pair.first, &pair.second] {
-        node.shared.trust(Secrets::parse("ring").unwrap());
+        node.shared.set_secrets(Secrets::parse("ring").unwrap());
     }
     pair
 }

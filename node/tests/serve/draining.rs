@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use ringmaster_node::ClientStats;
-use ringmaster_node::serve::OutsidePort;
+use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Ring, ShardId};
 
 use super::forwarding::{Pair, until};
@@ -20,9 +20,9 @@ fn is_needed(node: &Node) -> bool {
 
 /// A pair whose first member has handed over.
 fn pair(cluster_mode: bool) -> Pair {
-    let mut pair = Pair::with(|config| (config.cluster_mode, config.outside_port) = (cluster_mode, OutsidePort::At(0)));
+    let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
-        node.shared.trust(ringmaster_node::peer::Secrets::parse("secret").unwrap());
+        node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
     }
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
@@ -50,7 +50,7 @@ fn a_silent_client_keeps_a_retired_member_only_if_a_close_would_fail_it() {
 fn a_subscriber_of_redis_py_notices_the_close_at_its_next_write() {
     for cluster_mode in [false, true] {
         let mut pair = pair(cluster_mode);
-        let port = pair.first.handle.as_ref().unwrap().outside_port().unwrap();
+        let port = pair.first.handle.as_ref().unwrap().proxy_port().unwrap();
         let clients = [
             ("redis-py", "SUBSCRIBE result", true),
             ("redis-py", "UNSUBSCRIBE result", true),
@@ -148,7 +148,7 @@ fn moving_precedes_one_reply_of_a_forwarded_connection() {
 #[test]
 fn moving_precedes_one_reply_at_the_proxy_port() {
     let pair = pair(true);
-    let port = pair.first.handle.as_ref().unwrap().outside_port().unwrap();
+    let port = pair.first.handle.as_ref().unwrap().proxy_port().unwrap();
     check_moving(pair, port);
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::bus::{Message, Scope};
-use ringmaster_node::serve::{DebugCommand, OutsidePort, Replication, ServeConfig};
+use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
@@ -387,14 +387,14 @@ fn a_retired_member_forwards_while_its_clients_work_and_lets_them_go_in_a_pause(
 
 #[test]
 fn a_retired_member_lets_go_of_a_client_of_the_outside_port_that_it_has_just_answered() {
-    let mut pair = Pair::with(|config| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0)));
+    let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
-        node.shared.trust(ringmaster_node::peer::Secrets::parse("secret").unwrap());
+        node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
     }
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     pair.hand_over();
     pair.retire_first(3);
-    let mut client = Client::connect(pair.first.handle.as_ref().unwrap().outside_port().unwrap());
+    let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!(client.ask("INCR b"), "1");
     client.expect_end();
 }
@@ -402,14 +402,13 @@ fn a_retired_member_lets_go_of_a_client_of_the_outside_port_that_it_has_just_ans
 #[test]
 fn a_busy_client_of_redis_py_gets_the_end_of_its_connection_with_a_reply() {
     for cluster_mode in [false, true] {
-        let mut pair =
-            Pair::with(|config| (config.cluster_mode, config.outside_port) = (cluster_mode, OutsidePort::At(0)));
+        let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0)));
         for node in [&pair.first, &pair.second] {
-            node.shared.trust(ringmaster_node::peer::Secrets::parse("secret").unwrap());
+            node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
         }
         pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
         pair.hand_over();
-        let mut client = Client::connect(pair.first.handle.as_ref().unwrap().outside_port().unwrap());
+        let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());
         assert_eq!(client.ask("CLIENT SETINFO LIB-NAME redis-py"), "OK");
         pair.retire_first(2);
         // Like redis-py, check the socket and then send. The test panics if a request hits a closed connection.

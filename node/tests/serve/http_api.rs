@@ -174,7 +174,7 @@ fn a_refill_is_stored_once_and_not_after_a_deletion() {
 
 #[test]
 fn without_a_primary_clients_are_told_to_try_again_and_a_retired_member_sends_them_away() {
-    let mut node = node_with(|config| config.http_patience_ms = 50);
+    let mut node = node_with(|config| config.http_timeout_ms = 50);
     let mut client = Http::of(&node);
     node.publish(|state| state.phase = Phase::Pending);
     for key in ["k", "a"] {

@@ -140,7 +140,7 @@ fn a_cas_value_ends_with_its_item() {
 
 #[test]
 fn a_refill_that_is_sent_again_is_still_a_refill() {
-    let mut node = node_with(|config| config.memcached_patience_ms = 50);
+    let mut node = node_with(|config| config.memcached_timeout_ms = 50);
     let mut client = Memcached::of(&node);
     assert_eq!((client.ask("mg k N90"), node.connect().ask("DEL k")), ("HD W".into(), "0".into()));
     node.publish(|state| state.phase = Phase::Pending);
@@ -152,7 +152,7 @@ fn a_refill_that_is_sent_again_is_still_a_refill() {
 #[test]
 fn requests_that_had_to_wait_hold_no_more_memory_than_others() {
     let mut node = node_with(|config| {
-        (config.memcached_patience_ms, config.limits.replies.hard_bytes) = (60_000, 8 << 20);
+        (config.memcached_timeout_ms, config.limits.replies.hard_bytes) = (60_000, 8 << 20);
     });
     let mut client = Memcached::of(&node);
     assert_eq!(client.ask(&format!("set k 0 0 {}|{}", 1 << 20, "x".repeat(1 << 20))), "STORED");
@@ -199,7 +199,7 @@ fn a_stale_item_is_read_while_one_client_refills_it() {
 
 #[test]
 fn a_request_that_waits_in_vain_gets_an_error_and_the_connection_stays() {
-    let mut node = node_with(|config| config.memcached_patience_ms = 50);
+    let mut node = node_with(|config| config.memcached_timeout_ms = 50);
     let mut client = Memcached::of(&node);
     assert_eq!(client.ask("set k 0 0 1|1"), "STORED");
     let lacking = client.ask("get a k");
@@ -218,7 +218,7 @@ fn a_request_that_waits_in_vain_gets_an_error_and_the_connection_stays() {
 
 #[test]
 fn a_reply_waits_for_the_replicas() {
-    let mut node = node_with(|config| config.memcached_patience_ms = 60_000);
+    let mut node = node_with(|config| config.memcached_timeout_ms = 60_000);
     node.publish(|state| state.committed = Seq(0));
     let mut client = Memcached::of(&node);
     client.send("set k 0 0 1|1");

@@ -14,7 +14,7 @@ fn pair() -> Pair {
     let mut pair = Pair::new();
     pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     for node in [&pair.first, &pair.second] {
-        node.shared.trust(Secrets::parse("ring").unwrap());
+        node.shared.set_secrets(Secrets::parse("ring").unwrap());
     }
     pair
 }

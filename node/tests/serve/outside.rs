@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringmaster_node::peer::Secrets;
-use ringmaster_node::serve::OutsidePort;
+use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{BootId, FeatureLevel, ShardId, Slot, SlotRange};
 
 use super::forwarding::Pair;
@@ -288,10 +288,10 @@ fn plain_clients_notice_no_handover() {
 
 #[test]
 fn a_port_that_nobody_asked_for_may_be_taken() {
-    let port_of = |node: &Node| node.handle.as_ref().unwrap().outside_port();
-    let first = Node::with(|config| config.outside_port = OutsidePort::At(0));
+    let port_of = |node: &Node| node.handle.as_ref().unwrap().proxy_port();
+    let first = Node::with(|config| config.proxy_port = ProxyPort::At(0));
     let taken = port_of(&first).unwrap();
-    let second = Node::with(|config| config.outside_port = OutsidePort::IfFree(taken));
+    let second = Node::with(|config| config.proxy_port = ProxyPort::IfFree(taken));
     assert_eq!((port_of(&second), second.connect().ask("PING").as_str()), (None, "PONG"));
 }
 
@@ -332,9 +332,9 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
 
 #[test]
 fn requests_wait_while_the_ring_names_a_former_process_of_the_primary() {
-    let mut pair = Pair::with(|config| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0)));
+    let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
-        node.shared.trust(Secrets::parse("ring").unwrap());
+        node.shared.set_secrets(Secrets::parse("ring").unwrap());
         node.shared.acl().set_passwords(["pw"]);
     }
     let name = |pair: &mut Pair, boot| {
@@ -345,7 +345,7 @@ fn requests_wait_while_the_ring_names_a_former_process_of_the_primary() {
         });
     };
     name(&mut pair, BootId(7));
-    let mut client = Client::connect(pair.second.handle.as_ref().unwrap().outside_port().unwrap());
+    let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!(client.ask("AUTH pw"), "OK");
     // Wait for longer than a member keeps retrying a primary that refuses it.
     assert_eq!(client.send("SET b 1").reply_within(Duration::from_secs(4)), None);

@@ -2,7 +2,7 @@
 //! in the last shard.
 
 use ringmaster_node::peer::Secrets;
-use ringmaster_node::serve::OutsidePort;
+use ringmaster_node::serve::ProxyPort;
 use ringmaster_ring::{FeatureLevel, Seq, ShardId};
 
 use super::harness::{Client, Node};
@@ -11,15 +11,15 @@ use super::outside::cluster;
 /// A primary that forwards the requests of its proxy port to itself, all on one connection.
 fn proxying_node() -> Node {
     let node = Node::with_first_ring(
-        |config| (config.outside_port, config.threads) = (OutsidePort::At(0), 1),
+        |config| (config.proxy_port, config.threads) = (ProxyPort::At(0), 1),
         |ring| ring.feature_level = FeatureLevel::SUPPORTED,
     );
-    node.shared.trust(Secrets::parse("ring").unwrap());
+    node.shared.set_secrets(Secrets::parse("ring").unwrap());
     node
 }
 
 fn proxy_client(node: &Node) -> Client {
-    Client::connect(node.handle.as_ref().unwrap().outside_port().unwrap())
+    Client::connect(node.handle.as_ref().unwrap().proxy_port().unwrap())
 }
 
 #[test]

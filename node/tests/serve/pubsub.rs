@@ -149,7 +149,7 @@ fn a_retired_member_tells_its_subscribers_of_another_one_before_it_ends() {
     node.hand_over_in_ring();
     node.publish(|state| state.phase = Phase::Frozen);
     node.retire_me();
-    assert!(!node.shared.send_subscribers_on().is_zero());
+    assert!(!node.shared.redirect_subscribers().is_zero());
     subscriber.expect_end();
     for request in ["SUBSCRIBE foo", "PSUBSCRIBE foo"] {
         let mut again = node.connect();
@@ -165,7 +165,7 @@ fn a_member_without_subscribers_waits_for_none() {
     let node = Node::primary();
     let mut client = node.connect();
     client.ask("PING");
-    assert_eq!(node.shared.send_subscribers_on(), Duration::ZERO);
+    assert_eq!(node.shared.redirect_subscribers(), Duration::ZERO);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use ringmaster_node::peer::Secrets;
-use ringmaster_node::serve::{OutsidePort, ServeConfig, Tls};
+use ringmaster_node::serve::{ProxyPort, ServeConfig, Tls};
 use ringmaster_node::{CertificateFiles, CertificateProblem, ClientStats};
 use ringmaster_ring::{MemberId, TlsUse};
 use rustls::pki_types::pem::PemObject;
@@ -55,7 +55,7 @@ impl Files {
     fn serve(&self, node: &Node) -> Arc<Tls> {
         let secrets = Secrets::parse("secret").unwrap();
         let tls = Arc::new(Tls::new(self.files.clone(), None, HOST, MemberId(1), &secrets).unwrap());
-        node.shared.trust(secrets);
+        node.shared.set_secrets(secrets);
         node.shared.offer_tls(Arc::clone(&tls));
         tls
     }
@@ -237,15 +237,15 @@ fn a_renewed_certificate_is_for_newcomers_and_a_wrong_one_for_nobody() {
     let mut before = files.connect(node.port(), "cache-1.members.test");
     assert_eq!(before.ask("PING"), "PONG");
     files.renew(&["cache-1.members.test"], 2998);
-    assert_eq!(tls.read_again(), Ok(true));
+    assert_eq!(tls.reload(), Ok(true));
     assert_eq!(
         (files.connect(node.port(), "cache-1.members.test").ask("PING"), before.ask("PING")),
         ("PONG".into(), "PONG".into())
     );
-    assert_eq!(tls.read_again(), Ok(false));
+    assert_eq!(tls.reload(), Ok(false));
     let good = [&files.files.certificate, &files.files.key].map(|file| std::fs::read(file).unwrap());
     let refused = |reason: &str| {
-        let problem = tls.read_again().unwrap_err();
+        let problem = tls.reload().unwrap_err();
         assert_eq!(problem.reason(), reason, "{problem}");
         let wrong = [&files.files.certificate, &files.files.key].map(|file| std::fs::read(file).unwrap_or_default());
         files.put(&good);
@@ -265,7 +265,7 @@ fn a_renewed_certificate_is_for_newcomers_and_a_wrong_one_for_nobody() {
     std::fs::remove_file(&files.files.key).unwrap();
     assert!(refused("CertificateUnreadable").to_string().contains("tls.key cannot be read"));
     files.put(&good);
-    assert_eq!(tls.read_again(), Ok(false));
+    assert_eq!(tls.reload(), Ok(false));
 }
 
 /// A member may restart while its Secret is invalid, and the cluster still needs its data and its vote.
@@ -276,9 +276,9 @@ fn a_member_without_a_usable_certificate_serves_those_who_need_none_and_takes_a_
     std::fs::write(&files.files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
     let tls = files.serve(&node);
     assert_eq!(node.connect().ask("PING"), "PONG");
-    assert_eq!(tls.read_again(), Err(CertificateProblem::Mismatched));
+    assert_eq!(tls.reload(), Err(CertificateProblem::Mismatched));
     std::fs::write(&files.files.key, good).unwrap();
-    assert_eq!(tls.read_again(), Ok(true));
+    assert_eq!(tls.reload(), Ok(true));
     assert_eq!(files.connect(node.port(), "cache-1.members.test").ask("PING"), "PONG");
 }
 
@@ -321,7 +321,7 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
 
 #[test]
 fn clients_of_the_outside_port_use_tls_as_well() {
-    let configure = |config: &mut ServeConfig| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0));
+    let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
     let (mut pair, files) = (Pair::with(configure), Files::with("outside", &["*.members.test"]));
     files.serve(&pair.first);
     files.serve(&pair.second);
@@ -329,7 +329,7 @@ fn clients_of_the_outside_port_use_tls_as_well() {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
     });
-    let port = pair.second.handle.as_ref().unwrap().outside_port().unwrap();
+    let port = pair.second.handle.as_ref().unwrap().proxy_port().unwrap();
     let mut client = files.connect(port, "cache-2.members.test");
     let value = "v".repeat(300_000);
     assert_eq!(client.ask(&format!("SET b {value}")), "OK");
@@ -340,10 +340,10 @@ fn clients_of_the_outside_port_use_tls_as_well() {
 
 #[test]
 fn a_shared_way_is_opened_anew_once_tls_is_required() {
-    let configure = |config: &mut ServeConfig| (config.cluster_mode, config.outside_port) = (true, OutsidePort::At(0));
+    let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
     let (mut pair, files) = (Pair::with(configure), Files::with("shared-way", &["*.members.test"]));
     offer_tls(&mut pair, &files);
-    let mut client = Client::connect(pair.second.handle.as_ref().unwrap().outside_port().unwrap());
+    let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!((client.ask("SET b 0").as_str(), pair.first.shared.clients_over_tls()), ("OK", Some(0)));
     count_while_tls_is_required(&mut pair, &mut client);
     until("the old way has ended", || pair.first.shared.clients_over_tls() == Some(pair.first.shared.clients()));

@@ -13,7 +13,7 @@ use ringmaster_node::consensus::RaftTiming;
 use ringmaster_node::control::{Control, ControlHandle, MemberConfig, MemberParts};
 use ringmaster_node::env::{RealDisk, RealEnv};
 use ringmaster_node::peer::{Identity, ProposalOutcome, Secrets};
-use ringmaster_node::serve::{self, OutsidePort, ProtocolPort, ServeConfig, ServeHandle, Shared};
+use ringmaster_node::serve::{self, ProtocolPort, ProxyPort, ServeConfig, ServeHandle, Shared};
 use ringmaster_replica::{Gate, HeldLog, LeaderCore, MemberCore, MemberCoreConfig};
 use ringmaster_ring::*;
 use tokio::runtime::{Builder, Handle};
@@ -141,7 +141,7 @@ impl Member {
         let (control, streams, runtime) = start.recv().unwrap();
         let (streaming, mut ended) = (Arc::clone(&control), ends.subscribe());
         let (bus, outgoing) = Bus::new();
-        shared.send_messages_by(bus);
+        shared.set_bus(bus);
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, shared.clone());
         let streams_thread = std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -155,17 +155,17 @@ impl Member {
             shared.attach(ControlHandle::new(&control, runtime.clone()));
         }
         if shape.have_secret {
-            shared.trust(Secrets::parse("secret").unwrap());
+            shared.set_secrets(Secrets::parse("secret").unwrap());
         }
         let guest_port = free_port();
         let config = ServeConfig {
             client_port: port,
-            outside_port: OutsidePort::At(0),
+            proxy_port: ProxyPort::At(0),
             guest_port: Some(guest_port),
             memcached_port: ProtocolPort::At(0),
             http_api_port: ProtocolPort::At(0),
-            memcached_patience_ms: PATIENCE.as_millis() as u64,
-            http_patience_ms: PATIENCE.as_millis() as u64,
+            memcached_timeout_ms: PATIENCE.as_millis() as u64,
+            http_timeout_ms: PATIENCE.as_millis() as u64,
             ..ServeConfig::default()
         };
         let serving = Some(serve::start(config, Arc::clone(&shared)).unwrap());
@@ -185,7 +185,7 @@ impl Member {
     }
 
     pub fn outside_port(&self) -> u16 {
-        self.serving.as_ref().and_then(ServeHandle::outside_port).unwrap()
+        self.serving.as_ref().and_then(ServeHandle::proxy_port).unwrap()
     }
 
     pub fn shared(&self) -> &Shared {

@@ -10,13 +10,13 @@ use ringmaster_engine::{BlockingOutcome, CommandSpec, ExecOutcome, ReplyBuf, Slo
 use ringmaster_replica::{Access, Admission, Mono, Ticket};
 use ringmaster_ring::Slot;
 
-use super::dispatch::{self, Gated, Moment};
+use super::dispatch::{self, GatedOutcome, Moment};
 use super::session::{RequestOutcome, Session};
 use crate::net::requests::Requests;
 use crate::state::Shared;
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
-use crate::state::unblock::Wish;
+use crate::state::unblock::UnblockMode;
 
 pub(crate) const UNBLOCKED_BY_CLIENT: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
@@ -25,7 +25,7 @@ const QUEUED_BYTES: usize = 160;
 
 /// A request that is waiting for data. Dropping it removes its waiter from the engine.
 #[derive(Debug)]
-pub(crate) struct Blocked {
+pub(crate) struct BlockedRequest {
     shared: Arc<Shared>,
     client: Arc<Client>,
     waiter: Arc<Waiter>,
@@ -42,18 +42,18 @@ pub(crate) struct Blocked {
 
 /// The status of a blocked request.
 #[derive(Debug)]
-pub(crate) enum Standing {
-    Waits,
+pub(crate) enum WaitStatus {
+    Waiting,
     Served(WaiterReply),
     /// The timeout expired, or CLIENT UNBLOCK … TIMEOUT was called. The request gets its non-blocking reply.
-    TimeOver,
+    TimedOut,
     /// CLIENT UNBLOCK … ERROR.
     Unblocked,
     /// Another member now serves the request's keys.
     Elsewhere,
     /// The request must be dispatched again. Either this member's data was replaced, or the user has lost permission
     /// for the request, which is then refused like a new one.
-    Again,
+    Retry,
 }
 
 /// Executes a command that may block.
@@ -72,22 +72,29 @@ pub(crate) fn execute(
     client.listen_to_role();
     let ticket = shared.gate.ticket(access);
     let (protocol, db) = (reply.protocol(), session.db);
-    let (mut waiter, is_permitted) = (None, session.stays_permitted(shared, spec));
+    let (mut waiter, is_permitted) = (None, session.permission_check(shared, spec));
     let (mut timeout, mut is_resolved) = (None, false);
-    let gated = dispatch::gated(thread, session, access, slot, moment, reply, |ctx, reply| {
-        let attempt = shared.engine.execute_or_wait(spec, args, ctx, reply, |asked| {
-            is_resolved = !std::ptr::eq(asked, args);
-            let woken = Arc::clone(&client);
+    let gated = dispatch::run_gated(thread, session, access, slot, moment, reply, |ctx, reply| {
+        let attempt = shared.engine.execute_or_wait(spec, args, ctx, reply, |resolved_args| {
+            is_resolved = !std::ptr::eq(resolved_args, args);
+            let client_to_wake = Arc::clone(&client);
             waiter
-                .insert(Waiter::with_permission(spec, asked, db, protocol, move || woken.poke(), is_permitted))
+                .insert(Waiter::with_permission(
+                    spec,
+                    resolved_args,
+                    db,
+                    protocol,
+                    move || client_to_wake.poke(),
+                    is_permitted,
+                ))
                 .clone()
         });
         match attempt {
-            BlockingOutcome::Done(ExecOutcome::Replied { after, wrote }) => Gated::Replied { after, wrote },
-            BlockingOutcome::Done(ExecOutcome::NotPermitted) => Gated::NotPermitted,
+            BlockingOutcome::Done(ExecOutcome::Replied { after, wrote }) => GatedOutcome::Replied { after, wrote },
+            BlockingOutcome::Done(ExecOutcome::NotPermitted) => GatedOutcome::NotPermitted,
             BlockingOutcome::Waiting { timeout: given } => {
                 timeout = given;
-                Gated::Waiting
+                GatedOutcome::Waiting
             }
         }
     });
@@ -96,7 +103,7 @@ pub(crate) fn execute(
             client.block.begin();
             let held_bytes = args.iter().map(|arg| 2 * arg.len() + QUEUED_BYTES).sum();
             let deadline = timeout.map(|timeout| moment.now.plus(timeout));
-            RequestOutcome::Blocked(Some(Box::new(Blocked {
+            RequestOutcome::Blocked(Some(Box::new(BlockedRequest {
                 shared: Arc::clone(shared),
                 client,
                 waiter,
@@ -111,28 +118,28 @@ pub(crate) fn execute(
     }
 }
 
-impl Blocked {
+impl BlockedRequest {
     /// Checks every condition that can end the wait. If the wait ends without data, the waiter is withdrawn.
-    pub(crate) fn look(&self, now: Mono) -> Standing {
+    pub(crate) fn poll(&self, now: Mono) -> WaitStatus {
         if let Some(served) = self.waiter.take() {
-            return Standing::Served(served);
+            return WaitStatus::Served(served);
         }
         let gate = &self.shared.gate;
-        let standing = match self.client.block.wish() {
-            Some(Wish::Timeout) => Standing::TimeOver,
-            Some(Wish::Error) => Standing::Unblocked,
+        let status = match self.client.block.requested() {
+            Some(UnblockMode::Timeout) => WaitStatus::TimedOut,
+            Some(UnblockMode::Error) => WaitStatus::Unblocked,
             None if gate.may_execute(Access::Write, now) == Admission::Elsewhere || self.has_moved() => {
-                Standing::Elsewhere
+                WaitStatus::Elsewhere
             }
-            None if gate.ticket(Access::Write).lineage != self.ticket.lineage => Standing::Again,
-            None if self.waiter.is_refused() => Standing::Again,
-            None if self.deadline.is_some_and(|deadline| now >= deadline) => Standing::TimeOver,
-            None => return Standing::Waits,
+            None if gate.ticket(Access::Write).lineage != self.ticket.lineage => WaitStatus::Retry,
+            None if self.waiter.is_refused() => WaitStatus::Retry,
+            None if self.deadline.is_some_and(|deadline| now >= deadline) => WaitStatus::TimedOut,
+            None => return WaitStatus::Waiting,
         };
         // Data may have arrived just before the waiter is withdrawn.
         match self.shared.engine.cancel_wait(&self.waiter) {
-            Some(served) => Standing::Served(served),
-            None => standing,
+            Some(served) => WaitStatus::Served(served),
+            None => status,
         }
     }
 
@@ -143,7 +150,7 @@ impl Blocked {
 
     /// The request with `$` replaced by stream IDs, if it had any `$`. Executing the original again would miss entries
     /// that were added during the wait.
-    pub(crate) fn resolved(&self) -> Option<Requests> {
+    pub(crate) fn resolved_request(&self) -> Option<Requests> {
         let mut request = Requests::default();
         request.add(&self.waiter.args());
         self.is_resolved.then_some(request)
@@ -157,11 +164,11 @@ impl Blocked {
     /// Handles a request whose keys another member now serves. Nothing was executed, so a cluster client can be
     /// redirected. A request that this member would forward has to be dispatched again.
     pub(crate) fn redirect(&self, thread: &Thread, session: &Session, reply: &mut ReplyBuf) -> RequestOutcome {
-        self.slot.map_or(RequestOutcome::Parked, |slot| dispatch::send_to_primary(thread, session, slot, reply))
+        self.slot.map_or(RequestOutcome::Parked, |slot| dispatch::route_to_primary(thread, session, slot, reply))
     }
 }
 
-impl Drop for Blocked {
+impl Drop for BlockedRequest {
     fn drop(&mut self) {
         self.client.block.end();
         // Any result can be discarded: the connection has either taken it already or closed.

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, ReplyBuf, SessionCommand, lookup};
 
-use super::session::{RequestOutcome, Session, is_between_members};
-use crate::proxy::upstream::MOVED_ON;
+use super::session::{RequestOutcome, Session, is_internal};
+use crate::proxy::upstream::NOT_PRIMARY;
 use crate::state::acl::CommandId;
 use crate::state::thread::Thread;
 use crate::state::traffic::Execution;
 
 /// The result of dispatching a request that was neither refused nor parked.
-pub(crate) struct Dispatched<'a> {
+pub(crate) struct DispatchResult<'a> {
     pub(crate) id: CommandId,
     pub(crate) spec: &'static CommandSpec,
     pub(crate) args: &'a [&'a [u8]],
@@ -27,7 +27,7 @@ pub(crate) struct Dispatched<'a> {
     pub(crate) is_observed: bool,
 }
 
-impl Dispatched<'_> {
+impl DispatchResult<'_> {
     #[inline]
     pub(crate) fn count(self, thread: &Thread, session: &Session) {
         let Some(command) = thread.counters.of_command(self.id) else { return };
@@ -39,7 +39,7 @@ impl Dispatched<'_> {
         {
             return count_refusal(thread, self.id, error);
         }
-        if !self.counts_here(session) {
+        if !self.is_counted_here(session) {
             return command.skip();
         }
         thread.counters.commands().add(1);
@@ -55,14 +55,14 @@ impl Dispatched<'_> {
     }
 
     #[inline]
-    fn counts_here(&self, session: &Session) -> bool {
+    fn is_counted_here(&self, session: &Session) -> bool {
         match (self.outcome, self.spec.handler) {
             (RequestOutcome::Gated { .. }, _) => true,
-            (RequestOutcome::Forward(_) | RequestOutcome::Asked(_), _) => false,
-            (RequestOutcome::Last, _) => self.replied != MOVED_ON,
+            (RequestOutcome::Forward(_) | RequestOutcome::Proxied(_), _) => false,
+            (RequestOutcome::Close, _) => self.replied != NOT_PRIMARY,
             // The primary receives this MULTI with the rest of the transaction, and counts it.
             (_, Handler::Session(SessionCommand::Multi)) => !session.at_proxy_port,
-            _ => !is_between_members(self.spec, self.args),
+            _ => !is_internal(self.spec, self.args),
         }
     }
 }
@@ -75,7 +75,7 @@ fn error_in(reply: &[u8]) -> Option<&[u8]> {
 #[cold]
 pub(crate) fn count_error(thread: &Thread, error: &[u8]) {
     thread.counters.errors().add(1);
-    thread.shared.stats.note_error(error);
+    thread.shared.stats.record_error(error);
 }
 
 /// Counts a request that was refused before it ran.
@@ -136,7 +136,7 @@ pub(crate) struct ScriptCalls {
 
 impl ScriptCalls {
     /// Records a call, whose reply begins at offset `mark`.
-    pub(crate) fn note(&mut self, thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf, mark: usize) {
+    pub(crate) fn record(&mut self, thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf, mark: usize) {
         const ERROR_BYTES_MAX: usize = 64;
         self.lookups = self.lookups.plus(reply.take_lookups());
         let error = reply.as_bytes().get(mark..).and_then(error_in);

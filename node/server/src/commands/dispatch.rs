@@ -17,18 +17,18 @@ use ringmaster_ring::{Seq, Slot};
 use ringmaster_runtime::admission::admission_to_slot;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 
-use super::counting::{Dispatched, count_error, count_refusal};
-use super::detours::{detour_without_keys, makes_detour};
+use super::counting::{DispatchResult, count_error, count_refusal};
+use super::detours::{keyless_forward_slot, should_forward};
 use super::proxying::proxy;
 use super::session::{
-    Again, Call, RequestOutcome, Session, following, is_between_members, is_immediate, keep, scan_of_all,
+    Call, RequestOutcome, RerunKind, Session, following, is_immediate, is_internal, queue_command, scan_all_shards,
     unknown_command,
 };
 use super::{blocked, rate_limit};
-use crate::proxy::upstream::{DONE, MOVED_ON};
-use crate::routing::redirect_loop::leads_back;
-use crate::routing::scope::{is_for_primary, listeners_follow};
-use crate::routing::{CROSS_SLOT, CrossSlot, Entry, Route, is_primary, route, slot_of};
+use crate::proxy::upstream::{DONE, NOT_PRIMARY};
+use crate::routing::redirect_loop::would_loop;
+use crate::routing::scope::{can_forward_listeners, forwards_to_primary};
+use crate::routing::{CROSS_SLOT, ClientMode, CrossSlot, Route, is_primary, route, slot_of};
 use crate::state::acl::{Acl, CommandId};
 use crate::state::command_log::{Measure, Origin};
 use crate::state::flush::{self, Flush};
@@ -41,7 +41,7 @@ use crate::state::{Shared, buckets, gate_access, tracking};
 
 pub(crate) const NEEDS_AUTH: &str = "NOAUTH Authentication required.";
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
-const DISK_IS_STOPPED: &str =
+const DISK_STOPPED: &str =
     "MISCONF The disk takes no writes, and storage.sync is always: see the status of the cluster.";
 const LOADING: &str = "LOADING The cluster is being restored from a backup";
 const NOT_SERVED: &str = "CLUSTERDOWN Hash slot not served";
@@ -67,7 +67,7 @@ impl Moment {
     }
 
     /// Reads the monotonic clock again, for sending the batch's replies. The wall-clock time is unchanged.
-    pub(crate) fn later(self) -> Self {
+    pub(crate) fn refreshed(self) -> Self {
         Self { now: boot_now(), ..self }
     }
 }
@@ -95,17 +95,17 @@ pub(crate) fn request(
         return RequestOutcome::Replied;
     };
     let id = CommandId::of_request(spec, args);
-    if let Some(refusal) = refusal(spec, session, &thread.shared.acl, args) {
-        return refused(thread, session, id, &refusal, reply);
+    if let Some(refusal) = request_error(spec, session, &thread.shared.acl, args) {
+        return refuse(thread, session, id, &refusal, reply);
     }
     if !session.is_unrestricted(&thread.shared.acl) {
         if let Some(denial) = session.denial(&thread.shared, spec, args) {
-            return refused_for_rights(thread, session, (spec, id), &denial, reply);
+            return refuse_by_acl(thread, session, (spec, id), &denial, reply);
         }
-        match rate_limit::wait_ms(&thread.shared, session, spec, moment.now) {
+        match rate_limit::delay_ms(&thread.shared, session, spec, moment.now) {
             None => {}
-            Some(wait_ms) if session.is_impatient => {
-                return refused(thread, session, id, &rate_limit::throttled(wait_ms), reply);
+            Some(wait_ms) if session.rejects_when_throttled => {
+                return refuse(thread, session, id, &rate_limit::throttled_error(wait_ms), reply);
             }
             Some(wait_ms) => {
                 session.paused_until_ms = thread.shared.ms_of(moment.now).saturating_add(wait_ms);
@@ -113,15 +113,15 @@ pub(crate) fn request(
             }
         }
     }
-    if session.is_confined(reply.protocol()) && !is_allowed_to_subscribers(spec) {
+    if session.is_resp2_subscriber(reply.protocol()) && !is_allowed_to_subscribers(spec) {
         let error = format!(
             "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
             spec.name
         );
-        return refused(thread, session, id, &error, reply);
+        return refuse(thread, session, id, &error, reply);
     }
     let now_ms = || thread.shared.ms_of(moment.now);
-    if let Some(until_ms) = thread.shared.pause.holds((spec, args), session.queues_writes(spec), now_ms)
+    if let Some(until_ms) = thread.shared.pause.holds((spec, args), session.is_writing_exec(spec), now_ms)
         && !super::session::script::is_exempt_from_pause(thread, session, spec, args)
     {
         session.paused_until_ms = until_ms;
@@ -129,10 +129,10 @@ pub(crate) fn request(
     }
     let mark = reply.len();
     if session.is_queueing() && !is_immediate(spec) {
-        if thread.shared.monitors.are_there() {
-            show_monitors(thread, session, (spec, args));
+        if thread.shared.monitors.is_active() {
+            feed_monitors(thread, session, (spec, args));
         }
-        let outcome = keep(thread, session, spec, args, moment, reply);
+        let outcome = queue_command(thread, session, spec, args, moment, reply);
         if let Some(error @ [b'-', ..]) = reply.as_bytes().get(mark..) {
             count_refusal(thread, id, error);
         }
@@ -146,21 +146,21 @@ pub(crate) fn request(
     let timed_from = (may_be_slow || is_sampled || times_all).then(boot_now);
     let _invalidations = thread.shared.tracking.is_active().then(|| {
         if session.is_tracked() {
-            session.note_reads(thread, (spec, args), reply.protocol(), false);
+            session.track_reads(thread, (spec, args), reply.protocol(), false);
         }
         tracking::Batch::begin(session.writer)
     });
-    let mut by_others = if session.at_proxy_port { proxy(thread, session, (spec, args), moment, reply) } else { None };
-    if session.may_follow && by_others.is_none() {
-        by_others = following::request(Call { thread, session, spec, args, now: moment.now, wall: moment.wall }, reply);
+    let mut forwarded = if session.at_proxy_port { proxy(thread, session, (spec, args), moment, reply) } else { None };
+    if session.may_be_following && forwarded.is_none() {
+        forwarded = following::request(Call { thread, session, spec, args, now: moment.now, wall: moment.wall }, reply);
     }
-    let outcome = match (by_others, spec.handler) {
+    let outcome = match (forwarded, spec.handler) {
         (Some(outcome), _) => outcome,
-        (None, Handler::Session(_)) if belongs_to_primary(thread, session, spec, args) => {
-            elsewhere(thread, session, None, Access::Write, reply)
+        (None, Handler::Session(_)) if needs_primary(thread, session, spec, args) => {
+            route_elsewhere(thread, session, None, Access::Write, reply)
         }
         (None, Handler::Session(command)) => {
-            session.client.note_name(id);
+            session.client.set_last_command(id);
             let Moment { now, wall } = moment;
             let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
             if session.marks_replies && matches!(outcome, RequestOutcome::Confirmed(_)) {
@@ -168,56 +168,56 @@ pub(crate) fn request(
             }
             outcome
         }
-        (None, Handler::Data(_)) => data(thread, session, spec, (args, located), moment, reply),
+        (None, Handler::Data(_)) => execute_data(thread, session, spec, (args, located), moment, reply),
     };
     let lookups = reply.take_lookups();
     if matches!(outcome, RequestOutcome::Parked) {
         // The request will be tried again, and is counted then.
-        session.turn = buckets::RateTurn::At(Mono(0));
+        session.rate_turn = buckets::RateTurn::At(Mono(0));
         return outcome;
     }
     if session.is_tracked() && !matches!(spec.handler, Handler::Session(SessionCommand::Client)) {
-        session.note_reads(thread, (spec, args), reply.protocol(), true);
+        session.track_reads(thread, (spec, args), reply.protocol(), true);
         // A request that is to be forwarded on a pinned connection may be dispatched again before it is sent.
         if !matches!(outcome, RequestOutcome::Forward(_)) {
-            session.end_caching();
+            session.reset_caching();
         }
     }
-    session.client.note_command(id, thread.shared.ms_of(moment.now));
+    session.client.record_command(id, thread.shared.ms_of(moment.now));
     let took = match timed_from {
         Some(began) => Some(thread.stopwatch.end(began)),
         None => thread.stopwatch.lap(moment.now),
     };
     if let Some(took) = took {
-        session.spent = session.spent.saturating_add(took);
+        session.turn_time = session.turn_time.saturating_add(took);
         // The commands of a transaction are logged individually.
         if thread.shared.command_logs.wants(took) && !matches!(spec.handler, Handler::Session(SessionCommand::Exec)) {
-            note_time(thread, session, (spec, args), took, moment);
+            log_duration(thread, session, (spec, args), took, moment);
         }
     }
     let replied = reply.as_bytes().get(mark..).unwrap_or_default();
     if thread.shared.command_logs.may_be_long(session.request_bytes.max(replied.len()))
-        && !matches!(outcome, RequestOutcome::Asked(_) | RequestOutcome::Forward(_))
+        && !matches!(outcome, RequestOutcome::Proxied(_) | RequestOutcome::Forward(_))
     {
-        note_length(thread, session, (spec, args), replied.len(), moment);
+        log_sizes(thread, session, (spec, args), replied.len(), moment);
     }
     let took = took.filter(|_| timed_from.is_some());
-    Dispatched { id, spec, args, outcome: &outcome, replied, lookups, took, is_observed }.count(thread, session);
-    if thread.shared.monitors.are_there() {
-        show_monitors(thread, session, (spec, args));
+    DispatchResult { id, spec, args, outcome: &outcome, replied, lookups, took, is_observed }.count(thread, session);
+    if thread.shared.monitors.is_active() {
+        feed_monitors(thread, session, (spec, args));
     }
     outcome
 }
 
 /// With cluster mode off: whether this replica must forward a command that does not pass through the gate.
-pub(super) fn belongs_to_primary(thread: &Thread, session: &Session, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-    let entry = || Entry::Standalone { forwards_listeners: listeners_follow(thread) };
-    is_for_primary(thread) && route(entry(), session.db, spec, args) != Route::Local
+pub(super) fn needs_primary(thread: &Thread, session: &Session, spec: &CommandSpec, args: &[&[u8]]) -> bool {
+    let mode = || ClientMode::Standalone { forwards_listeners: can_forward_listeners(thread) };
+    forwards_to_primary(thread) && route(mode(), session.db, spec, args) != Route::Local
 }
 
 /// Refuses a request that no member would execute. If the client has begun a transaction, the transaction is discarded.
 #[cold]
-fn refused(thread: &Thread, session: &mut Session, id: CommandId, error: &str, reply: &mut ReplyBuf) -> RequestOutcome {
+fn refuse(thread: &Thread, session: &mut Session, id: CommandId, error: &str, reply: &mut ReplyBuf) -> RequestOutcome {
     session.refuse_transaction();
     count_refusal(thread, id, error.as_bytes());
     reply.error(error);
@@ -226,7 +226,7 @@ fn refused(thread: &Thread, session: &mut Session, id: CommandId, error: &str, r
 
 /// Refuses a request that the user's ACL rules do not permit.
 #[cold]
-fn refused_for_rights(
+fn refuse_by_acl(
     thread: &Thread,
     session: &mut Session,
     (spec, id): (&CommandSpec, CommandId),
@@ -236,13 +236,13 @@ fn refused_for_rights(
     if matches!(spec.handler, Handler::Session(SessionCommand::Exec)) {
         session.abort_transaction();
         let error = format!("EXECABORT Transaction discarded because of: NOPERM {denial}");
-        return refused(thread, session, id, &error, reply);
+        return refuse(thread, session, id, &error, reply);
     }
-    refused(thread, session, id, &format!("NOPERM {denial}"), reply)
+    refuse(thread, session, id, &format!("NOPERM {denial}"), reply)
 }
 
 /// Adds a command's duration to the slow log and the latency monitor, if it reaches their thresholds.
-pub(crate) fn note_time(
+pub(crate) fn log_duration(
     thread: &Thread,
     session: &Session,
     (spec, args): (&CommandSpec, &[&[u8]]),
@@ -257,12 +257,12 @@ pub(crate) fn note_time(
     let took_ms = took_us / 1_000;
     if command_logs.is_latency_event(took) {
         let event = if spec.flags.has(Flags::FAST) { "fast-command" } else { "command" };
-        latency.note(event, Sample { unix_s: moment.wall.0 / 1_000, took_ms });
+        latency.record(event, Sample { unix_s: moment.wall.0 / 1_000, took_ms });
     }
 }
 
 #[cold]
-fn note_length(
+fn log_sizes(
     thread: &Thread,
     session: &Session,
     (spec, args): (&CommandSpec, &[&[u8]]),
@@ -283,8 +283,8 @@ fn origin(session: &Session, moment: Moment) -> Origin {
 }
 
 #[cold]
-fn show_monitors(thread: &Thread, session: &Session, (spec, args): (&CommandSpec, &[&[u8]])) {
-    if is_between_members(spec, args) {
+fn feed_monitors(thread: &Thread, session: &Session, (spec, args): (&CommandSpec, &[&[u8]])) {
+    if is_internal(spec, args) {
         return;
     }
     let from = session.client.addr.to_string();
@@ -304,7 +304,7 @@ fn is_allowed_to_subscribers(spec: &CommandSpec) -> bool {
 }
 
 /// The error for a request that no member would execute: it is malformed, or the client has not authenticated.
-fn refusal(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]]) -> Option<String> {
+fn request_error(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]]) -> Option<String> {
     if !spec.accepts(args.len()) {
         return Some(spec.wrong_arity());
     }
@@ -312,13 +312,12 @@ fn refusal(spec: &CommandSpec, session: &Session, acl: &Acl, args: &[&[u8]]) -> 
         return Some(error.to_string());
     }
     // CLIENT FORWARDED needs no prior AUTH: the forwarding member proves the client's identity in it.
-    let must_authenticate =
-        !session.has_authenticated() && !spec.flags.has(Flags::NO_AUTH) && !is_between_members(spec, args);
+    let must_authenticate = !session.has_authenticated() && !spec.flags.has(Flags::NO_AUTH) && !is_internal(spec, args);
     (must_authenticate && !session.is_authenticated(acl)).then(|| NEEDS_AUTH.to_owned())
 }
 
 /// Executes a data command, or routes it to the member that serves it. Also used to execute a request again.
-pub(crate) fn data(
+pub(crate) fn execute_data(
     thread: &Thread,
     session: &mut Session,
     spec: &'static CommandSpec,
@@ -327,7 +326,7 @@ pub(crate) fn data(
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     let shared = &thread.shared;
-    shared.note_use(moment.now);
+    shared.record_use(moment.now);
     let cluster_mode = thread.config.cluster_mode;
     let Some(access) = access_of(spec, session, cluster_mode) else {
         // The command touches no data: any member may answer.
@@ -336,7 +335,7 @@ pub(crate) fn data(
         return RequestOutcome::Replied;
     };
     if cluster_mode && session.is_forwarded && spec.name == "scan" {
-        return scan_of_all(thread, session, args, moment, reply);
+        return scan_all_shards(thread, session, args, moment, reply);
     }
     // An earlier request of the pipeline may have entered or left a bucket since the key was located.
     let located = located.filter(|located| located.db() == session.db);
@@ -352,11 +351,11 @@ pub(crate) fn data(
         }
     };
     if let Some(slot) = slot
-        && !is_mine(thread, slot)
+        && !is_own_slot(thread, slot)
     {
-        return send_to_primary(thread, session, slot, reply);
+        return route_to_primary(thread, session, slot, reply);
     }
-    let (access, leads_to) = match slot {
+    let (access, routing_slot) = match slot {
         None if cluster_mode && spec.keys != Keys::None => match spec.keys_of(args) {
             // The request names no key (MEMORY STATS, for example), so it is about this member.
             Ok(_) if access == Access::Read => (Access::ReplicaRead, None),
@@ -371,18 +370,18 @@ pub(crate) fn data(
     // replies at once with the data that it has.
     let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
     if spec.may_block(args) && session.may_wait && (access == Access::Write || may_wait()) {
-        return blocked::execute(thread, session, spec, args, (access, leads_to), moment, reply);
+        return blocked::execute(thread, session, spec, args, (access, routing_slot), moment, reply);
     }
     let mark = reply.len();
     let engine = &shared.engine;
-    let outcome = gated(thread, session, access, leads_to, moment, reply, |ctx, reply| {
+    let outcome = run_gated(thread, session, access, routing_slot, moment, reply, |ctx, reply| {
         engine.execute_at(slot, located, spec, args, ctx, reply).into()
     });
     if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
         session.flushed = Some(Flush { is_alone: true, ..Flush::of(spec, session.db) });
     }
-    let waited_in_vain = !session.may_wait && spec.flags.has(Flags::BLOCKING);
-    if waited_in_vain && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
+    let timed_out = !session.may_wait && spec.flags.has(Flags::BLOCKING);
+    if timed_out && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
         // A request that timed out always gets the null array, even if its command replies with a null string when it
         // does not block.
         reply.truncate(mark);
@@ -393,7 +392,7 @@ pub(crate) fn data(
 
 /// The outcome of an execution under the gate.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Gated {
+pub(crate) enum GatedOutcome {
     Replied {
         after: Seq,
         wrote: bool,
@@ -403,7 +402,7 @@ pub(crate) enum Gated {
     Waiting,
 }
 
-impl From<ExecOutcome> for Gated {
+impl From<ExecOutcome> for GatedOutcome {
     fn from(executed: ExecOutcome) -> Self {
         match executed {
             ExecOutcome::Replied { after, wrote } => Self::Replied { after, wrote },
@@ -413,43 +412,43 @@ impl From<ExecOutcome> for Gated {
 }
 
 /// Runs `execute` in the engine, if the gate permits it once the lanes are locked.
-pub(crate) fn gated(
+pub(crate) fn run_gated(
     thread: &Thread,
     session: &mut Session,
     access: Access,
     slot: Option<Slot>,
     moment: Moment,
     reply: &mut ReplyBuf,
-    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> Gated,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> GatedOutcome,
 ) -> RequestOutcome {
-    gated_with_session(thread, session, access, slot, moment, reply, |ctx, _, reply| execute(ctx, reply))
+    run_gated_with_session(thread, session, access, slot, moment, reply, |ctx, _, reply| execute(ctx, reply))
 }
 
 /// Like [`run_gated`], but `execute` may also change the session.
-pub(crate) fn gated_with_session(
+pub(crate) fn run_gated_with_session(
     thread: &Thread,
     session: &mut Session,
     access: Access,
     slot: Option<Slot>,
     moment: Moment,
     reply: &mut ReplyBuf,
-    execute: impl FnOnce(&Ctx<'_>, &mut Session, &mut ReplyBuf) -> Gated,
+    execute: impl FnOnce(&Ctx<'_>, &mut Session, &mut ReplyBuf) -> GatedOutcome,
 ) -> RequestOutcome {
     let gate = &thread.shared.gate;
     let ticket = gate.ticket(access);
     let (verdict, ignores_restore) = (Cell::new(None), session.ignores_restore);
-    let permit = |asked: ringmaster_engine::Access| {
+    let permit = |needed: ringmaster_engine::Access| {
         // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
-        let asked = match gate_access(asked) {
+        let needed = match gate_access(needed) {
             Access::Read if access == Access::ReplicaRead => Access::ReplicaRead,
-            asked => asked,
+            needed => needed,
         };
-        let said = match admission(thread, slot, asked, moment.now) {
-            Admission::Refused if ignores_restore => gate.may_execute(asked, moment.now),
-            said => said,
+        let decision = match admission(thread, slot, needed, moment.now) {
+            Admission::Refused if ignores_restore => gate.may_execute(needed, moment.now),
+            decision => decision,
         };
-        verdict.set(Some(said));
-        said == Admission::Yes
+        verdict.set(Some(decision));
+        decision == Admission::Yes
     };
     let mark = reply.len();
     let fetches = thread.shared.engine.has_tier().then(|| session.fetches());
@@ -457,23 +456,23 @@ pub(crate) fn gated_with_session(
         Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
     match execute(&ctx, session, reply) {
         // The engine rejected the command as malformed, before it accessed any data.
-        Gated::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
-        Gated::Waiting => RequestOutcome::Blocked(None),
-        Gated::Replied { after, wrote } => {
+        GatedOutcome::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
+        GatedOutcome::Waiting => RequestOutcome::Blocked(None),
+        GatedOutcome::Replied { after, wrote } => {
             let ticket = ticket.wrote(wrote);
             if wrote {
-                session.wrote = Some((ticket, after));
+                session.last_write = Some((ticket, after));
             }
-            let again = (ticket.kind != TicketKind::Write).then_some(Again::Request);
-            RequestOutcome::Gated { ticket, after, again }
+            let rerun = (ticket.kind != TicketKind::Write).then_some(RerunKind::Request);
+            RequestOutcome::Gated { ticket, after, rerun }
         }
-        Gated::NotPermitted => {
+        GatedOutcome::NotPermitted => {
             reply.truncate(mark);
             match verdict.get() {
                 Some(Admission::Refused) if thread.rings.was_restoring() && !ignores_restore => reply.error(LOADING),
-                Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_IS_STOPPED),
+                Some(Admission::Refused) if thread.shared.gate.disk_is_stopped() => reply.error(DISK_STOPPED),
                 Some(Admission::Refused) => reply.error(TOO_FEW_COPIES),
-                Some(Admission::Elsewhere) => return elsewhere(thread, session, slot, access, reply),
+                Some(Admission::Elsewhere) => return route_elsewhere(thread, session, slot, access, reply),
                 Some(Admission::Yes) if session.waits_for_tier() => return RequestOutcome::Parked,
                 // The command was permitted but not executed: a suspended script holds its lanes, or its record has to
                 // wait for replicas.
@@ -489,21 +488,21 @@ pub(crate) fn gated_with_session(
 /// holds the command's lanes, because slots may migrate in or out at any time. The engine itself delays commands that
 /// cover all keys.
 pub(crate) fn admission(thread: &Thread, slot: Option<Slot>, access: Access, now: Mono) -> Admission {
-    let said = thread.shared.gate.may_execute(access, now);
-    if matches!(said, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
+    let decision = thread.shared.gate.may_execute(access, now);
+    if matches!(decision, Admission::Yes | Admission::Refused) && thread.rings.is_restoring() {
         return Admission::Refused;
     }
-    if said == Admission::Yes && access == Access::Write && thread.shared.pause.is_fenced.load(Ordering::Relaxed) {
+    if decision == Admission::Yes && access == Access::Write && thread.shared.pause.is_fenced.load(Ordering::Relaxed) {
         return Admission::Refused;
     }
-    if said != Admission::Yes || !thread.config.cluster_mode {
-        return said;
+    if decision != Admission::Yes || !thread.config.cluster_mode {
+        return decision;
     }
     admission_to_slot(thread.shared.engine.slots(), slot, access)
 }
 
 /// Whether this member is a replica in cluster mode. A request without keys is then meant for this member itself.
-pub(crate) fn is_copy(thread: &Thread, now: Mono) -> bool {
+pub(crate) fn is_replica(thread: &Thread, now: Mono) -> bool {
     thread.config.cluster_mode
         && thread.shared.gate.may_execute(Access::Write, now) == Admission::Elsewhere
         && thread.rings.newest().is_some_and(|topology| !topology.is_retired() && !is_primary(thread, &topology))
@@ -511,14 +510,14 @@ pub(crate) fn is_copy(thread: &Thread, now: Mono) -> bool {
 
 /// In cluster mode, if another member is this shard's primary: a slot by which to route keyless requests to it.
 pub(crate) fn slot_of_primary(thread: &Thread, now: Mono) -> Option<Slot> {
-    let serves_others = || thread.shared.gate.may_execute(Access::Write, now) != Admission::Elsewhere;
-    if !thread.config.cluster_mode || serves_others() { None } else { thread.rings.first_of_mine() }
+    let is_serving = || thread.shared.gate.may_execute(Access::Write, now) != Admission::Elsewhere;
+    if !thread.config.cluster_mode || is_serving() { None } else { thread.rings.first_of_mine() }
 }
 
 /// Whether `slot` belongs to this member's shard, according to the ring. A slot that this member has asked to take over
 /// also counts: other members may see that commit first and redirect their clients here. Requests for such a slot wait
 /// until this member sees the commit too (rule M7).
-pub(crate) fn is_mine(thread: &Thread, slot: Slot) -> bool {
+pub(crate) fn is_own_slot(thread: &Thread, slot: Slot) -> bool {
     thread.rings.is_mine(slot) || thread.shared.engine.slots().of(slot) == SlotState::Parked
 }
 
@@ -530,12 +529,12 @@ pub(crate) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: boo
     }
     // A replica may answer a cluster client that has sent READONLY, or a keyless command such as DBSIZE, which is about
     // the member that the client is connected to. Other clients do not know that there are several members.
-    let at_copies = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
-    spec.flags.has(Flags::READONLY).then_some(if at_copies { Access::ReplicaRead } else { Access::Read })
+    let allows_replica = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.is_forwarded);
+    spec.flags.has(Flags::READONLY).then_some(if allows_replica { Access::ReplicaRead } else { Access::Read })
 }
 
 /// Handles a request that the gate says another member must serve: forwards, redirects, parks or refuses it.
-pub(crate) fn elsewhere(
+pub(crate) fn route_elsewhere(
     thread: &Thread,
     session: &Session,
     slot: Option<Slot>,
@@ -543,7 +542,7 @@ pub(crate) fn elsewhere(
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     if let Some(slot) = slot {
-        return send_to_primary(thread, session, slot, reply);
+        return route_to_primary(thread, session, slot, reply);
     }
     let topology = thread.rings.newest();
     if topology.as_ref().is_some_and(|topology| is_primary(thread, topology)) {
@@ -551,13 +550,13 @@ pub(crate) fn elsewhere(
         return RequestOutcome::Parked;
     }
     if session.is_forwarded && topology.is_some() {
-        return moved_on(reply);
+        return reply_not_primary(reply);
     }
     if !thread.config.cluster_mode && topology.is_some() {
         return RequestOutcome::Forward(None);
     }
     if access == Access::Write
-        && let Some(slot) = detour_without_keys(thread, session)
+        && let Some(slot) = keyless_forward_slot(thread, session)
     {
         return RequestOutcome::Forward(Some(slot));
     }
@@ -573,21 +572,21 @@ pub(crate) fn elsewhere(
 
 /// Replies to a forwarding member that neither this request nor any later one is executed here. That member resends
 /// them all to the primary, which it looks up in its own ring.
-pub(crate) fn moved_on(reply: &mut ReplyBuf) -> RequestOutcome {
-    reply.raw(MOVED_ON);
-    RequestOutcome::Last
+pub(crate) fn reply_not_primary(reply: &mut ReplyBuf) -> RequestOutcome {
+    reply.raw(NOT_PRIMARY);
+    RequestOutcome::Close
 }
 
 /// Routes a request to the primary of `slot`: forwards it for a while after a handover, and otherwise redirects.
-pub(crate) fn send_to_primary(thread: &Thread, session: &Session, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
+pub(crate) fn route_to_primary(thread: &Thread, session: &Session, slot: Slot, reply: &mut ReplyBuf) -> RequestOutcome {
     let topology = thread.rings.newest();
     let is_me = |owner: &Owner| owner.primary == thread.shared.holder;
     if session.is_forwarded && topology.as_ref().is_some_and(|topology| !topology.owner_of(slot).is_some_and(is_me)) {
-        return moved_on(reply);
+        return reply_not_primary(reply);
     }
     let is_elsewhere = |owner: &Owner| owner.primary.member != thread.shared.holder.member && owner.endpoint.is_some();
     match topology.filter(|topology| topology.owner_of(slot).is_some_and(is_elsewhere)) {
-        Some(topology) if makes_detour(thread, session, &topology, slot) => RequestOutcome::Forward(Some(slot)),
+        Some(topology) if should_forward(thread, session, &topology, slot) => RequestOutcome::Forward(Some(slot)),
         _ => redirect(thread, &session.client, slot, reply),
     }
 }
@@ -612,10 +611,10 @@ pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot, reply: &mut
         None => reply.error(NOT_SERVED),
         Some(endpoint) => {
             thread.counters.moved().add(1);
-            let named = thread.tls_of(client).and_then(|tls| topology.endpoint_over(tls, owner.primary.member));
-            reply.error(&format!("MOVED {slot} {}", named.as_ref().unwrap_or(endpoint)));
-            if leads_back(thread, &topology, client, owner.primary.member) {
-                return RequestOutcome::Last;
+            let tls_endpoint = thread.tls_of(client).and_then(|tls| topology.endpoint_over(tls, owner.primary.member));
+            reply.error(&format!("MOVED {slot} {}", tls_endpoint.as_ref().unwrap_or(endpoint)));
+            if would_loop(thread, &topology, client, owner.primary.member) {
+                return RequestOutcome::Close;
             }
         }
     }

@@ -18,7 +18,7 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::session::Transaction;
 use crate::net::buffer_pool::{self, LONG_BYTES};
-use crate::proxy::exchange::{Exchange, Progress};
+use crate::proxy::exchange::{Progress, ProxiedRequest};
 use crate::proxy::pool::Pool;
 use crate::state::longest::LongestWrites;
 use crate::state::thread::Thread;
@@ -35,7 +35,7 @@ pub(crate) struct Replies {
     ready: usize,
     held: VecDeque<HeldReply>,
     /// Whether the last batch of replies was large in total.
-    were_long: bool,
+    was_large: bool,
 }
 
 /// One reply, or several consecutive ones, that may not be sent yet.
@@ -44,26 +44,26 @@ struct HeldReply {
     bytes: usize,
     /// When the member started on the request. Set only for replies that wait for the gate.
     since: Mono,
-    cause: Cause,
+    reason: HoldReason,
 }
 
 #[derive(Debug)]
-enum Cause {
+enum HoldReason {
     /// The reply waits only for the replies before it.
     Order,
     /// The reply confirms subscriptions that other members have not registered yet.
     Barrier(Barrier),
     /// The reply waits for the gate's approval.
-    Gate { ticket: Ticket, after: Seq, source: Option<Source> },
+    Gate { ticket: Ticket, after: Seq, source: Option<RerunSource> },
     /// The reply is no longer valid, and its request or transaction must be executed again.
-    Void { source: Source },
+    Void { source: RerunSource },
     /// The reply comes from other members. If `silent`, the client has turned it off with CLIENT REPLY.
-    Elsewhere { exchange: Rc<Exchange>, silent: bool },
+    Proxied { proxied: Rc<ProxiedRequest>, silent: bool },
 }
 
 /// The request or transaction that produced a reply, if it can be executed again. `db` is the database in which it ran.
 #[derive(Clone, Debug)]
-pub(crate) enum Source {
+pub(crate) enum RerunSource {
     /// The request that begins at this offset of the connection's input.
     Request {
         offset: u64,
@@ -77,30 +77,30 @@ pub(crate) enum Source {
 
 /// The status of the first held reply.
 #[derive(Clone, Debug)]
-pub(crate) enum Settled {
+pub(crate) enum HoldStatus {
     /// No reply is held.
-    All,
+    NoneHeld,
     /// The first reply is waiting for the gate.
     Waiting(Ticket, Seq),
     /// The first reply is no longer valid: execute its source again, and pass the result to [`Replies::replace_front`].
-    Void(Source),
+    Void(RerunSource),
     /// The first reply can never be sent: close the connection.
     Unanswerable,
     /// The first reply is waiting for other members. The client is woken when they respond.
-    Elsewhere,
+    Remote,
     /// The first request was proxied, and its outcome is unknown. Close the connection after the replies before it.
     Lost,
 }
 
 impl Replies {
     pub(crate) fn new() -> Self {
-        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), were_long: false }
+        Self { buf: ReplyBuf::new(Protocol::Resp2), written: 0, ready: 0, held: VecDeque::new(), was_large: false }
     }
 
     /// Call before executing requests. Takes a pooled buffer if the last replies were large, as the next ones probably
     /// are too.
     pub(crate) fn prepare(&mut self) {
-        if self.were_long && self.buf.capacity() == 0 {
+        if self.was_large && self.buf.capacity() == 0 {
             self.buf.reuse(buffer_pool::take());
         }
     }
@@ -121,8 +121,8 @@ impl Replies {
         let bytes = self.buf.len().saturating_sub(mark);
         match self.held.back_mut() {
             None => self.ready = self.buf.len(),
-            Some(HeldReply { bytes: last, cause: Cause::Order, .. }) => *last = last.saturating_add(bytes),
-            Some(_) => self.held.push_back(HeldReply { bytes, since: Mono::ZERO, cause: Cause::Order }),
+            Some(HeldReply { bytes: last, reason: HoldReason::Order, .. }) => *last = last.saturating_add(bytes),
+            Some(_) => self.held.push_back(HeldReply { bytes, since: Mono::ZERO, reason: HoldReason::Order }),
         }
     }
 
@@ -132,137 +132,137 @@ impl Replies {
         &mut self,
         mark: usize,
         (ticket, after): (Ticket, Seq),
-        source: Option<Source>,
+        source: Option<RerunSource>,
         since: Mono,
     ) {
         let bytes = self.buf.len().saturating_sub(mark);
-        self.held.push_back(HeldReply { bytes, since, cause: Cause::Gate { ticket, after, source } });
+        self.held.push_back(HeldReply { bytes, since, reason: HoldReason::Gate { ticket, after, source } });
     }
 
     /// Holds the bytes written since `mark` until the barrier opens and all earlier replies have been released.
     pub(crate) fn hold_for_barrier(&mut self, mark: usize, barrier: Barrier) {
         let bytes = self.buf.len().saturating_sub(mark);
-        self.held.push_back(HeldReply { bytes, since: Mono::ZERO, cause: Cause::Barrier(barrier) });
+        self.held.push_back(HeldReply { bytes, since: Mono::ZERO, reason: HoldReason::Barrier(barrier) });
     }
 
     /// Reserves the next position in the reply order for the reply to a proxied request.
-    pub(crate) fn hold_for_exchange(&mut self, exchange: Rc<Exchange>, silent: bool) {
-        let cause = Cause::Elsewhere { exchange, silent };
-        self.held.push_back(HeldReply { bytes: 0, since: Mono::ZERO, cause });
+    pub(crate) fn hold_for_proxied(&mut self, proxied: Rc<ProxiedRequest>, silent: bool) {
+        let reason = HoldReason::Proxied { proxied, silent };
+        self.held.push_back(HeldReply { bytes: 0, since: Mono::ZERO, reason });
     }
 
     /// Resends the proxied requests that other members have not executed, in the client's order.
-    pub(crate) fn ask_again(&self, thread: &Thread) {
+    pub(crate) fn resend_proxied(&self, thread: &Thread) {
         let topology = thread.rings.newest();
         for held in &self.held {
-            if let Cause::Elsewhere { exchange, .. } = &held.cause {
-                if exchange.progress() == Progress::Lost {
+            if let HoldReason::Proxied { proxied, .. } = &held.reason {
+                if proxied.progress() == Progress::Lost {
                     // Later requests must not take effect without this one.
                     return;
                 }
-                Pool::of_thread().send(thread, topology.as_deref(), exchange);
+                Pool::of_thread().send(thread, topology.as_deref(), proxied);
             }
         }
     }
 
     /// Whether all buffered replies have been written and no proxied request is outstanding.
-    pub(crate) fn are_done(&self) -> bool {
-        self.bytes() == 0 && !self.held.iter().any(|held| matches!(held.cause, Cause::Elsewhere { .. }))
+    pub(crate) fn is_drained(&self) -> bool {
+        self.bytes() == 0 && !self.held.iter().any(|held| matches!(held.reason, HoldReason::Proxied { .. }))
     }
 
     /// If the first held reply is for a write: when that write started.
     pub(crate) fn write_waits_since(&self) -> Option<Mono> {
         let front = self.held.front()?;
-        matches!(front.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write).then_some(front.since)
+        matches!(front.reason, HoldReason::Gate { ticket, .. } if ticket.kind == TicketKind::Write)
+            .then_some(front.since)
     }
 
     /// Releases held replies from the front for as long as they may be sent, and returns the status of the next one.
-    pub(crate) fn settle(&mut self, gate: &Gate, now: Mono, longest_writes: &LongestWrites) -> Settled {
+    pub(crate) fn release_ready(&mut self, gate: &Gate, now: Mono, longest_writes: &LongestWrites) -> HoldStatus {
         if self.held.is_empty() {
-            return Settled::All;
+            return HoldStatus::NoneHeld;
         }
-        let look = gate.snapshot(now);
+        let snapshot = gate.snapshot(now);
         while let Some(front) = self.held.front_mut() {
-            match &mut front.cause {
-                Cause::Barrier(barrier) if !barrier.is_open() => return Settled::Elsewhere,
-                Cause::Order | Cause::Barrier(_) => {}
-                Cause::Elsewhere { exchange, silent } => match exchange.progress() {
-                    Progress::UnderWay => return Settled::Elsewhere,
+            match &mut front.reason {
+                HoldReason::Barrier(barrier) if !barrier.is_open() => return HoldStatus::Remote,
+                HoldReason::Order | HoldReason::Barrier(_) => {}
+                HoldReason::Proxied { proxied, silent } => match proxied.progress() {
+                    Progress::InFlight => return HoldStatus::Remote,
                     Progress::Lost => {
                         self.held.clear();
                         self.buf.truncate(self.ready);
-                        return Settled::Lost;
+                        return HoldStatus::Lost;
                     }
                     Progress::Answered => {
-                        let reply = if *silent { Vec::new() } else { exchange.reply() };
+                        let reply = if *silent { Vec::new() } else { proxied.reply() };
                         front.bytes = reply.len();
                         self.buf.insert(self.ready, &reply);
                     }
                 },
-                Cause::Void { source } => {
+                HoldReason::Void { source } => {
                     let source = source.clone();
-                    return self.void(source);
+                    return self.void_status(source);
                 }
-                Cause::Gate { ticket, after, source } => match look.answer(ticket, *after) {
-                    Answer::Send if ticket.kind == TicketKind::Write => longest_writes.note(front.since, now),
+                HoldReason::Gate { ticket, after, source } => match snapshot.answer(ticket, *after) {
+                    Answer::Send if ticket.kind == TicketKind::Write => longest_writes.record(front.since, now),
                     Answer::Send => {}
                     Answer::Wait => {
-                        look.record_lease(ticket);
-                        let waiting = Settled::Waiting(*ticket, *after);
-                        self.note_lease_behind_front(&look);
+                        snapshot.record_lease(ticket);
+                        let waiting = HoldStatus::Waiting(*ticket, *after);
+                        self.record_lease_for_rest(&snapshot);
                         return waiting;
                     }
-                    Answer::Close => return Settled::Unanswerable,
+                    Answer::Close => return HoldStatus::Unanswerable,
                     Answer::Rerun => {
-                        let Some(source) = source.take() else { return Settled::Unanswerable };
-                        front.cause = Cause::Void { source: source.clone() };
-                        return self.void(source);
+                        let Some(source) = source.take() else { return HoldStatus::Unanswerable };
+                        front.reason = HoldReason::Void { source: source.clone() };
+                        return self.void_status(source);
                     }
                 },
             }
             self.ready = self.ready.saturating_add(front.bytes);
             self.held.pop_front();
         }
-        Settled::All
+        HoldStatus::NoneHeld
     }
 
     /// Records in the tickets of the later reads that their lease is valid now. The gate checks them only when they
     /// reach the front, and the lease may have expired by then.
-    fn note_lease_behind_front(&mut self, look: &GateSnapshot) {
+    fn record_lease_for_rest(&mut self, snapshot: &GateSnapshot) {
         for held in self.held.iter_mut().skip(1) {
-            if let Cause::Gate { ticket, .. } = &mut held.cause {
-                look.record_lease(ticket);
+            if let HoldReason::Gate { ticket, .. } = &mut held.reason {
+                snapshot.record_lease(ticket);
             }
         }
     }
 
     /// The status of a first reply that must be produced again from `source`. That is impossible if a later request
     /// wrote, because the new reply would reflect that write.
-    fn void(&self, source: Source) -> Settled {
-        let wrote =
-            |held: &HeldReply| matches!(held.cause, Cause::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
-        if self.held.iter().skip(1).any(wrote) { Settled::Unanswerable } else { Settled::Void(source) }
+    fn void_status(&self, source: RerunSource) -> HoldStatus {
+        let wrote = |held: &HeldReply| matches!(held.reason, HoldReason::Gate { ticket, .. } if ticket.kind == TicketKind::Write);
+        if self.held.iter().skip(1).any(wrote) { HoldStatus::Unanswerable } else { HoldStatus::Void(source) }
     }
 
     /// Whether the first held reply is still waiting for its request to be executed again.
     pub(crate) fn is_void(&self) -> bool {
-        matches!(self.held.front(), Some(HeldReply { cause: Cause::Void { .. }, .. }))
+        matches!(self.held.front(), Some(HeldReply { reason: HoldReason::Void { .. }, .. }))
     }
 
     /// Replaces the first held reply. Without a ticket, the new reply may be sent at once.
     pub(crate) fn replace_front(&mut self, reply: &[u8], ticket: Option<(Ticket, Seq)>) {
         let Some(front) = self.held.front_mut() else { return };
-        let source = match std::mem::replace(&mut front.cause, Cause::Order) {
-            Cause::Void { source } => Some(source),
-            Cause::Gate { source, .. } => source,
-            Cause::Order | Cause::Barrier(_) | Cause::Elsewhere { .. } => None,
+        let source = match std::mem::replace(&mut front.reason, HoldReason::Order) {
+            HoldReason::Void { source } => Some(source),
+            HoldReason::Gate { source, .. } => source,
+            HoldReason::Order | HoldReason::Barrier(_) | HoldReason::Proxied { .. } => None,
         };
         let (start, end) = (self.ready, self.ready.saturating_add(front.bytes));
         front.bytes = reply.len();
         if let Some((ticket, after)) = ticket {
             // The rerun may have written although the first run did not. A write is never executed again.
             let source = source.filter(|_| ticket.kind != TicketKind::Write);
-            front.cause = Cause::Gate { ticket, after, source };
+            front.reason = HoldReason::Gate { ticket, after, source };
         }
         let mut bytes = self.buf.take();
         if end <= bytes.len() {
@@ -273,11 +273,11 @@ impl Replies {
 
     /// Discards all held replies, if each is for a request that changed nothing and ran in `current_db`. Returns the
     /// input offset of the first of these requests.
-    pub(crate) fn take_back(&mut self, present_db: Database) -> Option<u64> {
-        let request_of = |held: &HeldReply| match held.cause {
-            Cause::Gate { source: Some(Source::Request { offset, db }), .. }
-            | Cause::Void { source: Source::Request { offset, db } }
-                if db == present_db =>
+    pub(crate) fn rewind_reads(&mut self, current_db: Database) -> Option<u64> {
+        let request_of = |held: &HeldReply| match held.reason {
+            HoldReason::Gate { source: Some(RerunSource::Request { offset, db }), .. }
+            | HoldReason::Void { source: RerunSource::Request { offset, db } }
+                if db == current_db =>
             {
                 Some(offset)
             }
@@ -301,8 +301,8 @@ impl Replies {
     pub(crate) fn advance(&mut self, count: usize) {
         self.written = self.written.saturating_add(count).min(self.ready);
         if self.written == self.buf.len() {
-            let are_long = self.written >= LONG_BYTES;
-            if std::mem::replace(&mut self.were_long, are_long) || are_long {
+            let is_large = self.written >= LONG_BYTES;
+            if std::mem::replace(&mut self.was_large, is_large) || is_large {
                 buffer_pool::give_back(self.buf.take());
             } else {
                 self.buf.clear();
@@ -339,18 +339,20 @@ impl Replies {
         self.buf.len().saturating_sub(self.written)
     }
 
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn held_count(&self) -> usize {
         self.held.len()
     }
 
     /// The offset of the first input byte that must be kept, because its request may have to be executed again.
-    pub(crate) fn input_kept_from(&self) -> Option<u64> {
-        self.held.iter().find_map(|held| match held.cause {
-            Cause::Gate { source: Some(Source::Request { offset, .. }), .. }
-            | Cause::Void { source: Source::Request { offset, .. } } => Some(offset),
-            Cause::Gate { .. } | Cause::Void { .. } | Cause::Order | Cause::Barrier(_) | Cause::Elsewhere { .. } => {
-                None
-            }
+    pub(crate) fn input_needed_from(&self) -> Option<u64> {
+        self.held.iter().find_map(|held| match held.reason {
+            HoldReason::Gate { source: Some(RerunSource::Request { offset, .. }), .. }
+            | HoldReason::Void { source: RerunSource::Request { offset, .. } } => Some(offset),
+            HoldReason::Gate { .. }
+            | HoldReason::Void { .. }
+            | HoldReason::Order
+            | HoldReason::Barrier(_)
+            | HoldReason::Proxied { .. } => None,
         })
     }
 }
@@ -371,13 +373,13 @@ mod tests {
     fn hold(replies: &mut Replies, gate: &Gate, access: Access, after: u64) {
         let mark = replies.mark();
         replies.buf().count(1);
-        let source = (access == Access::Read).then_some(Source::Request { offset: 0, db: Database::ZERO });
+        let source = (access == Access::Read).then_some(RerunSource::Request { offset: 0, db: Database::ZERO });
         replies.hold_for_gate(mark, (gate.ticket(access), Seq(after)), source, Mono::ZERO);
     }
 
     /// The status of a read that ran on a primary, optionally followed by a write, and whose reply is first checked
     /// after another member has taken over.
-    fn read_that_lost_its_lease(with_write: bool) -> Settled {
+    fn read_that_lost_its_lease(with_write: bool) -> HoldStatus {
         let (gate, mut replies) = (Gate::default(), Replies::new());
         let _woken = gate.publish(&primary());
         hold(&mut replies, &gate, Access::Read, 1);
@@ -385,41 +387,41 @@ mod tests {
             hold(&mut replies, &gate, Access::Write, 2);
         }
         let _woken = gate.publish(&GateState { phase: Phase::Replica, epoch: ShardEpoch(2), ..GateState::default() });
-        replies.settle(&gate, LEASED, &LongestWrites::default())
+        replies.release_ready(&gate, LEASED, &LongestWrites::default())
     }
 
     #[test]
-    fn a_read_is_not_executed_again_behind_a_write_that_followed_it() {
-        assert!(matches!(read_that_lost_its_lease(false), Settled::Void(_)));
-        assert!(matches!(read_that_lost_its_lease(true), Settled::Unanswerable));
+    fn a_read_is_not_rerun_if_a_write_followed_it() {
+        assert!(matches!(read_that_lost_its_lease(false), HoldStatus::Void(_)));
+        assert!(matches!(read_that_lost_its_lease(true), HoldStatus::Unanswerable));
     }
 
     #[test]
-    fn reads_that_wait_their_turn_stay_good_when_the_role_is_lost() {
+    fn queued_reads_stay_valid_when_the_role_is_lost() {
         let (gate, mut replies) = (Gate::default(), Replies::new());
         let _woken = gate.publish(&primary());
         for (access, after) in [(Access::Write, 1), (Access::Read, 1), (Access::Write, 2)] {
             hold(&mut replies, &gate, access, after);
         }
         let longest = LongestWrites::default();
-        assert!(matches!(replies.settle(&gate, Mono(0), &longest), Settled::Waiting(..)));
-        let copy =
+        assert!(matches!(replies.release_ready(&gate, Mono(0), &longest), HoldStatus::Waiting(..)));
+        let replica =
             GateState { phase: Phase::Replica, epoch: ShardEpoch(2), replica_mark: Seq(2), ..GateState::default() };
-        let _woken = gate.publish(&copy);
-        assert!(matches!(replies.settle(&gate, LEASED, &longest), Settled::All));
+        let _woken = gate.publish(&replica);
+        assert!(matches!(replies.release_ready(&gate, LEASED, &longest), HoldStatus::NoneHeld));
         assert_eq!(replies.writable(), b":1\r\n:1\r\n:1\r\n");
     }
 
     #[test]
-    fn a_write_and_no_read_ends_when_its_reply_may_leave() {
+    fn only_writes_are_timed_and_until_their_reply_is_released() {
         for (access, is_write) in [(Access::Read, false), (Access::Write, true)] {
             let (gate, mut replies, longest) = (Gate::default(), Replies::new(), LongestWrites::default());
             let _woken = gate.publish(&primary());
             hold(&mut replies, &gate, access, 1);
-            assert!(matches!(replies.settle(&gate, Mono(0), &longest), Settled::Waiting(..)));
+            assert!(matches!(replies.release_ready(&gate, Mono(0), &longest), HoldStatus::Waiting(..)));
             assert_eq!((replies.write_waits_since().is_some(), longest.longest(Mono(0))), (is_write, None));
             let _woken = gate.publish(&GateState { committed: Seq(1), ..primary() });
-            assert!(matches!(replies.settle(&gate, Mono(50), &longest), Settled::All));
+            assert!(matches!(replies.release_ready(&gate, Mono(50), &longest), HoldStatus::NoneHeld));
             assert_eq!(longest.longest(Mono(50)).is_some(), is_write);
         }
     }

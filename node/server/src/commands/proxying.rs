@@ -14,21 +14,21 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::dispatch::{Moment, NO_RING};
 use super::session::{Call, RequestOutcome, Session};
-use crate::proxy::exchange::{Caller, Exchange, Part, Target};
+use crate::proxy::exchange::{Caller, Part, ProxiedRequest, Target};
 use crate::proxy::merge::Join;
-use crate::proxy::pool::{Pool, Terms};
+use crate::proxy::pool::{ClientSettings, Pool};
 use crate::proxy::split;
-use crate::routing::{Entry, Route, route, slot_of};
+use crate::routing::{ClientMode, Route, route, slot_of};
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
-const TOO_EARLY: &str =
+const NEEDS_UPGRADE: &str =
     "ERR this port serves data once all members have a version that knows it: use port 6379 until then";
-const REFUSED: &str = "ERR the member that has the data refuses this client: does it know the user?";
-const WAITS_FOR_SEVERAL: &str =
+const REFUSED_BY_PRIMARY: &str = "ERR the member that has the data refuses this client: does it know the user?";
+const WAIT_SPANS_SHARDS: &str =
     "ERR with acks: primary, WAIT covers one shard: send it after each write, or use acks: inSync";
-const WATCHES_SEVERAL: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
+const WATCH_CROSS_SLOT: &str = "CROSSSLOT Keys that are watched have to be in one slot: give them the same {tag}";
 
 /// How a request reaches the members that execute it.
 pub(super) enum Transport {
@@ -37,28 +37,28 @@ pub(super) enum Transport {
     /// A dedicated connection, because the request may take long or leaves state on the connection.
     Pinned(Slot),
     /// The request would have no effect, so it just gets OK.
-    Needless,
+    NoOp,
     Refused(&'static str),
 }
 
 /// A session's state for requests that are proxied over pooled connections.
 #[derive(Debug, Default)]
-pub(crate) struct Shares {
+pub(crate) struct ProxyState {
     caller: Option<Rc<Caller>>,
-    terms: Option<Rc<Terms>>,
+    settings: Option<Rc<ClientSettings>>,
     /// Whether the client's writes since the WAIT that preceded them went to more than one primary.
     has_spread_writes: bool,
     /// Whether the client has sent WAIT since its last write.
     has_waited: bool,
     last_written: Option<Slot>,
     /// Whether to close the connection after the reply to the current request.
-    pub(crate) is_last: bool,
+    pub(crate) closes_after_reply: bool,
     /// Opens once the other members have registered the client's subscriptions. Later requests wait for it, because
     /// their writes may cause notifications on those members.
-    pub(crate) subscribed: Option<Barrier>,
+    pub(crate) subscribe_barrier: Option<Barrier>,
 }
 
-impl Shares {
+impl ProxyState {
     pub(crate) fn caller(&self) -> Option<&Rc<Caller>> {
         self.caller.as_ref()
     }
@@ -86,7 +86,7 @@ pub(crate) fn proxy(
 ) -> Option<RequestOutcome> {
     let topology = thread.rings.newest();
     let route = route(
-        Entry::Proxy { is_sharded: topology.as_deref().is_none_or(Topology::is_sharded) },
+        ClientMode::Proxy { is_sharded: topology.as_deref().is_none_or(Topology::is_sharded) },
         session.db,
         spec,
         args,
@@ -94,66 +94,66 @@ pub(crate) fn proxy(
     let is_admin = matches!(route, Route::AllMembers(_));
     let transport = transport(thread, session, route, TxnCommand { spec, args }, topology.as_deref());
     if matches!(transport, Transport::Local) {
-        let must_wait = session.shares.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
+        let must_wait = session.proxy.caller().is_some_and(|caller| !caller.is_idle()) && !may_overtake(spec, args);
         return must_wait.then_some(RequestOutcome::Parked);
     }
     let Some(topology) = topology else { return refuse(NO_RING, reply) };
     if !topology.ring.has(Feature::HandoverForwarding) || thread.shared.secrets.get().is_none() {
-        return refuse(TOO_EARLY, reply);
+        return refuse(NEEDS_UPGRADE, reply);
     }
-    thread.shared.note_use(moment.now);
-    session.shares.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
+    thread.shared.record_use(moment.now);
+    session.proxy.has_waited |= matches!(spec.handler, Handler::Session(SessionCommand::Wait));
     let (parts, join) = match transport {
         Transport::Local => return None,
         Transport::Refused(error) => return refuse(error, reply),
-        Transport::Needless => {
+        Transport::NoOp => {
             reply.ok();
             return Some(RequestOutcome::Replied);
         }
-        Transport::Pinned(_) if session.detoured.take_refusal() => return refuse(REFUSED, reply),
+        Transport::Pinned(_) if session.forwarding.take_refusal() => return refuse(REFUSED_BY_PRIMARY, reply),
         Transport::Pinned(slot) => {
             if spec.name != "wait" {
-                note_write(session, &topology, slot);
+                record_write(session, &topology, slot);
             }
-            session.note_queued_reads(thread, reply.protocol());
+            session.track_queued_reads(thread, reply.protocol());
             return Some(RequestOutcome::Forward(Some(slot)));
         }
         Transport::Pooled(parts, join) => (parts, join),
     };
-    if session.shares.subscribed.as_ref().is_some_and(|barrier| !barrier.is_open()) {
+    if session.proxy.subscribe_barrier.as_ref().is_some_and(|barrier| !barrier.is_open()) {
         return Some(RequestOutcome::Parked);
     }
     for part in parts.iter().filter(|part| !part.is_read) {
         if let Target::Slot(slot) | Target::Shard(_, slot) = part.target {
-            note_write(session, &topology, slot);
+            record_write(session, &topology, slot);
         }
     }
-    let terms = terms_of(session, reply.protocol(), is_admin);
+    let settings = client_settings(session, reply.protocol(), is_admin);
     // Ordering on each shard's connection is not enough for these requests: a slot may migrate in the meantime, and a
     // published message may announce a write to any shard.
     let is_exclusive =
-        matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.queues_message();
-    let caller = session.shares.caller_for(thread, &session.client);
-    if !caller.goes_by(topology.ring.epoch, &terms, is_exclusive) {
+        matches!(route, Route::AllShards(_)) || spec.flags.has(Flags::PUBSUB) || session.has_queued_publish();
+    let caller = session.proxy.caller_for(thread, &session.client);
+    if !caller.try_begin(topology.ring.epoch, &settings, is_exclusive) {
         return Some(RequestOutcome::Parked);
     }
-    let exchange = Exchange::new(caller, &terms, parts, join);
+    let proxied = ProxiedRequest::new(caller, &settings, parts, join);
     match spec.handler {
         // The first part targets this member. It runs in this session, which alone knows the calling client.
         Handler::Session(command) if is_admin => {
             let (mut own, Moment { now, wall }) = (ReplyBuf::new(reply.protocol()), moment);
             let outcome = Call { thread, session, spec, args, now, wall }.run(command, &mut own);
-            session.shares.is_last = matches!(outcome, RequestOutcome::Last);
-            exchange.give(0, own.take());
+            session.proxy.closes_after_reply = matches!(outcome, RequestOutcome::Close);
+            proxied.set_reply(0, own.take());
         }
         Handler::Session(SessionCommand::Exec) => {
-            session.note_queued_reads(thread, reply.protocol());
+            session.track_queued_reads(thread, reply.protocol());
             session.abort_transaction();
         }
         _ => {}
     }
-    Pool::of_thread().send(thread, Some(&topology), &exchange);
-    Some(RequestOutcome::Asked(exchange))
+    Pool::of_thread().send(thread, Some(&topology), &proxied);
+    Some(RequestOutcome::Proxied(proxied))
 }
 
 /// Whether a local request may run while earlier ones are still being proxied, because the order is unobservable.
@@ -165,9 +165,9 @@ fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
 }
 
 /// Records the slot of a write, which the next WAIT has to cover.
-fn note_write(session: &mut Session, topology: &Topology, slot: Slot) {
+fn record_write(session: &mut Session, topology: &Topology, slot: Slot) {
     let is_elsewhere = |last| topology.primary_of(last) != topology.primary_of(slot);
-    let Shares { has_spread_writes, has_waited, last_written, .. } = &mut session.shares;
+    let ProxyState { has_spread_writes, has_waited, last_written, .. } = &mut session.proxy;
     let last = last_written.replace(slot);
     *has_spread_writes = !std::mem::take(has_waited) && (*has_spread_writes || last.is_some_and(is_elsewhere));
 }
@@ -178,17 +178,19 @@ fn refuse(error: &str, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
 }
 
 /// The client's current settings. They are usually unchanged since its last request, and then are reused.
-pub(crate) fn terms_of(session: &mut Session, protocol: Protocol, is_admin: bool) -> Rc<Terms> {
+pub(crate) fn client_settings(session: &mut Session, protocol: Protocol, is_admin: bool) -> Rc<ClientSettings> {
     let user = session.has_authenticated().then(|| session.full_user_name());
-    let (db, touches, is_impatient) = (session.db.number(), session.touches, session.is_impatient);
-    if let Some(terms) = &session.shares.terms
-        && (terms.user.as_deref(), terms.protocol, terms.db, terms.writer) == (user, protocol, db, session.writer)
-        && (terms.touches, terms.is_impatient, terms.is_admin) == (touches, is_impatient, is_admin)
+    let (db, touches, rejects_when_throttled) = (session.db.number(), session.touches, session.rejects_when_throttled);
+    if let Some(settings) = &session.proxy.settings
+        && (settings.user.as_deref(), settings.protocol, settings.db, settings.writer)
+            == (user, protocol, db, session.writer)
+        && (settings.touches, settings.rejects_when_throttled, settings.is_admin)
+            == (touches, rejects_when_throttled, is_admin)
     {
-        return Rc::clone(terms);
+        return Rc::clone(settings);
     }
     let over_tls = session.client.over_tls.load(Ordering::Relaxed);
-    let terms = Terms {
+    let settings = ClientSettings {
         user: user.map(<[u8]>::to_vec),
         protocol,
         db,
@@ -196,9 +198,9 @@ pub(crate) fn terms_of(session: &mut Session, protocol: Protocol, is_admin: bool
         writer: session.writer,
         touches,
         over_tls,
-        is_impatient,
+        rejects_when_throttled,
     };
-    Rc::clone(session.shares.terms.insert(Rc::new(terms)))
+    Rc::clone(session.proxy.settings.insert(Rc::new(settings)))
 }
 
 fn transport(
@@ -213,15 +215,15 @@ fn transport(
     match route {
         Route::Local => Transport::Local,
         Route::Refused(error) => Transport::Refused(error),
-        Route::History => by_history(thread, session, request, topology),
-        Route::Primary(slot) if spec.flags.has(Flags::SCRIPT) || waits(spec, args) => Transport::Pinned(slot),
+        Route::History => stateful_transport(thread, session, request, topology),
+        Route::Primary(slot) if spec.flags.has(Flags::SCRIPT) || is_blocking(spec, args) => Transport::Pinned(slot),
         Route::Primary(slot) => Transport::Pooled(vec![part(Target::Slot(slot))], Join::ONE),
         Route::Split => {
             let (parts, join) = split::request(request, is_repeatable(request));
             Transport::Pooled(parts, join)
         }
         // Many clients request these sections when they connect. A shard that is down must not block them.
-        Route::AllShards(Merge::Info) if matches!(args, [_, section] if is_alike_in_all_shards(section)) => {
+        Route::AllShards(Merge::Info) if matches!(args, [_, section] if is_same_in_all_shards(section)) => {
             Transport::Pooled(vec![part(Target::Slot(thread.rings.first_of_mine().unwrap_or(Slot::FIRST)))], Join::ONE)
         }
         Route::AllShards(merge) => {
@@ -240,12 +242,12 @@ fn transport(
     }
 }
 
-fn is_alike_in_all_shards(section: &[u8]) -> bool {
+fn is_same_in_all_shards(section: &[u8]) -> bool {
     ["cluster", "replication", "server"].iter().any(|name| section.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 /// The transport for EXEC, WAIT and WATCH, which depends on the connection's earlier requests.
-fn by_history(
+fn stateful_transport(
     thread: &Thread,
     session: &Session,
     TxnCommand { spec, args }: TxnCommand<'_>,
@@ -253,27 +255,26 @@ fn by_history(
 ) -> Transport {
     let db = session.db;
     match spec.handler {
-        Handler::Session(SessionCommand::Exec) => session.transport_of_transaction(thread),
+        Handler::Session(SessionCommand::Exec) => session.exec_transport(thread),
         Handler::Session(SessionCommand::Wait)
-            if session.shares.has_spread_writes
-                && topology.is_some_and(|it| it.ring.settings.acks == Acks::Primary) =>
+            if session.proxy.has_spread_writes && topology.is_some_and(|it| it.ring.settings.acks == Acks::Primary) =>
         {
-            Transport::Refused(WAITS_FOR_SEVERAL)
+            Transport::Refused(WAIT_SPANS_SHARDS)
         }
         Handler::Session(SessionCommand::Wait) => {
             // Every in-sync copy has all acknowledged writes, so the shard with the fewest copies gives the answer.
             let shards =
-                topology.iter().filter(|_| session.shares.has_spread_writes).flat_map(|it| it.ring.shards.values());
+                topology.iter().filter(|_| session.proxy.has_spread_writes).flat_map(|it| it.ring.shards.values());
             let weakest = shards.filter_map(|shard| Some((shard.in_sync.len(), shard.slots.first()?.first))).min();
-            let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.shares.last_written);
+            let slot = db.slot().or(weakest.map(|(_, slot)| slot)).or(session.proxy.last_written);
             Transport::Pinned(slot.unwrap_or(Slot::FIRST))
         }
         _ if session.is_queueing() => Transport::Local,
         // An earlier watch was lost, so EXEC will fail anyway.
-        _ if session.detoured.has_lost_watch() => Transport::Needless,
-        _ => match (slot_of(db, spec, args, true), session.detoured.watched()) {
+        _ if session.forwarding.has_lost_watch() => Transport::NoOp,
+        _ => match (slot_of(db, spec, args, true), session.forwarding.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Transport::Pinned(slot),
-            _ => Transport::Refused(WATCHES_SEVERAL),
+            _ => Transport::Refused(WATCH_CROSS_SLOT),
         },
     }
 }
@@ -285,8 +286,8 @@ pub(super) fn is_repeatable(request @ TxnCommand { spec, .. }: TxnCommand<'_>) -
 }
 
 /// Whether a request may block waiting for data.
-fn waits(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+fn is_blocking(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     // XREAD and XREADGROUP block only with the BLOCK option.
-    let is_asked_to = || args.iter().any(|arg| arg.eq_ignore_ascii_case(b"block"));
-    spec.may_block(args) && (!spec.name.starts_with("xread") || is_asked_to())
+    let has_block_option = || args.iter().any(|arg| arg.eq_ignore_ascii_case(b"block"));
+    spec.may_block(args) && (!spec.name.starts_with("xread") || has_block_option())
 }

@@ -9,22 +9,22 @@ use crate::state::buckets::{NS_PER_MS, RateTurn};
 
 /// Charges a request to the rate limit of the client's bucket, if any. Returns the delay if the request must wait. Call
 /// this again when the request is retried.
-pub(crate) fn wait_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
+pub(crate) fn delay_ms(shared: &Shared, session: &mut Session, spec: &CommandSpec, now: Mono) -> Option<u64> {
     let rate = shared.bucket_rates.0.get(usize::from(session.bucket()?.db.account()))?;
-    let due = match std::mem::replace(&mut session.turn, RateTurn::None) {
+    let due = match std::mem::replace(&mut session.rate_turn, RateTurn::None) {
         RateTurn::At(due) => due,
-        RateTurn::None if is_free(session, spec) => return None,
-        RateTurn::None => rate.take_turn(now, !session.is_impatient),
+        RateTurn::None if is_exempt(session, spec) => return None,
+        RateTurn::None => rate.take_turn(now, !session.rejects_when_throttled),
     };
     let wait_ns = due.0.checked_sub(now.0).filter(|wait_ns| *wait_ns > 0)?;
-    if !session.is_impatient {
-        session.turn = RateTurn::At(due);
+    if !session.rejects_when_throttled {
+        session.rate_turn = RateTurn::At(due);
     }
     Some(wait_ns.div_ceil(NS_PER_MS))
 }
 
 /// Requests that set up a connection are exempt. A proxied request is charged at the member that executes it.
-fn is_free(session: &Session, spec: &CommandSpec) -> bool {
+fn is_exempt(session: &Session, spec: &CommandSpec) -> bool {
     match spec.handler {
         Handler::Session(SessionCommand::Exec | SessionCommand::Multi) => session.at_proxy_port,
         Handler::Session(_) if spec.flags.has(Flags::SCRIPT) => session.at_proxy_port,
@@ -33,6 +33,6 @@ fn is_free(session: &Session, spec: &CommandSpec) -> bool {
     }
 }
 
-pub(crate) fn throttled(wait_ms: u64) -> String {
+pub(crate) fn throttled_error(wait_ms: u64) -> String {
     format!("THROTTLED {wait_ms} ms until the bucket's rate allows another request")
 }

@@ -27,7 +27,8 @@ const HELP: [&str; 7] = [
 #[cold]
 pub(crate) fn answer_on_data_port(thread: &Thread, session: &Session, args: &[&[u8]], reply: &mut ReplyBuf) -> bool {
     let (Some(config), [name, args @ ..]) = (&thread.config.sentinel, args) else { return false };
-    if !name.eq_ignore_ascii_case(b"sentinel") || session.is_queueing() || session.is_confined(reply.protocol()) {
+    if !name.eq_ignore_ascii_case(b"sentinel") || session.is_queueing() || session.is_resp2_subscriber(reply.protocol())
+    {
         return false;
     }
     thread.counters.commands().add(1);

@@ -36,34 +36,34 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-pub(crate) use cluster_scan::scan_of_all;
+pub(crate) use cluster_scan::scan_all_shards;
 pub use function::compile_library;
 use permission::Identity;
-pub(crate) use permission::is_between_members;
-pub(crate) use replication::copies_holding;
+pub(crate) use permission::is_internal;
+pub(crate) use replication::replicas_with_write;
 use ringmaster_engine::{CommandSpec, Fetches, Protocol, ReplyBuf, SessionCommand, SubcommandError, UnixMs, text_of};
 use ringmaster_replica::{Mono, Ticket};
 use ringmaster_ring::{Database, Seq, Slot};
 use ringmaster_runtime::bus::Message;
 use ringmaster_runtime::env::wall_now_us;
 use ringmaster_runtime::feed::{Barrier, Interest};
-pub(crate) use transaction::{Transaction, execute as execute_transaction, is_immediate, keep};
+pub(crate) use transaction::{Transaction, execute as execute_transaction, is_immediate, queue_command};
 
-use super::blocked::Blocked;
+use super::blocked::BlockedRequest;
 use super::dispatch;
-use super::proxying::Shares;
-use crate::proxy::agreed::{Agreed, ReplyMode};
-use crate::proxy::exchange::Exchange;
-use crate::proxy::pinned::{Carried, Detoured};
+use super::proxying::ProxyState;
+use crate::proxy::agreed::{ConnectionState, ReplyMode};
+use crate::proxy::exchange::ProxiedRequest;
+use crate::proxy::pinned::{ForwardingState, SessionTransfer};
 use crate::proxy::source::relay::Relay;
 use crate::state::Shared;
 use crate::state::acl::{Acl, AclFileRequest};
 use crate::state::buckets::RateTurn;
-use crate::state::flush::{Flush, Flushing};
-use crate::state::monitors::Monitoring;
+use crate::state::flush::{Flush, PendingFlush};
+use crate::state::monitors::MonitorGuard;
 use crate::state::pubsub::{Kind, Subscriptions};
 use crate::state::registry::{Client, Names};
-use crate::state::retirement::ends_at_ping;
+use crate::state::retirement::closes_at_ping;
 use crate::state::retirement::moving::Notifications;
 use crate::state::ring_config::Proposal;
 use crate::state::thread::Thread;
@@ -78,26 +78,26 @@ pub(crate) enum RequestOutcome {
     Confirmed(Option<Barrier>),
     /// The reply is in the buffer, and is sent in order once the gate approves it. If the request changed nothing,
     /// `rerun` says what to execute again should the reply become invalid.
-    Gated { ticket: Ticket, after: Seq, again: Option<Again> },
+    Gated { ticket: Ticket, after: Seq, rerun: Option<RerunKind> },
     /// Nothing was executed. Retry when the gate or the ring has changed.
     Parked,
     /// The reply is in the buffer. Send it and close the connection, without reading further requests.
-    Last,
+    Close,
     /// WAIT: reply when enough replicas have this connection's writes, or at the deadline.
-    Awaiting { copies: usize, until: Option<Mono> },
+    WaitReplicas { copies: usize, until: Option<Mono> },
     /// Nothing was executed. Forward the request to the primary, which in cluster mode is the primary of this slot.
     Forward(Option<Slot>),
     /// The request was sent to other members or to the migration source. Later requests run while its reply is pending.
-    Asked(Rc<Exchange>),
+    Proxied(Rc<ProxiedRequest>),
     /// The request was sent to the migration source, and later requests wait until it replies.
     AtSource(Box<following::SourceWait>),
     /// The request is blocked until data arrives. `None` only inside dispatch, before the wait has been filled in.
-    Blocked(Option<Box<Blocked>>),
+    Blocked(Option<Box<BlockedRequest>>),
 }
 
 /// What to execute again if a reply becomes invalid.
 #[derive(Clone, Debug)]
-pub(crate) enum Again {
+pub(crate) enum RerunKind {
     /// The request, whose bytes are in the connection's input.
     Request,
     Transaction(Rc<Transaction>),
@@ -109,17 +109,17 @@ pub(crate) struct Session {
     pub(crate) client: Arc<Client>,
     identity: Identity,
     /// The ACL LOAD or ACL SAVE that the current request is waiting for.
-    errand: Option<Arc<AclFileRequest>>,
+    acl_file_request: Option<Arc<AclFileRequest>>,
     /// The change of settings or users that the current request has proposed to the ring.
     proposal: Option<Arc<Proposal>>,
     /// The databases that the current request has flushed.
     pub(crate) flushed: Option<Flush>,
     /// The tag flush that the current request is waiting for.
-    flushing_tag: Option<Arc<Flushing>>,
+    tag_flush: Option<Arc<PendingFlush>>,
     /// The current request's turn under its bucket's rate limit.
-    pub(crate) turn: RateTurn,
+    pub(crate) rate_turn: RateTurn,
     /// Whether a request over the rate limit is refused instead of delayed.
-    pub(crate) is_impatient: bool,
+    pub(crate) rejects_when_throttled: bool,
     /// The peer is another member that forwards a client's requests. It is notified if this member is not the primary.
     pub(crate) is_forwarded: bool,
     /// The forwarded client is connected to a proxy port, and sees the cluster as one server.
@@ -127,13 +127,13 @@ pub(crate) struct Session {
     /// Pushes are marked, so that the forwarding member can tell them from replies and count one reply per request.
     pub(crate) marks_replies: bool,
     /// In cluster mode: the state of this client's temporary forwarding to other members.
-    pub(crate) detoured: Detoured,
+    pub(crate) forwarding: ForwardingState,
     /// The client is connected to the proxy port, and sees one server although cluster mode is on.
     pub(crate) at_proxy_port: bool,
-    pub(crate) shares: Shares,
+    pub(crate) proxy: ProxyState,
     pub(crate) sync: sync::SyncState,
     /// True until a request finds that the cluster is not following a migration source.
-    pub(crate) may_follow: bool,
+    pub(crate) may_be_following: bool,
     /// Sends this client's requests to the migration source until the cut-over.
     pub(crate) relay: Option<Relay>,
     /// The current request touches no key, so it may run while the cluster follows a migration source.
@@ -146,16 +146,16 @@ pub(crate) struct Session {
     /// The length of the current request.
     pub(crate) request_bytes: usize,
     /// Set after MONITOR.
-    monitoring: Option<Monitoring>,
+    monitoring: Option<MonitorGuard>,
     pub(crate) reply_mode: ReplyMode,
     /// Whether the current request may block. False for its last attempt, after its timeout.
     pub(crate) may_wait: bool,
     /// The current request has blocked before, and was counted in the statistics then.
     pub(crate) has_blocked: bool,
     /// The ticket and the sequence of this connection's last write.
-    pub(crate) wrote: Option<(Ticket, Seq)>,
+    pub(crate) last_write: Option<(Ticket, Seq)>,
     subscriptions: Option<Box<Subscriptions>>,
-    tracked: Option<Box<tracking::Tracked>>,
+    tracked: Option<Box<tracking::TrackingState>>,
     /// Set while CLIENT TRACKING waits for the other members.
     tracking_setup: Option<(Interest, Option<Barrier>)>,
     /// The ID that marks this client's writes for CLIENT TRACKING NOLOOP. 0 until the client asks for NOLOOP.
@@ -164,11 +164,11 @@ pub(crate) struct Session {
     pub(crate) paused_until_ms: u64,
     /// The time spent on commands in the connection's current scheduling turn, not counting commands that are always
     /// fast.
-    pub(crate) spent: Duration,
+    pub(crate) turn_time: Duration,
     /// The current request must be executed on a fiber.
     pub(crate) needs_fiber: bool,
     /// A request that needs a fiber, such as a script, has been executed on one.
-    pub(crate) runs_scripts: bool,
+    pub(crate) used_fiber: bool,
     /// The current request is being executed again, because its first reply could not be sent.
     pub(crate) is_rerun: bool,
     /// The current command is part of a transaction, so its reply is an element of EXEC's reply.
@@ -176,10 +176,10 @@ pub(crate) struct Session {
     /// A script is calling the command while it holds lanes. The command must not wait for anything that needs a lane.
     holds_lanes: bool,
     /// Messages that are published once the transaction has been executed.
-    unpublished: Vec<Message>,
+    pending_messages: Vec<Message>,
     /// The commands queued since MULTI.
     transaction: Option<Box<Transaction>>,
-    watched: transaction::Watched,
+    watched: transaction::WatchedKeys,
     /// With a disk tier: the values that were read from disk for the current requests.
     fetches: Option<Fetches>,
 }
@@ -200,21 +200,21 @@ impl Session {
         Self {
             client,
             identity: Identity::new(acl),
-            errand: None,
+            acl_file_request: None,
             fetches: None,
             proposal: None,
             flushed: None,
-            flushing_tag: None,
-            turn: RateTurn::None,
-            is_impatient: false,
+            tag_flush: None,
+            rate_turn: RateTurn::None,
+            rejects_when_throttled: false,
             is_forwarded: false,
             is_proxied: false,
             marks_replies: false,
-            detoured: Detoured::default(),
+            forwarding: ForwardingState::default(),
             at_proxy_port,
-            shares: Shares::default(),
+            proxy: ProxyState::default(),
             sync: sync::SyncState::default(),
-            may_follow: true,
+            may_be_following: true,
             relay: None,
             ignores_restore: false,
             db: Database::ZERO,
@@ -225,21 +225,21 @@ impl Session {
             reply_mode: ReplyMode::On,
             may_wait: true,
             has_blocked: false,
-            wrote: None,
+            last_write: None,
             subscriptions: None,
             tracked: None,
             tracking_setup: None,
             writer: 0,
             paused_until_ms: 0,
-            spent: Duration::ZERO,
+            turn_time: Duration::ZERO,
             needs_fiber: false,
-            runs_scripts: false,
+            used_fiber: false,
             is_rerun: false,
             in_transaction: false,
             holds_lanes: false,
-            unpublished: Vec::new(),
+            pending_messages: Vec::new(),
             transaction: None,
-            watched: transaction::Watched::default(),
+            watched: transaction::WatchedKeys::default(),
         }
     }
 
@@ -253,24 +253,24 @@ impl Session {
 
     fn set_readonly(&mut self, readonly: bool) {
         self.readonly = readonly;
-        self.client.shown.readonly.store(readonly, Ordering::Relaxed);
+        self.client.info.readonly.store(readonly, Ordering::Relaxed);
     }
 
     fn set_touches(&mut self, touches: bool) {
         self.touches = touches;
-        self.client.shown.touches.store(touches, Ordering::Relaxed);
+        self.client.info.touches.store(touches, Ordering::Relaxed);
     }
 
     /// Whether the client is a subscriber or a monitor.
-    pub(crate) fn listens(&self) -> bool {
+    pub(crate) fn is_listener(&self) -> bool {
         self.monitoring.is_some() || self.is_subscribed()
     }
 
     pub(crate) fn set_db(&mut self, db: Database) {
         self.db = db;
-        self.follow_namespace();
+        self.update_namespace();
         // A bucket's clients see its databases numbered from 0.
-        self.client.shown.db.store(db.number(), Ordering::Relaxed);
+        self.client.info.db.store(db.number(), Ordering::Relaxed);
     }
 
     fn set_protocol(&mut self, protocol: Protocol, reply: &mut ReplyBuf) {
@@ -279,41 +279,41 @@ impl Session {
             Protocol::Resp2 => 2,
             Protocol::Resp3 => 3,
         };
-        self.client.shown.resp.store(number, Ordering::Relaxed);
+        self.client.info.resp.store(number, Ordering::Relaxed);
     }
 
     /// Whether the current request can be forwarded temporarily, after which this member resumes serving the client. A
     /// client that receives pushes, watches keys or has turned replies off is redirected instead. So is a command
     /// inside a transaction or script, and a rerun.
-    pub(crate) fn may_be_lent(&self) -> bool {
-        let is_whole = !self.is_rerun && !self.in_transaction && !self.holds_lanes;
-        let listens = self.listens() || self.is_tracked();
-        is_whole && !listens && !self.watches() && !self.is_forwarded && self.reply_mode == ReplyMode::On
+    pub(crate) fn can_forward(&self) -> bool {
+        let is_top_level = !self.is_rerun && !self.in_transaction && !self.holds_lanes;
+        let gets_pushes = self.is_listener() || self.is_tracked();
+        is_top_level && !gets_pushes && !self.is_watching() && !self.is_forwarded && self.reply_mode == ReplyMode::On
     }
 
     /// The state that another member needs to execute this client's requests from now on. `None` if the state cannot be
     /// transferred: keys watched here were not watched there, and the target of redirected invalidations is connected
     /// to this member.
-    pub(crate) fn carry(&mut self, protocol: Protocol) -> Option<Carried> {
+    pub(crate) fn export_state(&mut self, protocol: Protocol) -> Option<SessionTransfer> {
         // A monitor sees the commands of this member, so it cannot be transferred either.
-        if self.watches() || self.monitoring.is_some() {
+        if self.is_watching() || self.monitoring.is_some() {
             return None;
         }
-        let mut agreed = Agreed::default();
+        let mut state = ConnectionState::default();
         if self.at_proxy_port {
-            agreed.be_proxied(self.writer);
+            state.set_proxied(self.writer);
         }
         if let Some((user, password)) = self.credentials() {
-            agreed.note(&[b"AUTH", user, password]);
+            state.record(&[b"AUTH", user, password]);
         }
         if self.has_authenticated() {
-            agreed.become_user(self.full_user_name());
+            state.set_user(self.full_user_name());
         }
         if protocol == Protocol::Resp3 {
-            agreed.note(&[b"HELLO", b"3"]);
+            state.record(&[b"HELLO", b"3"]);
         }
         if self.db.number() > 0 {
-            agreed.note(&[b"SELECT", self.db.number().to_string().as_bytes()]);
+            state.record(&[b"SELECT", self.db.number().to_string().as_bytes()]);
         }
         let Names { user: _, name, lib_name, lib_ver } = self.client.names.lock().clone();
         let names: [(&[&[u8]], String); 3] = [
@@ -322,27 +322,27 @@ impl Session {
             (&[b"CLIENT", b"SETINFO", b"lib-ver"], lib_ver),
         ];
         for (words, name) in names.iter().filter(|(_, name)| !name.is_empty()) {
-            agreed.note(&[*words, &[name.as_bytes()][..]].concat());
+            state.record(&[*words, &[name.as_bytes()][..]].concat());
         }
-        if self.client.stays() {
-            agreed.note(&[b"CLIENT", b"NO-EVICT", b"ON"]);
+        if self.client.is_no_evict() {
+            state.record(&[b"CLIENT", b"NO-EVICT", b"ON"]);
         }
         if !self.touches {
-            agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
+            state.record(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
         }
         let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
         if self.at_proxy_port {
             // This member continues to serve the client's subscriptions and tracking.
-            return Some(Carried { agreed, mode: self.reply_mode, begun, subscriptions: None });
+            return Some(SessionTransfer { state, mode: self.reply_mode, begun, subscriptions: None });
         }
         if let Some(tracked) = &self.tracked {
-            agreed.track(tracked.as_requests()?);
+            state.track(tracked.as_requests()?);
         }
         for kind in Kind::ALL {
             let names = self.subscriptions.iter().flat_map(|subscriptions| subscriptions.names(kind));
-            names.for_each(|name| agreed.subscribe(kind, &name));
+            names.for_each(|name| state.subscribe(kind, &name));
         }
-        Some(Carried { agreed, mode: self.reply_mode, begun, subscriptions: self.subscriptions.take() })
+        Some(SessionTransfer { state, mode: self.reply_mode, begun, subscriptions: self.subscriptions.take() })
     }
 
     /// RESET: returns the session to the state of a new connection.
@@ -371,7 +371,7 @@ impl<'a> Call<'a> {
                 self.session.identity.awaits_own_change = matches!(outcome, RequestOutcome::Parked);
                 return outcome;
             }
-            SessionCommand::Asking if !self.sees_cluster() => reply.error(cluster::CLUSTER_MODE_OFF),
+            SessionCommand::Asking if !self.is_cluster_client() => reply.error(cluster::CLUSTER_MODE_OFF),
             SessionCommand::Asking => reply.ok(),
             SessionCommand::Auth => hello::auth(&mut self, reply),
             SessionCommand::Bgsave => persistence::bgsave(&self, reply),
@@ -397,11 +397,11 @@ impl<'a> Call<'a> {
             SessionCommand::Module => process::module(&self, reply),
             SessionCommand::Monitor => {
                 let (shared, client) = (&self.thread.shared, &self.session.client);
-                self.session.monitoring.get_or_insert_with(|| Monitoring::begin(shared, client));
+                self.session.monitoring.get_or_insert_with(|| MonitorGuard::begin(shared, client));
                 reply.ok();
             }
-            SessionCommand::Ping if self.ends_at_ping() => return RequestOutcome::Last,
-            SessionCommand::Ping => ping(self.args, self.session.is_confined(reply.protocol()), reply),
+            SessionCommand::Ping if self.closes_at_ping() => return RequestOutcome::Close,
+            SessionCommand::Ping => ping(self.args, self.session.is_resp2_subscriber(reply.protocol()), reply),
             SessionCommand::Psubscribe => return pubsub::subscribe(&mut self, Kind::Pattern, reply),
             SessionCommand::Psync | SessionCommand::Sync => return sync::sync(&mut self, reply),
             SessionCommand::Publish => pubsub::publish(&mut self, reply),
@@ -411,10 +411,10 @@ impl<'a> Call<'a> {
             SessionCommand::Punsubscribe => return pubsub::unsubscribe(&mut self, Kind::Pattern, reply),
             SessionCommand::Quit => {
                 reply.ok();
-                return RequestOutcome::Last;
+                return RequestOutcome::Close;
             }
             // Both commands have no effect for a client that does not see Redis Cluster.
-            SessionCommand::Readonly | SessionCommand::Readwrite if !self.sees_cluster() => reply.ok(),
+            SessionCommand::Readonly | SessionCommand::Readwrite if !self.is_cluster_client() => reply.ok(),
             SessionCommand::Readonly => {
                 self.session.set_readonly(true);
                 reply.ok();
@@ -463,20 +463,20 @@ impl<'a> Call<'a> {
 
     /// Whether the client is connected directly to a replica in cluster mode, which keyless requests are then meant
     /// for.
-    fn asks_copy(&self) -> bool {
-        !self.session.is_forwarded && dispatch::is_copy(self.thread, self.now)
+    fn targets_replica(&self) -> bool {
+        !self.session.is_forwarded && dispatch::is_replica(self.thread, self.now)
     }
 
     /// Whether the client sees the cluster as Redis Cluster, rather than as one server.
-    fn sees_cluster(&self) -> bool {
+    fn is_cluster_client(&self) -> bool {
         self.thread.config.cluster_mode && !self.session.at_proxy_port && !self.session.is_forwarded
     }
 
-    fn ends_at_ping(&self) -> bool {
+    fn closes_at_ping(&self) -> bool {
         let library = || self.session.client.names.lock().lib_name.clone();
         (!self.thread.config.cluster_mode || self.session.at_proxy_port)
             && !self.session.in_transaction
-            && self.topology().is_some_and(|topology| ends_at_ping(&topology, library().as_bytes()))
+            && self.topology().is_some_and(|topology| closes_at_ping(&topology, library().as_bytes()))
     }
 
     /// The argument at `index`; empty where there is none.
@@ -518,9 +518,9 @@ fn time(now_us: u64, reply: &mut ReplyBuf) {
 }
 
 /// PING. For a RESP2 subscriber, the reply has the form of a pub/sub message.
-fn ping(args: &[&[u8]], confined: bool, reply: &mut ReplyBuf) {
+fn ping(args: &[&[u8]], is_subscriber: bool, reply: &mut ReplyBuf) {
     match args {
-        [_] | [_, _] if confined => {
+        [_] | [_, _] if is_subscriber => {
             reply.array(2);
             reply.bulk(b"pong");
             reply.bulk(args.get(1).copied().unwrap_or_default());
@@ -561,17 +561,17 @@ fn parse<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
 
 /// Whether `text` has only visible ASCII characters. Spaces or control characters in a client's name would make CLIENT
 /// LIST unparsable.
-fn is_plain(text: &[u8]) -> bool {
+fn is_valid_name(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
 fn set_name(session: &Session, name: &[u8], reply: &mut ReplyBuf) -> bool {
-    let plain = is_plain(name);
-    if plain {
-        let Names { name: kept, .. } = &mut *session.client.names.lock();
-        *kept = String::from_utf8_lossy(name).into_owned();
+    let is_valid = is_valid_name(name);
+    if is_valid {
+        let Names { name: stored, .. } = &mut *session.client.names.lock();
+        *stored = String::from_utf8_lossy(name).into_owned();
     } else {
         reply.error("ERR Client names cannot contain spaces, newlines or special characters.");
     }
-    plain
+    is_valid
 }

@@ -28,7 +28,7 @@ use socket::Event;
 pub(crate) use socket::let_others_execute;
 use tokio::time::Sleep;
 
-use crate::commands::blocked::Blocked;
+use crate::commands::blocked::BlockedRequest;
 use crate::commands::dispatch::Moment;
 use crate::commands::pending::Replies;
 use crate::commands::session::Session;
@@ -36,29 +36,29 @@ use crate::commands::session::following::SourceWait;
 use crate::net::buffer_pool::LONG_BYTES;
 use crate::net::input::Input;
 use crate::net::stream::ClientStream;
-use crate::proxy::pinned::{self, Returned};
+use crate::proxy::pinned::{self, ResumedConnection};
 use crate::proxy::source::relay::IN_FLIGHT_MAX;
 use crate::proxy::upstream::ENDED;
-use crate::routing::redirect_loop::is_to_connect_again;
-use crate::routing::scope::{is_for_primary, listeners_follow};
-use crate::state::flush::{Flush, Flushing};
+use crate::routing::redirect_loop::should_reconnect;
+use crate::routing::scope::{can_forward_listeners, forwards_to_primary};
+use crate::state::flush::{Flush, PendingFlush};
 use crate::state::limits::OutputLimit;
-use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::{ends_with_reply, ends_with_reset, kept_now, pause_left};
+use crate::state::registry::{Client, MemoryUsage, Registration};
+use crate::state::retirement::{closes_with_reply, closes_with_reset, pause_left, time_until_close};
 use crate::state::thread::Thread;
 use crate::state::wake::Waiter;
 
 /// No further request is executed while this many replies are held.
 const HELD_MAX: usize = 4_096;
 /// The clock is read again after this many requests.
-const REQUESTS_A_MOMENT: u32 = 64;
+const REQUESTS_PER_CLOCK_READ: u32 = 64;
 /// A turn ends after this time, even if requests are left.
 const TURN_MAX: Duration = Duration::from_millis(1);
 /// How many turns in a row a connection may take before it yields to other connections.
 const TURNS_MAX: u32 = 4;
 /// After a protocol error: how long the client's remaining input is read and discarded, and the size of each read.
-const HEARD_FOR: Duration = Duration::from_secs(10);
-const HEARD_BYTES: usize = 16 << 10;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+const DISCARD_BYTES: usize = 16 << 10;
 /// How long after its deadline a timer fires. Needed because timers and deadlines use different clocks.
 const ALARM_SLACK: Duration = Duration::from_millis(1);
 /// About how many bytes a connection takes besides its buffers.
@@ -84,21 +84,21 @@ pub(crate) struct Connection {
     role_seen: u64,
     /// The client subscribes or tracks keys here, but another member is now the primary, so the connection must be
     /// forwarded.
-    moves_on: bool,
+    follows_primary: bool,
     /// How many more bytes the client has sent than it has received. See [`Connection::is_full`].
-    sent_more: usize,
+    surplus_bytes: usize,
     /// More requests may be read although the reply backlog is full.
     reads_ahead: bool,
     /// When the unsent replies first exceeded the soft output limit.
     lags_since_ms: Option<u64>,
     /// The client should reconnect to another member, so the connection is closed as soon as it is briefly idle.
-    lets_go: bool,
+    closes_when_idle: bool,
     /// No more input is read, and the connection is closed after its last reply.
     ending: bool,
     /// The last reply is a protocol error for a request that the client may still be sending.
     is_refused: bool,
     /// The client has closed its sending side. The requests that it has sent are still executed and answered.
-    has_said_all: bool,
+    is_input_closed: bool,
     turns: u32,
     /// The last turn ended although there were more requests to execute.
     is_cut_short: bool,
@@ -117,14 +117,14 @@ enum Front {
     /// Too many replies are pending. Some must be sent first.
     Full,
     /// The request is a WAIT.
-    Awaiting(Awaited),
+    Awaiting(WaitCommand),
     /// The request is blocked until data arrives.
-    Blocked { len: usize, wait: Box<Blocked> },
+    Blocked { len: usize, wait: Box<BlockedRequest> },
     /// The request waits for a reply from the migration source.
     AtSource { len: usize, wait: Box<SourceWait> },
     /// The previous request was a flush. Its reply waits until the slots that have migrated to other shards are flushed
     /// too.
-    Flushing { flushing: Arc<Flushing>, flush: Flush, reply: Vec<u8> },
+    Flushing { flushing: Arc<PendingFlush>, flush: Flush, reply: Vec<u8> },
 }
 
 impl Front {
@@ -135,7 +135,7 @@ impl Front {
 }
 
 /// Whether a retired member closes a connection, so that the client reconnects to another member.
-enum Farewell {
+enum RetirementClose {
     None,
     Now,
     /// More input has just arrived, and must be served first.
@@ -144,7 +144,7 @@ enum Farewell {
 
 /// A WAIT: its length in bytes, and the number of replicas that it waits for.
 #[derive(Clone, Copy, Debug)]
-struct Awaited {
+struct WaitCommand {
     len: usize,
     copies: usize,
     since: Mono,
@@ -158,7 +158,7 @@ impl Connection {
         let role_seen = thread.shared.gate.role();
         Self {
             stream,
-            session: Session::connected(registration.client.clone(), &thread.shared.acl),
+            session: Session::for_new_client(registration.client.clone(), &thread.shared.acl),
             waiter: Waiter::new(registration.client.clone()),
             registration,
             thread,
@@ -169,15 +169,15 @@ impl Connection {
             alarm: None,
             write_parked_since: None,
             waits_until: None,
-            sent_more: 0,
+            surplus_bytes: 0,
             reads_ahead: false,
             lags_since_ms: None,
             role_seen,
-            lets_go: false,
-            moves_on: false,
+            closes_when_idle: false,
+            follows_primary: false,
             ending: false,
             is_refused: false,
-            has_said_all: false,
+            is_input_closed: false,
             turns: 0,
             is_cut_short: false,
         }
@@ -187,46 +187,46 @@ impl Connection {
     pub(crate) async fn run(mut self: Box<Self>) {
         loop {
             // A session that ran a script in its last turn will probably run another, so start this turn on a fiber.
-            let begins_on_fiber = std::mem::take(&mut self.session.runs_scripts) && !self.thread.fibers.are_taken();
-            let mut goes_on = if begins_on_fiber { ControlFlow::Continue(()) } else { self.turn() };
-            if goes_on.is_continue() && (begins_on_fiber || std::mem::take(&mut self.session.needs_fiber)) {
+            let begins_on_fiber = std::mem::take(&mut self.session.used_fiber) && !self.thread.fibers.are_exhausted();
+            let mut flow = if begins_on_fiber { ControlFlow::Continue(()) } else { self.turn() };
+            if flow.is_continue() && (begins_on_fiber || std::mem::take(&mut self.session.needs_fiber)) {
                 let thread = Rc::clone(&self.thread);
                 // A suspended script still uses the connection, so the connection is moved to the fiber and back.
                 let turned = thread.fibers.run(move || (self.turn(), self)).await;
                 match turned {
-                    Ok(turned) => (goes_on, self) = turned,
+                    Ok(turned) => (flow, self) = turned,
                     Err(error) => return tracing::error!(%error, "there is no stack for a script"),
                 }
             }
-            if goes_on.is_break() {
+            if flow.is_break() {
                 break;
             }
-            let has_request = self.lets_go && self.end_in_pause();
+            let has_request = self.closes_when_idle && self.close_if_idle();
             if has_request {
                 continue;
             }
             let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
-            let has_said_all = self.has_said_all && !self.is_cut_short && !is_halted && !self.waits_briefly();
-            if (self.ending || has_said_all) && self.replies.are_done() {
+            let is_input_closed = self.is_input_closed && !self.is_cut_short && !is_halted && !self.waits_briefly();
+            if (self.ending || is_input_closed) && self.replies.is_drained() {
                 break;
             }
-            let goes_to = match self.front {
+            let forward_to = match self.front {
                 Front::Elsewhere(slot) => Some(slot),
-                Front::Free if self.moves_on => Some(None),
+                Front::Free if self.follows_primary => Some(None),
                 _ => None,
             };
-            if let Some(slot) = goes_to.filter(|_| self.replies.are_done()) {
+            if let Some(slot) = forward_to.filter(|_| self.replies.is_drained()) {
                 match Box::pin(self.forward(slot)).await {
                     Some(returned) => self = returned,
                     None => return,
                 }
                 continue;
             }
-            match self.look_for_farewell() {
-                Farewell::None => {}
-                Farewell::Now if ends_with_reset(self.client()) => break self.stream.reset_on_close(),
-                Farewell::Now => break,
-                Farewell::HasMore => continue,
+            match self.check_retirement() {
+                RetirementClose::None => {}
+                RetirementClose::Now if closes_with_reset(self.client()) => break self.stream.reset_on_close(),
+                RetirementClose::Now => break,
+                RetirementClose::HasMore => continue,
             }
             if self.turns >= TURNS_MAX {
                 self.turns = 0;
@@ -236,20 +236,20 @@ impl Connection {
                 let_others_execute().await;
             }
             match std::future::poll_fn(|cx| self.poll_event(cx)).await {
-                Event::Go => self.turns = self.turns.saturating_add(1),
-                Event::Gone => break,
+                Event::Ready => self.turns = self.turns.saturating_add(1),
+                Event::Closed => break,
             }
-            if self.notes_its_key() {
+            if self.queue_prefetch() {
                 let_others_execute().await;
-                self.thread.prefetch_noted();
+                self.thread.prefetch_keys();
             }
         }
         self.waiter.stop();
-        if self.session.sync.transfer.is_some() && self.replies.are_done() {
+        if self.session.sync.transfer.is_some() && self.replies.is_drained() {
             return Box::pin(self.send_rdb()).await;
         }
         if self.session.marks_replies
-            && self.replies.are_done()
+            && self.replies.is_drained()
             && !matches!(self.front, Front::Flushing { .. } | Front::AtSource { .. })
         {
             // Tell the forwarding member that every executed request was answered. Otherwise it would assume that this
@@ -257,17 +257,17 @@ impl Connection {
             let _ = self.stream.try_write(ENDED);
         }
         if self.is_refused {
-            self.hear_out().await;
+            self.discard_input().await;
         }
     }
 
     /// Reads and discards the client's remaining input. If the connection were closed immediately, a client that is
     /// still sending a long request would only see the disconnect, and never the error reply.
-    async fn hear_out(self: Box<Self>) {
+    async fn discard_input(self: Box<Self>) {
         let Self { mut stream, registration, .. } = *self;
-        stream.end_writing();
+        stream.shutdown_write();
         // This does not starve other clients: tokio makes a task yield if it keeps reading.
-        drop(tokio::time::timeout(HEARD_FOR, stream.read_to_end(HEARD_BYTES)).await);
+        drop(tokio::time::timeout(DISCARD_TIMEOUT, stream.discard_to_end(DISCARD_BYTES)).await);
         drop(registration);
     }
 
@@ -283,46 +283,56 @@ impl Connection {
             // If the forwarded request blocks, the messages that were held back may be delivered.
             session.client.poke();
         }
-        let carried = session.carry(replies.buf().protocol())?;
+        let transfer = session.export_state(replies.buf().protocol())?;
         let watches = input.args().next().is_some_and(|name| name.eq_ignore_ascii_case(b"watch"));
-        let detour = slot.map(|slot| session.detour(&thread, slot, watches));
-        let stays = detour.is_some().then_some((session, replies));
-        let lent = Rc::clone(&thread);
-        let parts = pinned::Parts { thread: lent, stream, registration, input, limits, carried, waits_until, detour };
-        let Returned { stream, registration, input, to_client, has_said_all, waits_until, detour } =
+        let temporary = slot.map(|slot| session.begin_forwarding(&thread, slot, watches));
+        let retained = temporary.is_some().then_some((session, replies));
+        let pinned_thread = Rc::clone(&thread);
+        let parts = pinned::Parts {
+            thread: pinned_thread,
+            stream,
+            registration,
+            input,
+            limits,
+            transfer,
+            waits_until,
+            temporary,
+        };
+        let ResumedConnection { stream, registration, input, to_client, is_input_closed, waits_until, temporary } =
             pinned::run(parts).await?;
-        let (mut session, mut replies) = stays?;
-        session.come_back(detour);
+        let (mut session, mut replies) = retained?;
+        session.end_forwarding(temporary);
         let mark = replies.mark();
         replies.buf().raw(&to_client);
         replies.hold_for_order(mark);
         let new = Self::new(thread, stream, registration);
-        Some(Box::new(Self { session, replies, input, has_said_all, waits_until, ..new }))
+        Some(Box::new(Self { session, replies, input, is_input_closed, waits_until, ..new }))
     }
 
     /// Checks whether a proxy-port client of a retired member should reconnect to another member now. If that is due
     /// later, sets a timer to check again.
-    fn look_for_farewell(&mut self) -> Farewell {
+    fn check_retirement(&mut self) -> RetirementClose {
         let is_idle = matches!(self.front, Front::Free) && !self.session.is_queueing() && self.input.unparsed() == 0;
         if !self.session.at_proxy_port || !is_idle {
-            return Farewell::None;
+            return RetirementClose::None;
         }
-        if !self.replies.are_done() {
+        if !self.replies.is_drained() {
             let Self { thread, session, input, replies, .. } = self;
-            let is_last_reply = replies.held() == 0 && !session.listens() && session.detoured.watched().is_none();
-            if is_last_reply && ends_with_reply(thread, &session.client, input) {
+            let is_last_reply =
+                replies.held_count() == 0 && !session.is_listener() && session.forwarding.watched().is_none();
+            if is_last_reply && closes_with_reply(thread, &session.client, input) {
                 self.stream.cork();
                 self.ending = true;
             }
-            return Farewell::None;
+            return RetirementClose::None;
         }
-        match kept_now(&self.thread, self.client()) {
-            None => Farewell::None,
-            Some(Duration::ZERO) if self.has_read_more() => Farewell::HasMore,
-            Some(Duration::ZERO) => Farewell::Now,
-            Some(kept) => {
-                self.alarm = Some(Box::pin(tokio::time::sleep(kept)));
-                Farewell::None
+        match time_until_close(&self.thread, self.client()) {
+            None => RetirementClose::None,
+            Some(Duration::ZERO) if self.has_read_more() => RetirementClose::HasMore,
+            Some(Duration::ZERO) => RetirementClose::Now,
+            Some(delay) => {
+                self.alarm = Some(Box::pin(tokio::time::sleep(delay)));
+                RetirementClose::None
             }
         }
     }
@@ -330,19 +340,19 @@ impl Connection {
     /// Reads once more, and returns whether input arrived while this thread was busy. If so, the client only seemed
     /// idle.
     fn has_read_more(&mut self) -> bool {
-        let Ok(count @ 1..) = self.stream.try_read_buf(self.input.room()) else { return false };
-        self.input.note_read(count);
+        let Ok(count @ 1..) = self.stream.try_read_buf(self.input.read_buffer()) else { return false };
+        self.input.record_read(count);
         true
     }
 
     /// Closes the connection if its client has been idle long enough, or sets a timer to check again. Returns whether a
     /// request has arrived meanwhile.
-    fn end_in_pause(&mut self) -> bool {
+    fn close_if_idle(&mut self) -> bool {
         if self.input.unparsed() > 0 || !matches!(self.front, Front::Free) {
             return false;
         }
-        let silent = Duration::from_millis(self.client().idle_ms(self.thread.shared.now_ms()));
-        let left = pause_left(silent);
+        let idle = Duration::from_millis(self.client().idle_ms(self.thread.shared.now_ms()));
+        let left = pause_left(idle);
         if !left.is_zero() {
             self.alarm = Some(Box::pin(tokio::time::sleep(left)));
         } else if !self.ending && self.has_read_more() {
@@ -377,18 +387,18 @@ impl Connection {
             // Clear the wakeup flag before checking its cause, so that a later wakeup leads to another check.
             if self.client().take_poke() && !holds_mail {
                 self.take_mail();
-                if self.client().take_wish_to_shrink() {
+                if self.client().take_shrink_request() {
                     self.input.shrink();
                     self.replies.shrink();
                 }
             }
-            if self.session.shares.caller().is_some_and(|caller| caller.take_returned()) {
-                if self.has_said_all {
+            if self.session.proxy.caller().is_some_and(|caller| caller.take_requeued()) {
+                if self.is_input_closed {
                     // As elsewhere, a client that has closed its sending side counts as disconnected once its request
                     // has to wait.
                     return ControlFlow::Break(());
                 }
-                self.replies.ask_again(&self.thread);
+                self.replies.resend_proxied(&self.thread);
             }
             let moment = Moment::read();
             self.settle(moment)?;
@@ -397,8 +407,8 @@ impl Connection {
                 self.client().poke();
             }
             // Read the clock again: a lease may have expired during execution.
-            let settled = self.settle(moment.later())?;
-            self.input.forget(self.replies.input_kept_from());
+            let settled = self.settle(moment.refreshed())?;
+            self.input.forget(self.replies.input_needed_from());
             self.check_sizes()?;
             if self.session.needs_fiber {
                 return ControlFlow::Continue(());
@@ -416,7 +426,7 @@ impl Connection {
         {
             // If the request was served, its reply comes before the invalidations that it caused.
             let moment = Moment::read();
-            self.end_block(wait.look(moment.now), moment);
+            self.end_block(wait.poll(moment.now), moment);
         }
         let Self { thread, session, replies, .. } = self;
         let mark = replies.mark();
@@ -424,7 +434,7 @@ impl Connection {
         if session.is_tracked() && !session.at_proxy_port {
             let role = thread.shared.gate.role();
             if std::mem::replace(&mut self.role_seen, role) != role {
-                session.forget_tracked();
+                session.invalidate_all();
                 session.client.take_mail(replies.buf());
             }
         }
@@ -432,14 +442,15 @@ impl Connection {
             if !session.may_keep_subscriptions(&thread.shared.acl) {
                 session.client.ask_to_close();
             }
-            if !listeners_follow(thread) {
-                self.lets_go |= session.review_subscriptions(thread, replies.buf());
+            if !can_forward_listeners(thread) {
+                self.closes_when_idle |= session.recheck_subscriptions(thread, replies.buf());
             }
         }
-        self.lets_go |= !session.is_subscribed() && is_to_connect_again(thread, &session.client);
+        self.closes_when_idle |= !session.is_subscribed() && should_reconnect(thread, &session.client);
         let listens = session.is_subscribed() || session.is_tracked();
         // A client that is connected through another member is moved to the new primary by that member.
-        self.moves_on = listens && !session.is_forwarded && listeners_follow(thread) && is_for_primary(thread);
+        self.follows_primary =
+            listens && !session.is_forwarded && can_forward_listeners(thread) && forwards_to_primary(thread);
         if replies.mark() > mark {
             replies.hold_for_order(mark);
         }
@@ -453,7 +464,7 @@ impl Connection {
             return;
         }
         if let Front::Blocked { wait, .. } = &self.front {
-            let standing = wait.look(moment.now);
+            let standing = wait.poll(moment.now);
             if !self.end_block(standing, moment) {
                 return;
             }
@@ -464,7 +475,7 @@ impl Connection {
         let was_parked = matches!(self.front, Front::Parked);
         self.front = Front::Free;
         self.alarm = None;
-        self.session.spent = Duration::ZERO;
+        self.session.turn_time = Duration::ZERO;
         if self.input.unparsed() > 0 {
             self.replies.prepare();
         }
@@ -481,12 +492,12 @@ impl Connection {
                 self.reads_ahead = self.may_read_ahead();
                 return;
             }
-            if self.input.must_look_ahead() {
-                self.look_ahead();
+            if self.input.must_parse_ahead() {
+                self.parse_ahead();
             }
             match self.input.request() {
                 Ok(None) => return,
-                Ok(Some(_)) if self.session.spent > TURN_MAX => {
+                Ok(Some(_)) if self.session.turn_time > TURN_MAX => {
                     // Other connections go first.
                     self.is_cut_short = true;
                     self.turns = TURNS_MAX;
@@ -512,10 +523,10 @@ impl Connection {
                     (self.ending, self.is_refused) = (true, true);
                 }
             }
-            self.session.forget_large_fetched();
+            self.session.trim_fetches();
             requests += 1;
             // A script may have been suspended for a long time.
-            if requests % REQUESTS_A_MOMENT == 0 || is_on_fiber() {
+            if requests % REQUESTS_PER_CLOCK_READ == 0 || is_on_fiber() {
                 moment = Moment::read();
             }
         }
@@ -527,21 +538,21 @@ impl Connection {
     /// `surplus_bytes`. As that is bounded by what the client has sent, short requests cannot make this member buffer
     /// long replies, however long the pipeline is.
     fn is_full(&self) -> bool {
-        let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.sent_more);
-        let shares = &self.session.shares;
+        let bytes_max = self.thread.config.reply_backlog_bytes_max.max(self.surplus_bytes);
+        let shares = &self.session.proxy;
         let bytes = self.replies.bytes().saturating_add(shares.held_bytes());
         let awaits_replies =
             self.session.at_proxy_port && shares.caller().is_some_and(|caller| caller.is_window_full());
         awaits_replies
             || bytes >= bytes_max
-            || self.replies.held() >= if self.session.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
+            || self.replies.held_count() >= if self.session.relay.is_some() { IN_FLIGHT_MAX } else { HELD_MAX }
     }
 
     /// Whether more requests may be read while too many replies wait to be sent.
     fn may_read_ahead(&mut self) -> bool {
         let waiting = self.input.count_waiting(&limits(&self.thread, &self.session));
-        let together_bytes = self.thread.shared.registry.memory_bytes();
-        self.thread.limits().may_wait(waiting, self.input.unparsed(), together_bytes)
+        let all_clients_bytes = self.thread.shared.registry.memory_bytes();
+        self.thread.limits().can_queue(waiting, self.input.unparsed(), all_clients_bytes)
     }
 
     /// Breaks if the client exceeds its memory limits. If all clients together exceed theirs, other clients may be
@@ -549,13 +560,13 @@ impl Connection {
     fn check_sizes(&mut self) -> ControlFlow<()> {
         let (limits, output) = (self.thread.limits(), self.output_limit());
         let (query, query_held, replies) = (self.input.bytes(), self.input.held_bytes(), self.replies.bytes());
-        let multi = self.session.held_bytes().saturating_add(self.session.shares.held_bytes());
+        let multi = self.session.held_bytes().saturating_add(self.session.proxy.held_bytes());
         let blocked = if let Front::Blocked { wait, .. } = &self.front { wait.held_bytes() } else { 0 };
         let held = query_held.saturating_add(self.replies.capacity()).saturating_add(multi).saturating_add(blocked);
         let total = FIXED_BYTES.saturating_add(self.stream.held_bytes()).saturating_add(held);
         let query_free = query_held.saturating_sub(query);
-        self.client().note_holdings(Holdings { query, query_free, multi, replies, total });
-        self.thread.shared.registry.keep_within(limits.memory_bytes_max);
+        self.client().record_memory(MemoryUsage { query, query_free, multi, replies, total });
+        self.thread.shared.registry.enforce_memory_limit(limits.memory_bytes_max);
         if self.input.unparsed() > limits.query_bytes_max {
             self.thread.counters.protocol_errors().add(1);
             return ControlFlow::Break(());
@@ -573,7 +584,7 @@ impl Connection {
 
     fn output_limit(&self) -> OutputLimit {
         let limits = self.thread.limits();
-        if self.session.listens() { limits.messages } else { limits.replies }
+        if self.session.is_listener() { limits.messages } else { limits.replies }
     }
 
     fn lags_for_more_than(&mut self, limit_s: u64) -> bool {

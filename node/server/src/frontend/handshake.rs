@@ -23,17 +23,17 @@ use crate::state::registry::{Client, Registration};
 use crate::state::thread::Thread;
 use crate::state::tls::Tls;
 
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client that lacks the required TLS gets error replies before it is disconnected.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client has to read the alert of a failed handshake.
-const ALERT_LIMIT: Duration = Duration::from_secs(1);
+const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSAL: &[u8] = b"-ERR this cluster needs TLS: use rediss://\r\n";
 
 /// Serves a new client of a member that offers TLS.
-pub(crate) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, registration: Registration) {
-    let Some(stream) = begin(&tls, socket, &registration.client).await else { return };
-    if is_lacking(&thread, &stream) {
+pub(crate) async fn serve(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream, registration: Registration) {
+    let Some(stream) = negotiate(&tls, socket, &registration.client).await else { return };
+    if lacks_required_tls(&thread, &stream) {
         tls.count_refusal();
         refuse(stream).await;
         return drop(registration);
@@ -43,41 +43,41 @@ pub(crate) async fn welcome(thread: Rc<Thread>, tls: Arc<Tls>, socket: TcpStream
 
 /// Waits for a client's first byte, and performs the TLS handshake if the client starts one. Returns `None` if the
 /// handshake fails or the connection must be closed.
-pub(crate) async fn begin(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
+pub(crate) async fn negotiate(tls: &Tls, socket: TcpStream, client: &Client) -> Option<ClientStream> {
     let opened = tokio::select! {
         biased;
         () = asked_to_close(client) => return None,
         opened = open(tls, socket, client) => opened,
     };
-    let stream = opened.inspect_err(|error| tls.note_failure(error, client.addr.shown()));
+    let stream = opened.inspect_err(|error| tls.record_failure(error, client.addr.effective()));
     stream.ok().inspect(|stream| client.over_tls.store(stream.is_over_tls(), Ordering::Relaxed))
 }
 
 /// Whether TLS is required and the client does not use it.
-pub(crate) fn is_lacking(thread: &Thread, stream: &ClientStream) -> bool {
+pub(crate) fn lacks_required_tls(thread: &Thread, stream: &ClientStream) -> bool {
     let by_ring = || thread.rings.newest().is_some_and(|topology| topology.ring.settings.tls == TlsUse::Required);
     !stream.is_over_tls() && (thread.shared.tls.get().is_some_and(|tls| tls.requires_certificates()) || by_ring())
 }
 
 /// Tells a RESP client that it has to use TLS.
 pub(super) async fn refuse(stream: ClientStream) {
-    drop(tokio::time::timeout(REFUSED_FOR, turn_away(stream)).await);
+    drop(tokio::time::timeout(REFUSAL_TIMEOUT, reject_requests(stream)).await);
 }
 
 /// Replies to every request with the TLS error. Most libraries send some setup requests first, and hide their errors.
-async fn turn_away(mut stream: ClientStream) -> io::Result<()> {
+async fn reject_requests(mut stream: ClientStream) -> io::Result<()> {
     let (limits, mut input) = (ParseLimits::AUTHENTICATED.unauthenticated(), Input::new());
     loop {
         stream.readable().await?;
-        match stream.try_read_buf(input.room()) {
+        match stream.try_read_buf(input.read_buffer()) {
             Ok(0) => return Ok(()),
-            Ok(count) => input.note_read(count),
+            Ok(count) => input.record_read(count),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => return Err(error),
         }
         let mut replies = Vec::new();
         loop {
-            input.look_ahead(&limits);
+            input.parse_ahead(&limits);
             let Some(len) = input.request().map_err(io::Error::other)? else { break };
             input.consume(len);
             replies.extend_from_slice(REFUSAL);
@@ -90,7 +90,7 @@ async fn turn_away(mut stream: ClientStream) -> io::Result<()> {
 pub(super) async fn asked_to_close(client: &Client) {
     std::future::poll_fn(|cx| {
         client.register(cx.waker());
-        if client.is_to_close() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+        if client.should_close() { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
     })
     .await;
 }
@@ -101,11 +101,11 @@ async fn open(tls: &Tls, socket: TcpStream, client: &Client) -> io::Result<Clien
         return Ok(ClientStream::Plain(socket));
     }
     // Boxed, because the future is large and would otherwise take up memory for the lifetime of every connection.
-    let shaken = Box::pin(shake_hands(tls, socket, client));
-    tokio::time::timeout(HANDSHAKE_LIMIT, shaken).await?
+    let handshake = Box::pin(accept_tls(tls, socket, client));
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
 
-async fn shake_hands(tls: &Tls, socket: TcpStream, client: &Client) -> io::Result<ClientStream> {
+async fn accept_tls(tls: &Tls, socket: TcpStream, client: &Client) -> io::Result<ClientStream> {
     let begun = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
     let is_member = begun.client_hello().server_name() == Some(MEMBERS_NAME);
     let config = if is_member { Some(Arc::clone(&tls.for_members)) } else { tls.for_clients() };
@@ -116,8 +116,8 @@ async fn shake_hands(tls: &Tls, socket: TcpStream, client: &Client) -> io::Resul
             // With TLS 1.3 the client is already sending requests. Closing now would reset the connection and lose
             // the alert.
             let mut stream = ClientStream::Plain(socket);
-            stream.end_writing();
-            drop(tokio::time::timeout(ALERT_LIMIT, stream.read_to_end(4 << 10)).await);
+            stream.shutdown_write();
+            drop(tokio::time::timeout(ALERT_TIMEOUT, stream.discard_to_end(4 << 10)).await);
             return Err(error);
         }
     };

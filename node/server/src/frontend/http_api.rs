@@ -35,7 +35,7 @@ use tokio::time::Sleep;
 use super::adapter::Adapter;
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
-use crate::state::retirement::kept_now;
+use crate::state::retirement::time_until_close;
 use crate::state::thread::Thread;
 
 /// The maximum size of the request line and headers.
@@ -44,7 +44,7 @@ const HEAD_BYTES_MAX: usize = 128 << 10;
 const BUFFER_BYTES: usize = 24 << 10;
 /// How long the body of a rejected request is read and discarded. Otherwise a client that is still sending it would not
 /// see the error.
-const HEARD_FOR: Duration = Duration::from_secs(10);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) const TOO_MANY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\n\r\ntoo many connections\n";
@@ -63,9 +63,9 @@ struct Api {
 /// Serves a client until either side closes the connection.
 pub(crate) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration: Registration) {
     let client = &registration.client;
-    let patience = Duration::from_millis(thread.config.http_patience_ms);
-    let mut adapter = Adapter::new(Rc::clone(&thread), client, patience);
-    adapter.note_holdings(BUFFER_BYTES, 0);
+    let timeout = Duration::from_millis(thread.config.http_timeout_ms);
+    let mut adapter = Adapter::new(Rc::clone(&thread), client, timeout);
+    adapter.record_memory(BUFFER_BYTES, 0);
     let api = Mutex::new(Api { adapter, authorized: None });
     let service = service_fn(|request| async { Ok::<_, Infallible>(api.lock().await.answer(request).await) });
     let socket = TokioIo::new(Socket::new(stream, Rc::clone(&thread), Arc::clone(client)));
@@ -73,10 +73,10 @@ pub(crate) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration
     // The `timeout` setting closes idle clients, as it does for RESP.
     builder.max_buf_size(HEAD_BYTES_MAX).half_close(true).header_read_timeout(None);
     let mut connection = pin!(builder.serve_connection(socket, service));
-    let mut farewell: Option<Pin<Box<Sleep>>> = None;
+    let mut close_timer: Option<Pin<Box<Sleep>>> = None;
     poll_fn(|cx| {
         client.register(cx.waker());
-        if client.is_to_close() {
+        if client.should_close() {
             return Poll::Ready(());
         }
         loop {
@@ -84,13 +84,15 @@ pub(crate) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration
                 thread.counters.protocol_errors().add(ended.is_err_and(|error| error.is_parse()).into());
                 return Poll::Ready(());
             }
-            match kept_now(&thread, client) {
+            match time_until_close(&thread, client) {
                 None => return Poll::Pending,
                 Some(Duration::ZERO) => {
                     connection.as_mut().graceful_shutdown();
                     return connection.as_mut().poll(cx).map(drop);
                 }
-                Some(kept) if farewell.insert(Box::pin(tokio::time::sleep(kept))).as_mut().poll(cx).is_pending() => {
+                Some(delay)
+                    if close_timer.insert(Box::pin(tokio::time::sleep(delay))).as_mut().poll(cx).is_pending() =>
+                {
                     return Poll::Pending;
                 }
                 Some(_) => {}
@@ -113,10 +115,10 @@ impl Api {
         if !body.is_end_stream() && !head.headers.contains_key(header::EXPECT) {
             // Discard the body in the background, while the response is sent.
             let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
-            tokio::task::spawn_local(tokio::time::timeout(HEARD_FOR, discard));
+            tokio::task::spawn_local(tokio::time::timeout(DISCARD_TIMEOUT, discard));
         }
         let response_bytes = usize::try_from(response.body().size_hint().lower()).unwrap_or(0);
-        self.adapter.note_holdings(BUFFER_BYTES + response_bytes, 0);
+        self.adapter.record_memory(BUFFER_BYTES + response_bytes, 0);
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if self.adapter.thread.rings.newest().is_some_and(|topology| topology.is_retired()) {
@@ -132,17 +134,17 @@ impl Api {
         let (given, version) = (headers.get(header::AUTHORIZATION), thread.shared.acl.version());
         if self.authorized.as_ref().is_none_or(|(last, at)| (last.as_ref(), *at) != (given, version)) {
             self.authorized = None;
-            self.adapter.session.start_anew(&thread.shared);
+            self.adapter.session.reset_login(&thread.shared);
             if let Some(given) = given {
                 let credentials = basic(given).ok_or_else(Failure::unauthorized)?;
                 let mut parts = credentials.splitn(2, |byte| *byte == b':');
                 let (user, password) = parts.next().zip(parts.next()).ok_or_else(Failure::unauthorized)?;
                 let user: &[u8] = if user.is_empty() { b"default" } else { user };
-                self.adapter.ask(&[b"AUTH", user, password]).await??;
+                self.adapter.call(&[b"AUTH", user, password]).await??;
             }
             self.authorized = Some((given.cloned(), version));
         }
-        self.adapter.session.client.note_end_of_wait(thread.shared.ms_of(boot_now()));
+        self.adapter.session.client.record_end_of_wait(thread.shared.ms_of(boot_now()));
         if self.adapter.is_authenticated() { Ok(()) } else { Err(Failure::unauthorized()) }
     }
 
@@ -175,7 +177,7 @@ impl Api {
                 return Err(too_large());
             }
             bytes.extend_from_slice(data);
-            self.adapter.note_holdings(BUFFER_BYTES + bytes.len(), 0);
+            self.adapter.record_memory(BUFFER_BYTES + bytes.len(), 0);
         }
         Ok(bytes)
     }

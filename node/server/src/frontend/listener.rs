@@ -28,9 +28,9 @@ use super::{handshake, news};
 use crate::net::stream::ClientStream;
 use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
-use crate::state::handovers::note_ring;
+use crate::state::handovers::record_ring;
 use crate::state::limits::CachedLimits;
-use crate::state::options::{OutsidePort, ServeConfig};
+use crate::state::options::{ProxyPort, ServeConfig};
 use crate::state::registry::Registration;
 use crate::state::scripts::{Fibers, Runner};
 use crate::state::stats::Totals;
@@ -42,23 +42,23 @@ use crate::state::{Shared, ring_config};
 /// How many connections may wait in the kernel to be accepted.
 const BACKLOG: u32 = 1_024;
 /// How many connections a thread accepts before it yields to its existing ones.
-const ACCEPTS_A_TURN: u32 = 16;
+const ACCEPTS_PER_TURN: u32 = 16;
 /// How many tracked keys (client-side caching) a thread scans before it yields to its connections.
-const KEYS_A_TURN: usize = 4_096;
+const KEYS_PER_TURN: usize = 4_096;
 /// How long a new process waits for its first ring before it serves clients without one.
-const RING_LIMIT: Duration = Duration::from_secs(3);
+const RING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a thread pauses after a failed accept, which usually means that it is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// How often to check for idle and stalled connections.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a thread records a heartbeat, and checks whether its heap has enough free memory to release.
-const HOUSEKEEPING: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a thread may take to exit. A thread that is stuck in a command exits with the process.
-const END_LIMIT: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection frees its buffers after this time without a command.
 const IDLE_WITH_BUFFERS_MS: u64 = 2_000;
 /// How long connections get at shutdown to send the replies that the gate has released.
-const SHUTDOWN_LIMIT: Duration = Duration::from_millis(200);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why the serving threads could not start.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ pub enum ServeError {
 #[derive(Debug)]
 pub struct ServeHandle {
     port: u16,
-    outside_port: Option<u16>,
+    proxy_port: Option<u16>,
     memcached_port: Option<u16>,
     http_api_port: Option<u16>,
     stop: watch::Sender<bool>,
@@ -91,22 +91,21 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     shared.tracking.set_keys_max(config.limits.tracked_keys_max());
     shared.limit_clients(|limits| *limits = config.limits);
     if config.cluster_mode {
-        shared.registry.number_as(shared.holder.member);
+        shared.registry.seed_ids(shared.holder.member);
     }
     let count = config.threads.max(1);
     let config = Arc::new(config);
     let (stop, stopped) = watch::channel(false);
-    let outside = listen_outside(ip, config.outside_port)?;
-    let outside_port = outside.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
+    let proxy = listen_on_proxy_port(ip, config.proxy_port)?;
+    let proxy_port = proxy.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
     let ports = Arc::new(ProtocolPorts::new(ip, &config)?);
     let (memcached_port, http_api_port) = (ports.memcached.fixed(), ports.http_api.fixed());
     let threads = Vec::with_capacity(count);
-    let mut handle =
-        ServeHandle { port: config.client_port, outside_port, memcached_port, http_api_port, stop, threads };
-    let parts = shared.stats.of_threads(count).iter().zip(shared.hub.bells(count));
+    let mut handle = ServeHandle { port: config.client_port, proxy_port, memcached_port, http_api_port, stop, threads };
+    let parts = shared.stats.of_threads(count).iter().zip(shared.hub.signals(count));
     for (number, (counters, bell)) in parts.enumerate() {
         let address = SocketAddr::new(ip, handle.port);
-        let seed = ThreadSeed {
+        let args = ThreadArgs {
             number,
             address,
             config: Arc::clone(&config),
@@ -114,11 +113,11 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
             counters: Arc::clone(counters),
             bell: Arc::clone(bell),
             stopped: stopped.clone(),
-            outside: outside.as_ref().map(SharedListener::try_clone).transpose()?,
+            proxy: proxy.as_ref().map(SharedListener::try_clone).transpose()?,
             ports: Arc::clone(&ports),
         };
         let (report, reported) = mpsc::channel();
-        let thread = std::thread::Builder::new().name(format!("serve-{number}")).spawn(move || seed.run(&report))?;
+        let thread = std::thread::Builder::new().name(format!("serve-{number}")).spawn(move || args.run(&report))?;
         handle.threads.push(thread);
         let port = reported.recv().map_err(|_| ServeError::Ended)?;
         // All threads listen on the port that the first one was given.
@@ -136,8 +135,8 @@ impl ServeHandle {
 
     /// The proxy port, at which the whole cluster looks like one server, if it is open.
     #[must_use]
-    pub fn outside_port(&self) -> Option<u16> {
-        self.outside_port
+    pub fn proxy_port(&self) -> Option<u16> {
+        self.proxy_port
     }
 
     /// The port for clients of memcached, if one is always open.
@@ -154,12 +153,12 @@ impl ServeHandle {
 
     /// Stops accepting, gives connections a moment to send their released replies, and stops the threads.
     pub fn shutdown(mut self) {
-        self.end();
+        self.stop_threads();
     }
 
-    fn end(&mut self) {
+    fn stop_threads(&mut self) {
         self.stop.send_replace(true);
-        let until = Instant::now() + END_LIMIT;
+        let until = Instant::now() + JOIN_TIMEOUT;
         for thread in self.threads.drain(..) {
             while !thread.is_finished() && Instant::now() < until {
                 std::thread::sleep(Duration::from_millis(1));
@@ -175,43 +174,43 @@ impl ServeHandle {
 
 impl Drop for ServeHandle {
     fn drop(&mut self) {
-        self.end();
+        self.stop_threads();
     }
 }
 
 /// The values that are moved into a new serving thread.
-struct ThreadSeed {
+struct ThreadArgs {
     number: usize,
     address: SocketAddr,
     config: Arc<ServeConfig>,
     shared: Arc<Shared>,
     counters: Arc<crate::state::stats::Counters>,
-    bell: Arc<crate::state::wake::ThreadBell>,
+    bell: Arc<crate::state::wake::ThreadSignal>,
     stopped: watch::Receiver<bool>,
-    outside: Option<SharedListener>,
+    proxy: Option<SharedListener>,
     ports: Arc<ProtocolPorts>,
 }
 
-impl ThreadSeed {
+impl ThreadArgs {
     /// The thread's main function. It first reports its port, or the error that prevents it from listening.
     fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
-        let Self { number, address, config, shared, counters, bell, mut stopped, outside, ports } = self;
+        let Self { number, address, config, shared, counters, bell, mut stopped, proxy, ports } = self;
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => runtime,
             Err(error) => return drop(report.send(Err(error))),
         };
         // TcpListener registers with the runtime that is entered.
         let entered = runtime.enter();
-        let guests = config.guest_port.and_then(|port| listen_for_guests(SocketAddr::new(address.ip(), port)));
+        let unassigned = config.guest_port.and_then(|port| listen_for_unassigned(SocketAddr::new(address.ip(), port)));
         let listening = || {
             let listener = listen(address)?;
             let port = listener.local_addr()?.port();
-            Ok((listener, outside.map(TcpListener::from_std).transpose()?, port))
+            Ok((listener, proxy.map(TcpListener::from_std).transpose()?, port))
         };
-        let (listener, outside) = match listening() {
-            Ok((listener, outside, port)) => {
+        let (listener, proxy) = match listening() {
+            Ok((listener, proxy, port)) => {
                 drop(report.send(Ok(port)));
-                (listener, outside)
+                (listener, proxy)
             }
             Err(error) => return drop(report.send(Err(error))),
         };
@@ -224,8 +223,8 @@ impl ThreadSeed {
             scripts: Runner::new(Arc::clone(&shared)),
             fibers: Fibers::default(),
             stopwatch: Stopwatch::default(),
-            noted_keys: RefCell::default(),
-            limits_seen: CachedLimits::default(),
+            keys_to_prefetch: RefCell::default(),
+            cached_limits: CachedLimits::default(),
             shared,
             config,
             counters,
@@ -239,34 +238,34 @@ impl ThreadSeed {
             if thread.config.threads <= 1 {
                 spawn_local(ringmaster_runtime::shared_task::host());
             }
-            spawn_local(keep_house(Rc::clone(&thread)));
+            spawn_local(run_maintenance(Rc::clone(&thread)));
             if number == 0 {
                 spawn_local(finish_tier_reads(Rc::clone(&thread)));
                 spawn_local(sweep(Rc::clone(&thread)));
                 spawn_local(news::follow(Rc::clone(&thread)));
                 spawn_local(source::follow(Rc::clone(&thread)));
-                spawn_local(tell_of_moved_keys(Rc::clone(&thread)));
+                spawn_local(invalidate_moved_keys(Rc::clone(&thread)));
                 spawn_local(ring_config::follow(Rc::clone(&thread)));
-                spawn_local(ring_config::hand_over_settings(Rc::clone(&thread)));
-                spawn_local(ring_config::hand_over_users(Rc::clone(&thread)));
+                spawn_local(ring_config::propose_pending_settings(Rc::clone(&thread)));
+                spawn_local(ring_config::propose_local_users(Rc::clone(&thread)));
             }
             tokio::select! {
                 () = async {
-                    until_the_ring_is_known(&thread).await;
-                    ring_config::take_newest(&thread);
+                    wait_for_first_ring(&thread).await;
+                    ring_config::apply_newest(&thread);
                     tokio::join!(
                         accept_all(&thread, Some(&listener), false),
-                        accept_all(&thread, outside.as_ref(), thread.config.cluster_mode),
-                        accept_all(&thread, guests.as_ref(), false),
+                        accept_all(&thread, proxy.as_ref(), thread.config.cluster_mode),
+                        accept_all(&thread, unassigned.as_ref(), false),
                         ports.follow(&thread),
                     );
                 } => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
-            drop((listener, outside, guests, ports));
+            drop((listener, proxy, unassigned, ports));
             // Released replies are still sent. Held replies and parked requests are dropped with their connections.
             if thread.shared.registry.count() > 0 {
-                tokio::time::sleep(SHUTDOWN_LIMIT).await;
+                tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             }
         });
     }
@@ -283,19 +282,19 @@ async fn finish_tier_reads(thread: Rc<Thread>) {
 }
 
 /// Records this thread's heartbeat, releases its heap's free memory once the data has shrunk, and defragments the heap.
-async fn keep_house(thread: Rc<Thread>) {
+async fn run_maintenance(thread: Rc<Thread>) {
     let returns = RefCell::new(Purger::default());
     let used_bytes = || thread.shared.engine.used_bytes();
-    let now_and_then = async {
+    let periodic = async {
         loop {
-            tokio::time::sleep(HOUSEKEEPING).await;
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             thread.counters.pulse.add(1);
-            thread.counters.longest_writes.put_by(thread.waiters.oldest_write(), boot_now());
+            thread.counters.longest_writes.rotate(thread.waiters.oldest_write(), boot_now());
             returns.borrow_mut().poll(used_bytes());
         }
     };
     let after_drops = collect_on_request_then(|| returns.borrow_mut().keep_up(used_bytes()));
-    tokio::join!(now_and_then, after_drops, defrag::run_on_request());
+    tokio::join!(periodic, after_drops, defrag::run_on_request());
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
@@ -311,12 +310,12 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Listens on the proxy port. All threads accept from one socket. With `SO_REUSEPORT`, another process of the same user
 /// could bind the port too, and on a machine with several members clients would reach any of them.
-fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener>, ServeError> {
-    let (OutsidePort::IfFree(number) | OutsidePort::At(number)) = port else { return Ok(None) };
+fn listen_on_proxy_port(ip: IpAddr, port: ProxyPort) -> Result<Option<SharedListener>, ServeError> {
+    let (ProxyPort::IfFree(number) | ProxyPort::At(number)) = port else { return Ok(None) };
     let address = SocketAddr::new(ip, number);
-    match (listen_together(address), port) {
+    match (listen_shared(address), port) {
         (Ok(listener), _) => Ok(Some(listener)),
-        (Err(error), OutsidePort::IfFree(_)) => {
+        (Err(error), ProxyPort::IfFree(_)) => {
             tracing::info!(%error, port = number, "no proxy port");
             Ok(None)
         }
@@ -325,7 +324,7 @@ fn listen_outside(ip: IpAddr, port: OutsidePort) -> Result<Option<SharedListener
 }
 
 /// Opens one listening socket for all threads.
-pub(crate) fn listen_together(address: SocketAddr) -> io::Result<SharedListener> {
+pub(crate) fn listen_shared(address: SocketAddr) -> io::Result<SharedListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
@@ -336,12 +335,12 @@ pub(crate) fn listen_together(address: SocketAddr) -> io::Result<SharedListener>
 
 /// Delays accepting in a new process until the first ring arrives, because a client that is told that the cluster is
 /// down may back off for a long time. Connections wait in the backlog meanwhile.
-async fn until_the_ring_is_known(thread: &Rc<Thread>) {
+async fn wait_for_first_ring(thread: &Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     let known = async {
         loop {
             if let Some(topology) = thread.rings.newest() {
-                return note_ring(thread, &topology);
+                return record_ring(thread, &topology);
             }
             if rings.changed().await.is_err() {
                 return;
@@ -349,18 +348,18 @@ async fn until_the_ring_is_known(thread: &Rc<Thread>) {
         }
     };
     // After the timeout, clients are accepted and get an error.
-    drop(tokio::time::timeout(RING_LIMIT, known).await);
+    drop(tokio::time::timeout(RING_TIMEOUT, known).await);
 }
 
 /// Listens for clients that connect through a stable address that is not assigned to any member. A failure is only
 /// logged, because another process in the pod may use the port.
-fn listen_for_guests(address: SocketAddr) -> Option<TcpListener> {
+fn listen_for_unassigned(address: SocketAddr) -> Option<TcpListener> {
     listen(address).inspect_err(|error| tracing::error!(%error, %address, "cannot listen on the port for guests")).ok()
 }
 
 async fn accept_all(thread: &Rc<Thread>, listener: Option<&TcpListener>, at_proxy_port: bool) {
     let Some(listener) = listener else { return };
-    accept_each(listener, |stream, peer| take_in(thread, stream, peer, at_proxy_port)).await;
+    accept_each(listener, |stream, peer| spawn_connection(thread, stream, peer, at_proxy_port)).await;
 }
 
 pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream, SocketAddr)) {
@@ -374,7 +373,7 @@ pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream,
             }
         }
         accepted_in_turn += 1;
-        if accepted_in_turn == ACCEPTS_A_TURN {
+        if accepted_in_turn == ACCEPTS_PER_TURN {
             // A connection storm must not starve the existing connections.
             accepted_in_turn = 0;
             yield_now().await;
@@ -403,7 +402,7 @@ pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Op
     registration
 }
 
-fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_port: bool) {
+fn spawn_connection(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_port: bool) {
     let shared = &thread.shared;
     match admit(thread, &stream, peer) {
         Some(registration) => {
@@ -414,7 +413,7 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_po
             }
             let thread = Rc::clone(thread);
             if let Some(tls) = shared.tls.get() {
-                spawn_local(handshake::welcome(thread, Arc::clone(tls), stream, registration));
+                spawn_local(handshake::serve(thread, Arc::clone(tls), stream, registration));
                 return;
             }
             let connection = Connection::new(thread, ClientStream::Plain(stream), registration);
@@ -432,10 +431,10 @@ fn take_in(thread: &Rc<Thread>, stream: TcpStream, peer: SocketAddr, at_proxy_po
 }
 
 /// Sends invalidations for tracked keys whose slots have migrated to another shard, in batches.
-async fn tell_of_moved_keys(thread: Rc<Thread>) {
+async fn invalidate_moved_keys(thread: Rc<Thread>) {
     let shared = &thread.shared;
     loop {
-        shared.slots_shared_out.notified().await;
+        shared.slots_reassigned.notified().await;
         for audience in shared.tracking.direct_audiences() {
             let topology = thread.rings.newest();
             let mut buckets = topology.iter().flat_map(|topology| topology.ring.buckets.buckets.values());
@@ -443,7 +442,7 @@ async fn tell_of_moved_keys(thread: Rc<Thread>) {
                 buckets.find(|bucket| Some(bucket.db) == audience.namespace).map(Bucket::database).unwrap_or_default();
             let has_left = |key: &[u8]| shared.engine.slots().of(db.slot_of(key)) == SlotState::Elsewhere;
             let mut last: Option<Box<[u8]>> = None;
-            while let Some(key) = shared.tracking.forget_moved(audience, last.as_deref(), KEYS_A_TURN, has_left) {
+            while let Some(key) = shared.tracking.forget_moved(audience, last.as_deref(), KEYS_PER_TURN, has_left) {
                 last = Some(key);
                 yield_now().await;
             }
@@ -456,17 +455,17 @@ async fn sweep(thread: Rc<Thread>) {
     let shared = &thread.shared;
     let (mut before, mut totals_before): (Mono, Totals) = (boot_now(), shared.stats());
     loop {
-        tokio::time::sleep(SWEEP).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         let (now, totals) = (boot_now(), shared.stats());
-        shared.rates.note(&totals_before, &totals, now.ms_since(before));
-        shared.note_used_bytes();
+        shared.rates.update(&totals_before, &totals, now.ms_since(before));
+        shared.sample_peak_bytes();
         (before, totals_before) = (now, totals);
         let now_ms = shared.ms_of(now);
         let idle_ms_max = thread.limits().idle_s_max.saturating_mul(1_000);
         for client in shared.registry.all() {
             let idle_ms = client.idle_ms(now_ms);
             // Blocked clients, subscribers and monitors are exempt from the idle timeout.
-            let listens = client.is_subscriber() || client.shown.monitors.load(std::sync::atomic::Ordering::Relaxed);
+            let listens = client.is_subscriber() || client.info.monitors.load(std::sync::atomic::Ordering::Relaxed);
             let may_be_idle = listens || client.blocked.load(std::sync::atomic::Ordering::Relaxed);
             if idle_ms_max > 0 && idle_ms > idle_ms_max && !may_be_idle {
                 client.ask_to_close();
@@ -475,7 +474,7 @@ async fn sweep(thread: Rc<Thread>) {
             }
             // Reading may have paused because all clients together used too much memory. Wake the connection to try
             // again.
-            if client.is_deaf() || client.stalled_ms(now_ms) > 0 {
+            if client.is_read_suspended() || client.stalled_ms(now_ms) > 0 {
                 client.poke();
             }
             if client.stalled_ms(now_ms) > thread.config.write_stall_ms_max {

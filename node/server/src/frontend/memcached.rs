@@ -17,14 +17,14 @@ use std::time::Duration;
 use ahead::KeysAhead;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use replies::{Dialect, Owed, Wins};
+use replies::{PendingReply, RefillTokens, ReplyFormat};
 use ringmaster_engine::memcached::binary::Status;
 use ringmaster_engine::memcached::{
     Arrival, FrameLimits, Framer, LikelyKeys, Line, Operation, Request, ValueBlock, Words,
 };
 use ringmaster_ring::Database;
 
-use super::adapter::{Adapter, Closed, Refusal};
+use super::adapter::{Adapter, Disconnect, Refusal};
 use crate::net::stream::ClientStream;
 use crate::state::registry::Registration;
 use crate::state::thread::Thread;
@@ -34,7 +34,7 @@ const VERSION: &str = "1.6.27";
 /// The request size limits for a client that has not authenticated.
 const UNAUTHENTICATED: FrameLimits = FrameLimits { line_bytes_max: 0, data_bytes_max: 16 << 10 };
 /// No further request is added to a batch while this many replies are pending.
-const OWED_MAX: usize = 2_048;
+const PENDING_MAX: usize = 2_048;
 
 pub(crate) const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
 pub(crate) const NEEDS_TLS: &[u8] = b"SERVER_ERROR this cluster needs TLS\r\n";
@@ -51,10 +51,10 @@ struct Connection {
     framer: Framer,
     /// A multi-key request whose keys did not all fit into the last batch.
     retrieval: Option<Retrieval>,
-    owed: Vec<Owed>,
+    pending: Vec<PendingReply>,
     /// The error reply that ends the current multi-key request, if one of its keys has failed.
     failure: Option<Vec<u8>>,
-    wins: Wins,
+    refills: RefillTokens,
     output: Vec<u8>,
 }
 
@@ -72,9 +72,9 @@ enum AfterBatch {
     Read(usize),
     Batch,
     /// This and the next three requests run alone: after all earlier requests, and before all later ones.
-    LogIn(Dialect, Vec<u8>, Vec<u8>),
-    FlushAll(Dialect),
-    Stats(Dialect, Vec<u8>),
+    LogIn(ReplyFormat, Vec<u8>, Vec<u8>),
+    FlushAll(ReplyFormat),
+    Stats(ReplyFormat, Vec<u8>),
     Quit,
     /// Send these bytes, and close the connection.
     Refuse(Vec<u8>),
@@ -88,8 +88,8 @@ pub(crate) async fn serve(
     registration: Registration,
     bucket: Option<(&str, Database)>,
 ) {
-    let patience = Duration::from_millis(thread.config.memcached_patience_ms);
-    let mut adapter = Adapter::new(Rc::clone(&thread), &registration.client, patience);
+    let timeout = Duration::from_millis(thread.config.memcached_timeout_ms);
+    let mut adapter = Adapter::new(Rc::clone(&thread), &registration.client, timeout);
     if bucket.is_some_and(|(name, db)| !adapter.session.enter_bucket(name, db, &thread.shared)) {
         return;
     }
@@ -101,31 +101,31 @@ pub(crate) async fn serve(
         at: 0,
         framer: Framer::default(),
         retrieval: None,
-        owed: Vec::new(),
+        pending: Vec::new(),
         failure: None,
-        wins: Wins::default(),
+        refills: RefillTokens::default(),
         output: Vec::new(),
     };
     if let Ok(refusal) = connection.run().await {
         thread.counters.protocol_errors().add(1);
-        super::ports::turn_away(connection.stream, &refusal).await;
+        super::ports::reject(connection.stream, &refusal).await;
     }
 }
 
 impl Connection {
     /// Runs the connection's loop. Returns `Ok` with the error reply if invalid input ends the connection.
-    async fn run(&mut self) -> Result<Vec<u8>, Closed> {
+    async fn run(&mut self) -> Result<Vec<u8>, Disconnect> {
         loop {
             let next = self.take_requests();
-            if !self.owed.is_empty() {
-                self.adapter.settle().await?;
-                self.give_replies().await?;
+            if !self.pending.is_empty() {
+                self.adapter.complete().await?;
+                self.write_replies().await?;
             }
             match &next {
-                AfterBatch::LogIn(dialect, user, password) => self.log_in(*dialect, user, password).await?,
-                AfterBatch::FlushAll(dialect) => self.flush_all(*dialect).await?,
-                AfterBatch::Stats(dialect, kind) => {
-                    stats::write(&mut self.adapter, *dialect, kind, &mut self.output).await?
+                AfterBatch::LogIn(format, user, password) => self.log_in(*format, user, password).await?,
+                AfterBatch::FlushAll(format) => self.flush_all(*format).await?,
+                AfterBatch::Stats(format, kind) => {
+                    stats::write(&mut self.adapter, *format, kind, &mut self.output).await?
                 }
                 AfterBatch::Read(_) | AfterBatch::Batch | AfterBatch::Quit | AfterBatch::Refuse(_) => {}
             }
@@ -133,7 +133,7 @@ impl Connection {
             self.write().await?;
             match next {
                 AfterBatch::Read(wanted) => self.read(wanted).await?,
-                AfterBatch::Quit => return Err(Closed),
+                AfterBatch::Quit => return Err(Disconnect),
                 AfterBatch::Refuse(refusal) => return Ok(refusal),
                 // Yield to other connections.
                 _ => tokio::task::yield_now().await,
@@ -155,10 +155,10 @@ impl Connection {
         };
         let thread = Rc::clone(&self.adapter.thread);
         let keys = self.retrieval.as_ref().and_then(|retrieval| input.get(retrieval.keys.clone())).unwrap_or_default();
-        let coming = LikelyKeys { keys: Words(keys), requests: input.get(self.at..).unwrap_or_default() };
-        let ahead = &mut KeysAhead::new(&thread.shared.engine, self.adapter.session.db, coming);
+        let upcoming = LikelyKeys { keys: Words(keys), requests: input.get(self.at..).unwrap_or_default() };
+        let ahead = &mut KeysAhead::new(&thread.shared.engine, self.adapter.session.db, upcoming);
         let next = loop {
-            if self.adapter.is_full() || self.owed.len() >= OWED_MAX {
+            if self.adapter.is_full() || self.pending.len() >= PENDING_MAX {
                 break AfterBatch::Batch;
             }
             if self.take_key(&input, ahead) {
@@ -216,21 +216,21 @@ impl Connection {
             }
             Ok(Request::Keyed(operation)) => self.take_keyed(&operation, (start, text), data, noreply, ahead).err()?,
             Ok(Request::FlushAll) => {
-                return Some(AfterBatch::FlushAll(if noreply { Dialect::NoReply } else { Dialect::Text }));
+                return Some(AfterBatch::FlushAll(if noreply { ReplyFormat::NoReply } else { ReplyFormat::Text }));
             }
             Ok(Request::Stats(kind)) => {
-                return Some(AfterBatch::Stats(Dialect::Text, kind.unwrap_or_default().to_vec()));
+                return Some(AfterBatch::Stats(ReplyFormat::Text, kind.unwrap_or_default().to_vec()));
             }
             Ok(Request::Quit) => return Some(AfterBatch::Quit),
             Ok(Request::Version) => {
-                self.owed.push(Owed::Version);
+                self.pending.push(PendingReply::Version);
                 return None;
             }
             Ok(Request::Verbosity) => "OK",
             Ok(Request::Noop) => "MN",
         };
         if !noreply {
-            self.owed.push(Owed::Line(reply));
+            self.pending.push(PendingReply::Line(reply));
         }
         None
     }
@@ -245,7 +245,7 @@ impl Connection {
     ) -> Result<(), &'static str> {
         let key = key_of(operation).ok_or("CLIENT_ERROR error decoding key")?;
         let (located, command) = (ahead.locate(&key), operation.command().as_bytes());
-        let token = if matches!(data, ValueBlock::Block(_)) { self.wins.take(&key) } else { None };
+        let token = if matches!(data, ValueBlock::Block(_)) { self.refills.take(&key) } else { None };
         let step = match data {
             ValueBlock::None => self.adapter.add_for_key(located, &[command, &key, text]),
             ValueBlock::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
@@ -256,12 +256,12 @@ impl Connection {
             ValueBlock::Dropped => {
                 if operation.is_plain_set() {
                     remove(&mut self.adapter, &key);
-                    self.owed.push(Owed::Nothing);
+                    self.pending.push(PendingReply::Nothing);
                 }
                 return Err("SERVER_ERROR object too large for cache");
             }
         };
-        self.owed.push(Owed::Keyed { step, line: start..start + text.len(), noreply, token });
+        self.pending.push(PendingReply::Keyed { step, line: start..start + text.len(), noreply, token });
         Ok(())
     }
 
@@ -271,16 +271,16 @@ impl Connection {
         let Some(Retrieval { command, head, keys }) = &mut self.retrieval else { return false };
         let mut words = Words(input.get(keys.clone()).unwrap_or_default());
         // After a failure, skip the remaining keys: each further batch would wait just as long.
-        match words.next().filter(|_| self.failure.is_none() || !self.owed.is_empty()) {
+        match words.next().filter(|_| self.failure.is_none() || !self.pending.is_empty()) {
             Some(key) => {
                 keys.start = keys.end - words.0.len();
                 let head = input.get(head.clone()).unwrap_or_default();
                 let step = self.adapter.add_for_key(ahead.locate(key), &[command.as_bytes(), key, head]);
-                self.owed.push(Owed::Value { step });
+                self.pending.push(PendingReply::Value { step });
             }
             None => {
                 self.retrieval = None;
-                self.owed.push(Owed::End);
+                self.pending.push(PendingReply::End);
             }
         }
         true
@@ -292,7 +292,7 @@ impl Connection {
             (Some(b"set"), ValueBlock::Block(credentials)) => {
                 let mut parts = credentials.splitn(2, |byte| *byte == b' ').map(<[u8]>::to_vec);
                 if let (Some(user), Some(password)) = (parts.next(), parts.next()) {
-                    return Some(AfterBatch::LogIn(Dialect::Text, user, password));
+                    return Some(AfterBatch::LogIn(ReplyFormat::Text, user, password));
                 }
                 "CLIENT_ERROR bad authentication token format"
             }
@@ -300,29 +300,29 @@ impl Connection {
             (Some(b"quit"), _) => return Some(AfterBatch::Quit),
             _ => "CLIENT_ERROR unauthenticated",
         };
-        self.owed.push(Owed::Line(error));
+        self.pending.push(PendingReply::Line(error));
         None
     }
 
-    async fn log_in(&mut self, dialect: Dialect, user: &[u8], password: &[u8]) -> Result<(), Closed> {
+    async fn log_in(&mut self, format: ReplyFormat, user: &[u8], password: &[u8]) -> Result<(), Disconnect> {
         if self.port_owner.as_ref().is_some_and(|owner| owner.as_bytes() != user) {
-            dialect.write(b"CLIENT_ERROR authentication failure", Status::AuthFailure.into(), &mut self.output);
+            format.write(b"CLIENT_ERROR authentication failure", Status::AuthFailure.into(), &mut self.output);
             return Ok(());
         }
-        match self.adapter.ask(&[b"AUTH", user, password]).await? {
-            Ok(_) => dialect.write(b"STORED", Status::Success.with_value(b"Authenticated"), &mut self.output),
-            Err(refusal) => dialect.refuse(refusal, &mut self.output),
+        match self.adapter.call(&[b"AUTH", user, password]).await? {
+            Ok(_) => format.write(b"STORED", Status::Success.with_value(b"Authenticated"), &mut self.output),
+            Err(refusal) => format.refuse(refusal, &mut self.output),
         }
         Ok(())
     }
 
-    async fn flush_all(&mut self, dialect: Dialect) -> Result<(), Closed> {
+    async fn flush_all(&mut self, format: ReplyFormat) -> Result<(), Disconnect> {
         self.adapter.clear();
         let mut steps = self.adapter.add(&[b"FLUSHDB", b"ASYNC"]);
-        self.adapter.settle().await?;
+        self.adapter.complete().await?;
         match steps.find_map(|step| self.adapter.reply(step).err()) {
-            Some(refusal) => dialect.refuse(refusal, &mut self.output),
-            None => dialect.write(b"OK", Status::Success.into(), &mut self.output),
+            Some(refusal) => format.refuse(refusal, &mut self.output),
+            None => format.write(b"OK", Status::Success.into(), &mut self.output),
         }
         Ok(())
     }

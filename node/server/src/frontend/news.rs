@@ -10,8 +10,8 @@ use std::time::Duration;
 use ringmaster_runtime::env::boot_now;
 use tokio::time::Sleep;
 
-use crate::routing::redirect_loop::is_to_connect_again;
-use crate::state::handovers::note_ring;
+use crate::routing::redirect_loop::should_reconnect;
+use crate::state::handovers::record_ring;
 use crate::state::thread::Thread;
 
 /// Failover tools announce role changes on this channel, and `*` stands for all servers. StackExchange.Redis subscribes
@@ -31,8 +31,8 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
     let mut next: Option<Pin<Box<Sleep>>> = None;
     loop {
         if let Some(topology) = thread.rings.newest() {
-            shared.retirement.note(&thread, &topology, boot_now());
-            note_ring(&thread, &topology);
+            shared.retirement.update(&thread, &topology, boot_now());
+            record_ring(&thread, &topology);
             let roles = Some(topology.roles());
             let have_changed = known.is_some() && known != roles;
             known = roles;
@@ -42,7 +42,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
             }
             if have_changed && thread.config.cluster_mode {
                 let clients = shared.registry.all();
-                clients.iter().filter(|client| is_to_connect_again(&thread, client)).for_each(|client| client.poke());
+                clients.iter().filter(|client| should_reconnect(&thread, client)).for_each(|client| client.poke());
                 pauses = PAUSES.iter();
                 next = pauses.next().map(|pause| Box::pin(tokio::time::sleep(*pause)));
             }
@@ -53,7 +53,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
                     return;
                 }
             }
-            () = ends(&mut next) => {
+            () = sleep_or_pending(&mut next) => {
                 shared.pubsub.publish_to_channel(CHANNEL, ALL_ROLES);
                 next = pauses.next().map(|pause| Box::pin(tokio::time::sleep(*pause)));
             }
@@ -61,7 +61,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
     }
 }
 
-async fn ends(sleep: &mut Option<Pin<Box<Sleep>>>) {
+async fn sleep_or_pending(sleep: &mut Option<Pin<Box<Sleep>>>) {
     match sleep {
         Some(sleep) => sleep.await,
         None => std::future::pending().await,

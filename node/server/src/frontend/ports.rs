@@ -16,7 +16,7 @@ use ringmaster_ring::{Database, Ring};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::listener::{ServeError, accept_each, admit, listen_together};
+use super::listener::{ServeError, accept_each, admit, listen_shared};
 use super::{handshake, http_api, memcached, sentinel};
 use crate::net::stream::ClientStream;
 use crate::state::options::{ProtocolPort, ServeConfig};
@@ -24,14 +24,14 @@ use crate::state::ring_config;
 use crate::state::thread::Thread;
 
 /// The interval between attempts to open a port.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a rejected client's remaining input is read and discarded, and the size of each read.
-const HEARD_FOR: Duration = Duration::from_secs(10);
-const HEARD_BYTES: usize = 4 << 10;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+const DISCARD_BYTES: usize = 4 << 10;
 
 /// The protocol that a port serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Dialect {
+enum PortKind {
     Memcached,
     /// memcached without a password, as the user of the bucket with this name and database.
     OpenBucket(Rc<str>, Database),
@@ -52,12 +52,12 @@ pub(crate) struct ProtocolPorts {
 }
 
 /// One thread's accept task for an open port.
-struct Accepting {
-    dialect: Dialect,
+struct AcceptTask {
+    kind: PortKind,
     task: JoinHandle<()>,
 }
 
-impl Drop for Accepting {
+impl Drop for AcceptTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -82,7 +82,7 @@ impl ProtocolPorts {
         let mut begin = |port: ProtocolPort| {
             let Some(address) = port.fixed().map(|port| SocketAddr::new(ip, port)) else { return Ok(port) };
             let failed = |source| ServeError::Listen { address, source };
-            let listener = Arc::new(listen_together(address).map_err(failed)?);
+            let listener = Arc::new(listen_shared(address).map_err(failed)?);
             let port = listener.local_addr().map_err(failed)?.port();
             open.insert(port, Arc::downgrade(&listener));
             always_open.push(listener);
@@ -96,11 +96,11 @@ impl ProtocolPorts {
     /// Accepts clients on this thread, and opens and closes ports as each new ring requires.
     pub(crate) async fn follow(&self, thread: &Rc<Thread>) {
         let mut rings = thread.shared.rings.get().cloned();
-        let mut accepting: BTreeMap<u16, Accepting> = BTreeMap::new();
+        let mut accepting: BTreeMap<u16, AcceptTask> = BTreeMap::new();
         loop {
             let wanted = self.wanted(thread.rings.newest().as_ref().map(|topology| &*topology.ring));
-            accepting.retain(|port, Accepting { dialect, .. }| {
-                let stays = wanted.get(port) == Some(dialect);
+            accepting.retain(|port, AcceptTask { kind, .. }| {
+                let stays = wanted.get(port) == Some(kind);
                 if !stays {
                     // Disconnect the port's clients: those without a password must not stay once the bucket requires
                     // one.
@@ -113,13 +113,13 @@ impl ProtocolPorts {
                 stays
             });
             let mut lacks_one = false;
-            for (port, dialect) in wanted {
+            for (port, kind) in wanted {
                 if accepting.contains_key(&port) {
                     continue;
                 }
                 // Apply the ring's users first: a bucket's user must exist before its first client connects.
-                ring_config::take_newest(thread);
-                match self.accept(thread, port, dialect) {
+                ring_config::apply_newest(thread);
+                match self.accept(thread, port, kind) {
                     Ok(begun) => drop(accepting.insert(port, begun)),
                     Err(error) => {
                         tracing::warn!(%error, port, "cannot listen on a port for buckets");
@@ -129,50 +129,50 @@ impl ProtocolPorts {
             }
             tokio::select! {
                 () = crate::state::topology::ring_changes(&mut rings) => {}
-                () = tokio::time::sleep(RETRY), if lacks_one => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if lacks_one => {}
             }
         }
     }
 
-    fn wanted(&self, ring: Option<&Ring>) -> BTreeMap<u16, Dialect> {
+    fn wanted(&self, ring: Option<&Ring>) -> BTreeMap<u16, PortKind> {
         let buckets = || ring.into_iter().flat_map(|ring| &ring.buckets.buckets);
         let number = |port: ProtocolPort| if buckets().next().is_some() { port.number() } else { port.fixed() };
         let of_buckets = buckets().filter(|(_, bucket)| bucket.is_open).filter_map(|(name, bucket)| {
             let port = self.memcached.number()?.checked_add(bucket.db.into())?;
-            Some((port, Dialect::OpenBucket(name.as_str().into(), bucket.database())))
+            Some((port, PortKind::OpenBucket(name.as_str().into(), bucket.database())))
         });
-        let memcached = number(self.memcached).map(|port| (port, Dialect::Memcached));
-        let http = number(self.http_api).map(|port| (port, Dialect::Http));
-        let sentinel = self.sentinel.fixed().map(|port| (port, Dialect::Sentinel));
+        let memcached = number(self.memcached).map(|port| (port, PortKind::Memcached));
+        let http = number(self.http_api).map(|port| (port, PortKind::Http));
+        let sentinel = self.sentinel.fixed().map(|port| (port, PortKind::Sentinel));
         of_buckets.chain(memcached).chain(http).chain(sentinel).collect()
     }
 
-    fn accept(&self, thread: &Rc<Thread>, port: u16, dialect: Dialect) -> io::Result<Accepting> {
+    fn accept(&self, thread: &Rc<Thread>, port: u16, kind: PortKind) -> io::Result<AcceptTask> {
         let mut open = self.open.lock();
         let shared = match open.get(&port).and_then(Weak::upgrade) {
             Some(shared) => shared,
-            None => Arc::new(listen_together(SocketAddr::new(self.ip, port))?),
+            None => Arc::new(listen_shared(SocketAddr::new(self.ip, port))?),
         };
         open.insert(port, Arc::downgrade(&shared));
         let listener = TcpListener::from_std(shared.try_clone()?)?;
-        let (thread, spoken) = (Rc::clone(thread), dialect.clone());
+        let (thread, task_kind) = (Rc::clone(thread), kind.clone());
         let task = spawn_local(async move {
             let _held = shared;
             accept_each(&listener, |socket, peer| {
-                drop(spawn_local(welcome(Rc::clone(&thread), socket, peer, spoken.clone())))
+                drop(spawn_local(serve_client(Rc::clone(&thread), socket, peer, task_kind.clone())))
             })
             .await;
         });
-        Ok(Accepting { dialect, task })
+        Ok(AcceptTask { kind, task })
     }
 }
 
 /// Serves one client, with the same limits and TLS rules as for RESP clients.
-async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialect: Dialect) {
-    let (too_many, needs_tls) = match dialect {
-        Dialect::Memcached | Dialect::OpenBucket(..) => (memcached::TOO_MANY, Some(memcached::NEEDS_TLS)),
-        Dialect::Http => (http_api::TOO_MANY, Some(http_api::NEEDS_TLS)),
-        Dialect::Sentinel => (sentinel::TOO_MANY, None),
+async fn serve_client(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, kind: PortKind) {
+    let (too_many, needs_tls) = match kind {
+        PortKind::Memcached | PortKind::OpenBucket(..) => (memcached::TOO_MANY, Some(memcached::NEEDS_TLS)),
+        PortKind::Http => (http_api::TOO_MANY, Some(http_api::NEEDS_TLS)),
+        PortKind::Sentinel => (sentinel::TOO_MANY, None),
     };
     let Some(registration) = admit(&thread, &socket, peer) else {
         // One small write into an empty socket buffer does not block. Close the socket right after it, since there are
@@ -186,12 +186,12 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
     registration.client.listen_to_role();
     let stream = match thread.shared.tls.get() {
         None => ClientStream::Plain(socket),
-        Some(tls) => match handshake::begin(tls, socket, &registration.client).await {
+        Some(tls) => match handshake::negotiate(tls, socket, &registration.client).await {
             None => return,
-            Some(stream) if handshake::is_lacking(&thread, &stream) => {
+            Some(stream) if handshake::lacks_required_tls(&thread, &stream) => {
                 tls.count_refusal();
                 return match needs_tls {
-                    Some(why) => turn_away(stream, why).await,
+                    Some(why) => reject(stream, why).await,
                     None => Box::pin(handshake::refuse(stream)).await,
                 };
             }
@@ -199,9 +199,9 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
         },
     };
     // Boxed, so that each connection allocates only the future for its own protocol.
-    match dialect {
-        Dialect::Memcached => Box::pin(memcached::serve(thread, stream, registration, None)).await,
-        Dialect::OpenBucket(name, db) => {
+    match kind {
+        PortKind::Memcached => Box::pin(memcached::serve(thread, stream, registration, None)).await,
+        PortKind::OpenBucket(name, db) => {
             // The port may have been closed while the handshake waited for the client, or just before the client was
             // registered.
             let topology = thread.rings.newest();
@@ -210,19 +210,19 @@ async fn welcome(thread: Rc<Thread>, socket: TcpStream, peer: SocketAddr, dialec
                 Box::pin(memcached::serve(thread, stream, registration, Some((&name, db)))).await;
             }
         }
-        Dialect::Sentinel => Box::pin(sentinel::serve(thread, stream, registration)).await,
-        Dialect::Http => Box::pin(http_api::serve(thread, stream, registration)).await,
+        PortKind::Sentinel => Box::pin(sentinel::serve(thread, stream, registration)).await,
+        PortKind::Http => Box::pin(http_api::serve(thread, stream, registration)).await,
     }
 }
 
 /// Sends an error, then reads and discards the client's remaining input. If the connection were closed immediately, a
 /// client that is still sending would never see the error.
-pub(crate) async fn turn_away(mut stream: ClientStream, why: &[u8]) {
-    let told = async {
+pub(crate) async fn reject(mut stream: ClientStream, why: &[u8]) {
+    let send_and_discard = async {
         if poll_fn(|cx| stream.poll_write(cx, why)).await.is_ok() {
-            stream.end_writing();
-            stream.read_to_end(HEARD_BYTES).await;
+            stream.shutdown_write();
+            stream.discard_to_end(DISCARD_BYTES).await;
         }
     };
-    drop(tokio::time::timeout(HEARD_FOR, told).await);
+    drop(tokio::time::timeout(DISCARD_TIMEOUT, send_and_discard).await);
 }

@@ -17,8 +17,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::handshake::asked_to_close;
 use super::http_api::socket::Socket;
 use crate::net::stream::ClientStream;
-use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::kept_now;
+use crate::state::registry::{Client, MemoryUsage, Registration};
+use crate::state::retirement::time_until_close;
 use crate::state::thread::Thread;
 
 /// Enough arguments to subscribe to each kind of Sentinel event.
@@ -62,7 +62,7 @@ async fn answer_all(mut session: SentinelSession<'_>, mut socket: Socket) -> io:
             }
         }
         let total = input.capacity() + parser.held_bytes() + reply.capacity() + session.held_bytes();
-        session.client.note_holdings(Holdings { total, ..Holdings::default() });
+        session.client.record_memory(MemoryUsage { total, ..MemoryUsage::default() });
         socket.write_all(reply.as_bytes()).await?;
         reply.clear();
         tokio::task::yield_now().await;
@@ -73,14 +73,14 @@ async fn answer_all(mut session: SentinelSession<'_>, mut socket: Socket) -> io:
 /// Returns when the member is retired and the idle client should reconnect to another member.
 async fn until_retired(thread: &Thread, client: &Client) {
     loop {
-        let kept = poll_fn(|cx| {
+        let delay = poll_fn(|cx| {
             client.register(cx.waker());
-            kept_now(thread, client).map_or(Poll::Pending, Poll::Ready)
+            time_until_close(thread, client).map_or(Poll::Pending, Poll::Ready)
         })
         .await;
-        if kept.is_zero() {
+        if delay.is_zero() {
             return;
         }
-        tokio::time::sleep(kept).await;
+        tokio::time::sleep(delay).await;
     }
 }

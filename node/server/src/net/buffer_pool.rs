@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_connection_gets_the_room_and_none_of_the_bytes() {
+    fn a_reused_buffer_keeps_its_capacity_and_is_empty() {
         give_back(vec![7; LONG_BYTES]);
         give_back(vec![7; BYTES_MAX]);
         let taken = [(); 3].map(|()| take()).map(|buffer| (buffer.len(), buffer.capacity()));
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_keeps_little() {
+    fn the_pool_of_a_thread_is_bounded() {
         give_back(vec![7; BYTES_MAX + 1]);
         (0..100).for_each(|_| give_back(vec![7; BYTES_MAX]));
         assert_eq!((0..100).map(|_| take().capacity()).sum::<usize>(), COUNT_MAX * BYTES_MAX);

@@ -15,7 +15,7 @@ use super::buffer_pool::{self, LONG_BYTES};
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// An input that uses more memory than this is freed once it is empty.
-const KEPT_BYTES: usize = 16 << 10;
+const RETAINED_BYTES_MAX: usize = 16 << 10;
 /// Bytes that are no longer needed are dropped from the front of the buffer once there are this many.
 const COMPACT_BYTES: usize = 16 << 10;
 
@@ -37,7 +37,7 @@ pub(crate) struct Input {
     /// How many bytes have arrived since [`Self::take_arrived_bytes`].
     arrived_bytes: usize,
     /// The complete requests that were parsed ahead, starting with the current one, and their total length in bytes.
-    ahead: VecDeque<Ahead>,
+    ahead: VecDeque<ParsedRequest>,
     ahead_bytes: usize,
     /// The argument ranges of the requests that are or were in `ahead`, relative to the start of each request. The
     /// current request's ranges begin at `ranges_at`.
@@ -47,12 +47,12 @@ pub(crate) struct Input {
     broken: Option<ProtocolError>,
     /// How many requests were consumed.
     consumed: u64,
-    counted: Counted,
+    counted: CountProgress,
 }
 
 /// The progress of [`Input::count_waiting`] through the unexecuted requests.
 #[derive(Debug, Default)]
-struct Counted {
+struct CountProgress {
     /// The stream offset of the end of the last counted request.
     end: u64,
     /// That request's number, counted from the start of the connection.
@@ -62,7 +62,7 @@ struct Counted {
 
 /// A request that was parsed ahead.
 #[derive(Debug)]
-struct Ahead {
+struct ParsedRequest {
     len: usize,
     /// The number of arguments. `None` if only the parser has their ranges, as for inline requests and those with very
     /// many arguments. Such a request is always the last one in `ahead`.
@@ -86,7 +86,7 @@ impl Input {
             ranges_at: 0,
             broken: None,
             consumed: 0,
-            counted: Counted::default(),
+            counted: CountProgress::default(),
         }
     }
 
@@ -94,20 +94,20 @@ impl Input {
     /// until [`consume`](Self::consume) is called.
     pub(crate) fn request(&self) -> Result<Option<usize>, ProtocolError> {
         match (self.ahead.front(), &self.broken) {
-            (Some(present), _) => Ok(Some(present.len)),
+            (Some(current), _) => Ok(Some(current.len)),
             (None, Some(error)) => Err(error.clone()),
             (None, None) => Ok(None),
         }
     }
 
     /// Whether no request is parsed ahead and none was found to be invalid.
-    pub(crate) fn must_look_ahead(&self) -> bool {
+    pub(crate) fn must_parse_ahead(&self) -> bool {
         self.ahead.is_empty() && self.broken.is_none()
     }
 
     /// Parses the available input, unless parsed requests are left. Returns whether it found several requests.
-    pub(crate) fn look_ahead(&mut self, limits: &ParseLimits) -> bool {
-        if !self.must_look_ahead() {
+    pub(crate) fn parse_ahead(&mut self, limits: &ParseLimits) -> bool {
+        if !self.must_parse_ahead() {
             return false;
         }
         self.ranges.clear();
@@ -120,7 +120,7 @@ impl Input {
             if !self.parser.is_mid_request()
                 && let Some(len) = short_request(rest, limits, &mut self.ranges)
             {
-                self.note_ahead(len, Some(self.ranges.len().saturating_sub(known)));
+                self.push_parsed(len, Some(self.ranges.len().saturating_sub(known)));
                 continue;
             }
             match self.parser.advance(rest, limits) {
@@ -128,13 +128,13 @@ impl Input {
                 Ok(ParseStatus::Complete { consumed })
                     if self.parser.is_inline() || self.parser.ranges(rest).1.len() > ARGS_COPIED_MAX =>
                 {
-                    self.note_ahead(consumed, None);
+                    self.push_parsed(consumed, None);
                     break;
                 }
                 Ok(ParseStatus::Complete { consumed }) => {
                     let (_, ranges) = self.parser.ranges(rest);
                     self.ranges.extend_from_slice(ranges);
-                    self.note_ahead(consumed, Some(ranges.len()));
+                    self.push_parsed(consumed, Some(ranges.len()));
                 }
                 Err(error) => {
                     self.broken = Some(error);
@@ -145,8 +145,8 @@ impl Input {
         self.ahead.len() > 1
     }
 
-    fn note_ahead(&mut self, len: usize, args: Option<usize>) {
-        self.ahead.push_back(Ahead { len, args, located: None });
+    fn push_parsed(&mut self, len: usize, args: Option<usize>) {
+        self.ahead.push_back(ParsedRequest { len, args, located: None });
         self.ahead_bytes = self.ahead_bytes.saturating_add(len);
     }
 
@@ -154,10 +154,10 @@ impl Input {
     pub(crate) fn locate_ahead(&mut self, locate: impl Fn(&[u8]) -> KeyLocation) {
         let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
         for request in &mut self.ahead {
-            let Some((own, behind)) = ranges.split_at_checked(request.args.unwrap_or(0)) else { return };
+            let Some((own, tail)) = ranges.split_at_checked(request.args.unwrap_or(0)) else { return };
             let key = own.get(1).and_then(|key| self.buf.get(start..)?.get(key.clone()));
             request.located = key.map(&locate);
-            (start, ranges) = (start.saturating_add(request.len), behind);
+            (start, ranges) = (start.saturating_add(request.len), tail);
         }
     }
 
@@ -171,8 +171,8 @@ impl Input {
     pub(crate) fn elements_ahead(&self) -> impl Iterator<Item = (KeyLocation, [&[u8]; 2])> {
         let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
         self.ahead.iter().filter_map(move |request| {
-            let ((own, behind), bytes) = (ranges.split_at_checked(request.args?)?, self.buf.get(start..)?);
-            (start, ranges) = (start.saturating_add(request.len), behind);
+            let ((own, tail), bytes) = (ranges.split_at_checked(request.args?)?, self.buf.get(start..)?);
+            (start, ranges) = (start.saturating_add(request.len), tail);
             Some((request.located?, [bytes.get(own.get(2)?.clone())?, bytes.get(own.last()?.clone())?]))
         })
     }
@@ -185,7 +185,7 @@ impl Input {
     /// The arguments of the request that [`request`](Self::request) found.
     pub(crate) fn args(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         let rest = self.buf.get(self.at..).unwrap_or_default();
-        let (source, ranges) = match self.ahead.front().and_then(|present| present.args) {
+        let (source, ranges) = match self.ahead.front().and_then(|current| current.args) {
             Some(count) => {
                 (rest, self.ranges.get(self.ranges_at..self.ranges_at.saturating_add(count)).unwrap_or_default())
             }
@@ -205,7 +205,7 @@ impl Input {
         // Drop the parsed requests, which start at the old position.
         self.parser = RequestParser::new();
         (self.ahead, self.ahead_bytes, self.broken) = (VecDeque::new(), 0, None);
-        self.counted = Counted { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
+        self.counted = CountProgress { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
     }
 
     /// Replaces the current request, of `len` bytes, with another one.
@@ -219,9 +219,9 @@ impl Input {
     /// often this is called.
     pub(crate) fn count_waiting(&mut self, limits: &ParseLimits) -> u64 {
         if self.counted.end < self.offset() {
-            self.counted = Counted { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
+            self.counted = CountProgress { end: self.offset(), number: self.consumed, parser: RequestParser::new() };
         }
-        let Counted { end, number, parser } = &mut self.counted;
+        let CountProgress { end, number, parser } = &mut self.counted;
         while let Some(rest) = usize::try_from(end.saturating_sub(self.base)).ok().and_then(|at| self.buf.get(at..))
             && let Ok(ParseStatus::Complete { consumed }) = parser.advance(rest, limits)
         {
@@ -234,9 +234,9 @@ impl Input {
     pub(crate) fn consume(&mut self, len: usize) {
         self.consumed = self.consumed.saturating_add(1);
         self.at = self.at.saturating_add(len).min(self.buf.len());
-        if let Some(present) = self.ahead.pop_front() {
-            self.ahead_bytes = self.ahead_bytes.saturating_sub(present.len);
-            self.ranges_at = self.ranges_at.saturating_add(present.args.unwrap_or(0));
+        if let Some(current) = self.ahead.pop_front() {
+            self.ahead_bytes = self.ahead_bytes.saturating_sub(current.len);
+            self.ranges_at = self.ranges_at.saturating_add(current.args.unwrap_or(0));
         }
     }
 
@@ -267,7 +267,7 @@ impl Input {
         if self.buf.is_empty() && self.buf.capacity() > LONG_BYTES {
             buffer_pool::give_back(std::mem::take(&mut self.buf));
         }
-        if self.buf.is_empty() && self.held_bytes() > KEPT_BYTES {
+        if self.buf.is_empty() && self.held_bytes() > RETAINED_BYTES_MAX {
             self.shrink();
         }
     }
@@ -304,12 +304,12 @@ impl Input {
     /// Returns the buffer, with spare capacity for the next read. The read size grows after reads that filled it. While
     /// a large argument is arriving, its missing part is reserved at once, but bounded by how much the peer has already
     /// sent.
-    pub(crate) fn room(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn read_buffer(&mut self) -> &mut Vec<u8> {
         if self.has_no_buffer() && self.read_bytes > LONG_BYTES {
             self.buf = buffer_pool::take();
         }
-        let behind = self.at.saturating_add(self.ahead_bytes);
-        let wanted = self.parser.bytes_wanted().unwrap_or(0).saturating_add(behind).saturating_sub(self.buf.len());
+        let parsed_end = self.at.saturating_add(self.ahead_bytes);
+        let wanted = self.parser.bytes_wanted().unwrap_or(0).saturating_add(parsed_end).saturating_sub(self.buf.len());
         // An argument's declared length is untrusted, so reserve no more than has already arrived, or one maximum read.
         let claimed = wanted.min(self.buf.len().max(READ_BYTES_MAX));
         // Grow geometrically, so that a large backlog of requests is rarely copied.
@@ -322,7 +322,7 @@ impl Input {
     }
 
     /// Records that `count` bytes were read into the buffer, and adapts the read size.
-    pub(crate) fn note_read(&mut self, count: usize) {
+    pub(crate) fn record_read(&mut self, count: usize) {
         self.arrived_bytes = self.arrived_bytes.saturating_add(count);
         if count >= self.read_bytes {
             self.read_bytes = self.read_bytes.saturating_mul(2).min(READ_BYTES_MAX);
@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     fn take(input: &mut Input) -> Option<Vec<Vec<u8>>> {
-        input.look_ahead(&ParseLimits::default());
+        input.parse_ahead(&ParseLimits::default());
         let len = input.request().unwrap()?;
         let args = input.args().map(<[u8]>::to_vec).collect();
         input.consume(len);
@@ -354,14 +354,14 @@ mod tests {
     #[test]
     fn requests_stay_readable_by_their_offset_until_they_are_forgotten() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"PING a\r\nPING b\r\nPING");
+        input.read_buffer().extend_from_slice(b"PING a\r\nPING b\r\nPING");
         assert_eq!(take(&mut input).unwrap()[1], b"a");
         let second = input.offset();
         assert_eq!(take(&mut input).unwrap()[1], b"b");
         assert_eq!(take(&mut input), None);
         input.forget(Some(second));
         assert!(input.kept_from(second).unwrap().starts_with(b"PING b\r\n"));
-        input.room().extend_from_slice(b" c\r\n");
+        input.read_buffer().extend_from_slice(b" c\r\n");
         assert_eq!(take(&mut input).unwrap()[1], b"c");
         assert!(input.kept_from(second).unwrap().starts_with(b"PING b\r\n"));
         input.forget(None);
@@ -369,22 +369,22 @@ mod tests {
     }
 
     #[test]
-    fn the_present_request_is_found_as_often_as_it_is_asked_for() {
+    fn parsing_again_returns_the_same_current_request() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
+        input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
         for _ in 0..2 {
-            input.look_ahead(&ParseLimits::default());
+            input.parse_ahead(&ParseLimits::default());
             assert_eq!(input.request(), Ok(Some(14)));
         }
     }
 
     #[test]
-    fn requests_are_taken_apart_ahead_and_an_error_has_its_turn() {
+    fn requests_are_parsed_ahead_and_an_error_is_reported_in_order() {
         let mut input = Input::new();
-        input.room().extend_from_slice(
+        input.read_buffer().extend_from_slice(
             b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPING\r\n*2\r\n$3\r\nGET\r\n$2\r\nbc\r\n*x\r\n",
         );
-        assert!(input.look_ahead(&ParseLimits::default()));
+        assert!(input.parse_ahead(&ParseLimits::default()));
         let engine = Engine::new(EngineConfig::default());
         input.locate_ahead(|key| engine.locate(Database::ZERO, key));
         assert_eq!(
@@ -397,17 +397,17 @@ mod tests {
             names,
             [vec![b"GET".to_vec(), b"a".to_vec()], vec![b"PING".to_vec()], vec![b"GET".to_vec(), b"bc".to_vec()]]
         );
-        assert!(!input.look_ahead(&ParseLimits::default()));
+        assert!(!input.parse_ahead(&ParseLimits::default()));
         assert_eq!(input.request(), Err(ProtocolError::InvalidMultibulkLength));
     }
 
     #[test]
-    fn what_stands_behind_the_keys_ahead_is_found() {
+    fn arguments_after_the_keys_are_found_ahead() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n");
-        input.room().extend_from_slice(b"*4\r\n$4\r\nZADD\r\n$1\r\nz\r\n$1\r\n7\r\n$1\r\nm\r\n");
-        input.room().extend_from_slice(b"*3\r\n$4\r\nHGET\r\n$1\r\nh\r\n$1\r\nf\r\nHGET h inline\r\n");
-        input.look_ahead(&ParseLimits::default());
+        input.read_buffer().extend_from_slice(b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n");
+        input.read_buffer().extend_from_slice(b"*4\r\n$4\r\nZADD\r\n$1\r\nz\r\n$1\r\n7\r\n$1\r\nm\r\n");
+        input.read_buffer().extend_from_slice(b"*3\r\n$4\r\nHGET\r\n$1\r\nh\r\n$1\r\nf\r\nHGET h inline\r\n");
+        input.parse_ahead(&ParseLimits::default());
         let engine = Engine::new(EngineConfig::default());
         input.locate_ahead(|key| engine.locate(Database::ZERO, key));
         let expected = [
@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn after_a_rewind_the_same_requests_come_again() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"PING a\r\nPING b\r\nPING c\r\nPING");
+        input.read_buffer().extend_from_slice(b"PING a\r\nPING b\r\nPING c\r\nPING");
         let first = input.offset();
         for _ in 0..2 {
             assert_eq!(take(&mut input).unwrap()[1], b"a");
@@ -432,15 +432,15 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_replaced_where_it_stands() {
+    fn a_request_is_replaced_in_place() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"PING a\r\nPING b\r\nPING c\r\nPI");
+        input.read_buffer().extend_from_slice(b"PING a\r\nPING b\r\nPING c\r\nPI");
         assert_eq!(take(&mut input).unwrap()[1], b"a");
-        input.look_ahead(&ParseLimits::default());
+        input.parse_ahead(&ParseLimits::default());
         input.replace(8, b"*2\r\n$4\r\nPING\r\n$5\r\nother\r\n");
         assert_eq!(take(&mut input).unwrap()[1], b"other");
         assert_eq!(take(&mut input).unwrap()[1], b"c");
-        input.room().extend_from_slice(b"NG d\r\n");
+        input.read_buffer().extend_from_slice(b"NG d\r\n");
         assert_eq!(take(&mut input).unwrap()[1], b"d");
     }
 
@@ -448,37 +448,37 @@ mod tests {
     fn requests_that_wait_are_counted_while_others_are_executed_and_arrive() {
         let limits = ParseLimits::default();
         let mut input = Input::new();
-        input.room().extend_from_slice(&b"*1\r\n$4\r\nPING\r\n".repeat(40));
+        input.read_buffer().extend_from_slice(&b"*1\r\n$4\r\nPING\r\n".repeat(40));
         assert_eq!(input.count_waiting(&limits), 40);
         for waiting in (30..40).rev() {
             take(&mut input).unwrap();
             assert_eq!(input.count_waiting(&limits), waiting);
         }
         input.forget(None);
-        input.room().extend_from_slice(b"*1\r\n$4\r\nPI");
+        input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nPI");
         assert_eq!(input.count_waiting(&limits), 30);
-        input.room().extend_from_slice(b"NG\r\n");
+        input.read_buffer().extend_from_slice(b"NG\r\n");
         assert_eq!(input.count_waiting(&limits), 31);
         (0..31).for_each(|_| drop(take(&mut input).unwrap()));
         assert_eq!(input.count_waiting(&limits), 0);
     }
 
     #[test]
-    fn very_many_arguments_are_found_where_the_parser_has_them() {
+    fn the_ranges_of_very_many_arguments_are_not_copied() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*2000\r\n");
-        input.room().extend_from_slice(&b"$1\r\na\r\n".repeat(2_000));
-        input.room().extend_from_slice(b"*1\r\n$4\r\nECHO\r\n");
+        input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*2000\r\n");
+        input.read_buffer().extend_from_slice(&b"$1\r\na\r\n".repeat(2_000));
+        input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nECHO\r\n");
         let lengths: Vec<usize> = std::iter::from_fn(|| take(&mut input)).map(|args| args.len()).collect();
         assert_eq!(lengths, [1, 2_000, 1]);
         assert!(input.ranges.capacity() < 1_000, "they are kept once");
     }
 
     #[test]
-    fn a_peer_that_is_not_known_is_looked_at_one_request_at_a_time() {
+    fn unauthenticated_input_is_parsed_one_request_at_a_time() {
         let mut input = Input::new();
-        input.room().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n");
-        assert!(!input.look_ahead(&ParseLimits::default().unauthenticated()));
+        input.read_buffer().extend_from_slice(b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPING\r\n");
+        assert!(!input.parse_ahead(&ParseLimits::default().unauthenticated()));
         assert_eq!(input.request(), Ok(Some(14)));
     }
 }

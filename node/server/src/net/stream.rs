@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 
 /// How many bytes are encrypted at a time. A connection whose socket is full holds these twice, as plaintext and as
 /// ciphertext.
-const ENCRYPTED_AT_A_TIME: usize = 32 << 10;
+const ENCRYPT_CHUNK_BYTES: usize = 32 << 10;
 /// The minimum and maximum size of a socket read.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -31,7 +31,7 @@ const TLS_BYTES: usize = 6 << 10;
 
 thread_local! {
     /// Holds bytes from the socket until they are decrypted. rustls alone would make a system call for every 4 KiB.
-    static ARRIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
+    static CIPHERTEXT: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES_MAX]);
 }
 
 #[derive(Debug)]
@@ -44,21 +44,21 @@ pub(crate) enum ClientStream {
 pub(crate) struct TlsStream {
     socket: TcpStream,
     session: Connection,
-    unsent: Unsent,
+    unsent: UnsentBytes,
     /// The session has decrypted bytes or the peer's `close_notify`, and must be read before the socket.
-    holds: bool,
+    has_buffered: bool,
 }
 
 /// The bytes that are encrypted but not yet written to the socket.
 #[derive(Debug, Default)]
-struct Unsent {
+struct UnsentBytes {
     /// The length of that prefix of the last write's plaintext.
     len: usize,
     /// In debug builds, the plaintext's hash, to check that the caller retries with the same bytes.
     hash: u64,
 }
 
-impl Unsent {
+impl UnsentBytes {
     fn of(bytes: &[u8]) -> Self {
         let mut hasher = DefaultHasher::new();
         if cfg!(debug_assertions) {
@@ -74,8 +74,8 @@ impl ClientStream {
         let mut session = session.into();
         // The peer's first request may have come with the end of the handshake.
         let has_more = |state: IoState| state.plaintext_bytes_to_read() > 0 || state.peer_has_closed();
-        let holds = session.process_new_packets().is_ok_and(has_more);
-        Self::Tls(Box::new(TlsStream { socket, session, unsent: Unsent::default(), holds }))
+        let has_buffered = session.process_new_packets().is_ok_and(has_more);
+        Self::Tls(Box::new(TlsStream { socket, session, unsent: UnsentBytes::default(), has_buffered }))
     }
 
     pub(crate) fn is_over_tls(&self) -> bool {
@@ -100,7 +100,7 @@ impl ClientStream {
     #[inline]
     pub(crate) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
-            Self::Tls(tls) if tls.holds => Poll::Ready(Ok(())),
+            Self::Tls(tls) if tls.has_buffered => Poll::Ready(Ok(())),
             _ => self.socket().poll_read_ready(cx),
         }
     }
@@ -123,7 +123,7 @@ impl ClientStream {
     }
 
     /// Whether the peer has closed its sending side, even if unread bytes are left.
-    pub(crate) fn has_peer_ended(&self, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn has_peer_closed(&self, cx: &mut Context<'_>) -> bool {
         let ready = pin!(self.socket().ready(Interest::READABLE));
         matches!(ready.poll(cx), Poll::Ready(Ok(ready)) if ready.is_read_closed())
     }
@@ -148,8 +148,8 @@ impl ClientStream {
                 Ok(count)
             }
             Self::Tls(tls) => {
-                let TlsStream { socket, session, holds, .. } = &mut **tls;
-                receive(session, holds, &mut AtOnce(socket), into)
+                let TlsStream { socket, session, has_buffered, .. } = &mut **tls;
+                receive(session, has_buffered, &mut TrySocket(socket), into)
             }
         }
     }
@@ -159,36 +159,36 @@ impl ClientStream {
             Self::Plain(socket) => socket.try_write(bytes),
             Self::Tls(tls) => {
                 let TlsStream { socket, session, unsent, .. } = &mut **tls;
-                send(session, unsent, &mut AtOnce(socket), bytes)
+                send(session, unsent, &mut TrySocket(socket), bytes)
             }
         }
     }
 
     /// Holds back the next write, so that it shares a packet with the FIN.
     pub(crate) fn cork(&self) {
-        let _closes_all_the_same = SockRef::from(self.socket()).set_tcp_cork(true);
+        let _best_effort = SockRef::from(self.socket()).set_tcp_cork(true);
     }
 
     /// Makes the close a TCP reset, so that the peer's next write fails. Bytes that are still unsent are lost.
     pub(crate) fn reset_on_close(&self) {
-        let _closes_all_the_same = SockRef::from(self.socket()).set_linger(Some(Duration::ZERO));
+        let _best_effort = SockRef::from(self.socket()).set_linger(Some(Duration::ZERO));
     }
 
     /// Shuts down the sending side. The peer may continue to send.
-    pub(crate) fn end_writing(&mut self) {
+    pub(crate) fn shutdown_write(&mut self) {
         if let Self::Tls(tls) = self {
-            tls.say_farewell();
+            tls.send_close_notify();
         }
         // This fails only if the peer has disconnected, which is detected elsewhere.
         let _ = SockRef::from(self.socket()).shutdown(Shutdown::Write);
     }
 
     /// Reads and discards the input until the peer closes the connection.
-    pub(crate) async fn read_to_end(&self, at_a_time: usize) {
-        let mut heard = vec![0; at_a_time];
+    pub(crate) async fn discard_to_end(&self, chunk_bytes: usize) {
+        let mut scratch = vec![0; chunk_bytes];
         let socket = self.socket();
         while socket.readable().await.is_ok() {
-            match socket.try_read(&mut heard) {
+            match socket.try_read(&mut scratch) {
                 Ok(0) => break,
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => break,
                 Ok(_) | Err(_) => {}
@@ -199,26 +199,26 @@ impl ClientStream {
 
 impl TlsStream {
     fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut Vec<u8>) -> Poll<io::Result<usize>> {
-        let Self { socket, session, holds, .. } = self;
-        as_poll(receive(session, holds, &mut Polled { socket, cx }, into))
+        let Self { socket, session, has_buffered, .. } = self;
+        as_poll(receive(session, has_buffered, &mut PollSocket { socket, cx }, into))
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let Self { socket, session, unsent, .. } = self;
-        as_poll(send(session, unsent, &mut Polled { socket, cx }, bytes))
+        as_poll(send(session, unsent, &mut PollSocket { socket, cx }, bytes))
     }
 
     /// Sends `close_notify`, by which a client distinguishes a clean close from a truncation.
-    fn say_farewell(&mut self) {
+    fn send_close_notify(&mut self) {
         self.session.send_close_notify();
         // Try only once. The alert is short, and if the socket is full, the peer is not reading anyway.
-        let _ = self.session.write_tls(&mut AtOnce(&self.socket));
+        let _ = self.session.write_tls(&mut TrySocket(&self.socket));
     }
 }
 
 impl Drop for TlsStream {
     fn drop(&mut self) {
-        self.say_farewell();
+        self.send_close_notify();
     }
 }
 
@@ -231,19 +231,29 @@ fn as_poll(outcome: io::Result<usize>) -> Poll<io::Result<usize>> {
 
 /// Reads and decrypts the available bytes until `into` is full. Returns 0 when the peer has closed, with or without
 /// `close_notify`: RESP's framing reveals a truncated request.
-fn receive(session: &mut Connection, holds: &mut bool, socket: &mut dyn Read, into: &mut Vec<u8>) -> io::Result<usize> {
+fn receive(
+    session: &mut Connection,
+    has_buffered: &mut bool,
+    socket: &mut dyn Read,
+    into: &mut Vec<u8>,
+) -> io::Result<usize> {
     let room = into.capacity().saturating_sub(into.len()).max(1);
-    let mut taken = if *holds { decrypt(session, holds, &[], into)? } else { 0 };
-    ARRIVED.with_borrow_mut(|arrived| {
-        while taken < room && !*holds {
+    let mut taken = if *has_buffered { decrypt(session, has_buffered, &[], into)? } else { 0 };
+    CIPHERTEXT.with_borrow_mut(|ciphertext| {
+        while taken < room && !*has_buffered {
             let wanted = room.saturating_sub(taken).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-            let count = match socket.read(arrived.get_mut(..wanted).unwrap_or_default()) {
+            let count = match socket.read(ciphertext.get_mut(..wanted).unwrap_or_default()) {
                 Ok(0) => break,
                 Ok(count) => count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && taken > 0 => break,
                 Err(error) => return Err(error),
             };
-            taken = taken.saturating_add(decrypt(session, holds, arrived.get(..count).unwrap_or_default(), into)?);
+            taken = taken.saturating_add(decrypt(
+                session,
+                has_buffered,
+                ciphertext.get(..count).unwrap_or_default(),
+                into,
+            )?);
             // A short read means that the socket is drained.
             if count < wanted && taken > 0 {
                 break;
@@ -254,7 +264,12 @@ fn receive(session: &mut Connection, holds: &mut bool, socket: &mut dyn Read, in
 }
 
 /// Decrypts `bytes`, and appends all available plaintext to `into`. Returns the number of bytes appended.
-fn decrypt(session: &mut Connection, holds: &mut bool, mut bytes: &[u8], into: &mut Vec<u8>) -> io::Result<usize> {
+fn decrypt(
+    session: &mut Connection,
+    has_buffered: &mut bool,
+    mut bytes: &[u8],
+    into: &mut Vec<u8>,
+) -> io::Result<usize> {
     let mut taken: usize = 0;
     loop {
         // rustls would treat an empty read as the end of the stream.
@@ -265,8 +280,8 @@ fn decrypt(session: &mut Connection, holds: &mut bool, mut bytes: &[u8], into: &
         taken = taken.saturating_add(take_decrypted(session, into));
         // The peer may leave the socket open after `close_notify`. The next read must still report the end of the
         // stream.
-        *holds = state.peer_has_closed();
-        if bytes.is_empty() || *holds {
+        *has_buffered = state.peer_has_closed();
+        if bytes.is_empty() || *has_buffered {
             return Ok(taken);
         }
     }
@@ -287,14 +302,14 @@ fn take_decrypted(session: &mut Connection, into: &mut Vec<u8>) -> usize {
 
 /// Encrypts the first chunk of `bytes`, unless the previous call already did, and sends it. Returns how many plaintext
 /// bytes were sent.
-fn send(session: &mut Connection, unsent: &mut Unsent, socket: &mut dyn Write, bytes: &[u8]) -> io::Result<usize> {
+fn send(session: &mut Connection, unsent: &mut UnsentBytes, socket: &mut dyn Write, bytes: &[u8]) -> io::Result<usize> {
     if unsent.len == 0 {
-        let first = bytes.get(..ENCRYPTED_AT_A_TIME).unwrap_or(bytes);
+        let first = bytes.get(..ENCRYPT_CHUNK_BYTES).unwrap_or(bytes);
         let encrypted = session.writer().write(first)?;
-        *unsent = Unsent::of(first.get(..encrypted).unwrap_or(first));
+        *unsent = UnsentBytes::of(first.get(..encrypted).unwrap_or(first));
     }
     debug_assert!(
-        bytes.get(..unsent.len).is_some_and(|again| Unsent::of(again).hash == unsent.hash),
+        bytes.get(..unsent.len).is_some_and(|again| UnsentBytes::of(again).hash == unsent.hash),
         "other bytes are offered than those that are encrypted"
     );
     while session.wants_write() {
@@ -306,13 +321,13 @@ fn send(session: &mut Connection, unsent: &mut Unsent, socket: &mut dyn Write, b
 }
 
 /// A socket as `Read` and `Write` that wakes its task when an operation that would have blocked can proceed.
-struct Polled<'a, 'b> {
+struct PollSocket<'a, 'b> {
     socket: &'a mut TcpStream,
     cx: &'a mut Context<'b>,
 }
 
-impl Polled<'_, '_> {
-    fn now<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
+impl PollSocket<'_, '_> {
+    fn to_result<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
         match polled {
             Poll::Ready(outcome) => outcome,
             Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
@@ -320,25 +335,25 @@ impl Polled<'_, '_> {
     }
 }
 
-impl Read for Polled<'_, '_> {
+impl Read for PollSocket<'_, '_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut room = ReadBuf::new(into);
         let read = tokio::io::AsyncRead::poll_read(Pin::new(&mut *self.socket), self.cx, &mut room);
-        Self::now(read)?;
+        Self::to_result(read)?;
         Ok(room.filled().len())
     }
 }
 
-impl Write for Polled<'_, '_> {
+impl Write for PollSocket<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Self::now(Pin::new(&mut *self.socket).poll_write(self.cx, bytes))
+        Self::to_result(Pin::new(&mut *self.socket).poll_write(self.cx, bytes))
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match parts {
             // `writev` takes a slower path through the kernel than `send`.
             [record] => self.write(record),
-            _ => Self::now(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts)),
+            _ => Self::to_result(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts)),
         }
     }
 
@@ -348,15 +363,15 @@ impl Write for Polled<'_, '_> {
 }
 
 /// A socket as non-blocking `Read` and `Write`, which registers no waker.
-struct AtOnce<'a>(&'a TcpStream);
+struct TrySocket<'a>(&'a TcpStream);
 
-impl Read for AtOnce<'_> {
+impl Read for TrySocket<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.0.try_read(into)
     }
 }
 
-impl Write for AtOnce<'_> {
+impl Write for TrySocket<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.try_write(bytes)
     }

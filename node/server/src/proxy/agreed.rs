@@ -21,7 +21,7 @@ enum Setting {
     Evict,
     Touch,
     Database,
-    Impatience,
+    RejectWhenThrottled,
     Proxied,
     Writer,
 }
@@ -40,7 +40,7 @@ pub(crate) enum ReplyMode {
 type Request = Vec<Vec<u8>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Agreed {
+pub(crate) struct ConnectionState {
     /// The user that the client has authenticated as.
     user: Option<Vec<u8>>,
     /// The last request that changed each setting.
@@ -51,14 +51,14 @@ pub(crate) struct Agreed {
     is_bound: bool,
 }
 
-impl Agreed {
+impl ConnectionState {
     /// Whether a command may change the connection's state. If so, the request must be recorded once it is answered.
-    pub(crate) fn concerns(name: &[u8]) -> bool {
+    pub(crate) fn is_affected_by(name: &[u8]) -> bool {
         matches!(name, b"auth" | b"client" | b"hello" | b"select")
     }
 
     /// Records a request that was answered without an error.
-    pub(crate) fn note(&mut self, args: &[&[u8]]) {
+    pub(crate) fn record(&mut self, args: &[&[u8]]) {
         let lower = |index: usize| args.get(index).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
         match (lower(0).as_slice(), args) {
             (b"auth", [_, _]) => self.log_in(DEFAULT, args),
@@ -100,16 +100,16 @@ impl Agreed {
     }
 
     fn log_in(&mut self, user: &[u8], auth: &[&[u8]]) {
-        self.become_user(user);
+        self.set_user(user);
         self.set(Setting::User, auth);
     }
 
     /// Like [`record`](Self::record), for a request that another member has answered.
-    pub(crate) fn note_forwarded(&mut self, args: &[&[u8]], acl: &Acl) {
+    pub(crate) fn record_forwarded(&mut self, args: &[&[u8]], acl: &Acl) {
         // Only the full name of a bucket has a zero byte.
-        let bucket = |agreed: &Self| agreed.user.clone().filter(|user| user.contains(&0));
+        let bucket = |state: &Self| state.user.clone().filter(|user| user.contains(&0));
         let before = bucket(self);
-        self.note(args);
+        self.record(args);
         self.find_bucket(acl);
         if bucket(self) != before {
             self.settings.remove(&Setting::Database);
@@ -123,22 +123,22 @@ impl Agreed {
             && self.user.as_ref() == Some(name)
             && let Some(user) = acl.authenticate(name, password)
         {
-            self.become_user(user.full_name());
+            self.set_user(user.full_name());
         }
     }
 
     /// Sets the client's user, whether or not it has sent a password.
-    pub(crate) fn become_user(&mut self, user: &[u8]) {
+    pub(crate) fn set_user(&mut self, user: &[u8]) {
         self.user = Some(user.to_vec());
     }
 
     /// Makes the primary reject requests that exceed the rate limit of the client's bucket, instead of delaying them.
-    pub(crate) fn be_impatient(&mut self) {
-        self.set(Setting::Impatience, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
+    pub(crate) fn reject_when_throttled(&mut self) {
+        self.set(Setting::RejectWhenThrottled, &[b"CLIENT", b"FORWARDED", b"IMPATIENT"]);
     }
 
     /// Tells the primary that the client treats the cluster as one server. Older members ignore this.
-    pub(crate) fn be_proxied(&mut self, writer: u64) {
+    pub(crate) fn set_proxied(&mut self, writer: u64) {
         self.set(Setting::Proxied, &[b"CLIENT", b"FORWARDED", b"PROXIED"]);
         if writer != 0 {
             self.set(Setting::Writer, &[b"CLIENT", b"FORWARDED", b"WRITER", writer.to_string().as_bytes()]);
@@ -169,7 +169,7 @@ impl Agreed {
 
     /// Records a message that confirms a subscribe or unsubscribe. Returns false for any other message.
     pub(crate) fn confirm(&mut self, message: &[u8]) -> bool {
-        let Some((word, name)) = beginning(message) else { return false };
+        let Some((word, name)) = push_head(message) else { return false };
         let is = |confirmation: &str| confirmation.as_bytes() == word;
         let Some(kind) = Kind::ALL.into_iter().find(|kind| is(kind.confirmations().0) || is(kind.confirmations().1))
         else {
@@ -185,7 +185,7 @@ impl Agreed {
 
     /// Whether the client is still subscribed to a message's channel or pattern. True for other kinds of push.
     pub(crate) fn wants(&self, message: &[u8]) -> bool {
-        let Some((word, Some(name))) = beginning(message) else { return true };
+        let Some((word, Some(name))) = push_head(message) else { return true };
         let kind = match word {
             b"message" => Kind::Channel,
             b"pmessage" => Kind::Pattern,
@@ -259,7 +259,7 @@ impl Agreed {
 }
 
 /// The first word of a push, and the string after it if there is one.
-pub(crate) fn beginning(message: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
+pub(crate) fn push_head(message: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
     let line_end = |bytes: &[u8]| bytes.windows(2).position(|end| end == b"\r\n");
     let string = |bytes: &[u8]| -> Option<(usize, usize)> {
         let end = line_end(bytes)?;
@@ -278,27 +278,27 @@ pub(crate) fn beginning(message: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
 mod tests {
     use super::*;
 
-    fn wire(agreed: &Agreed) -> String {
-        String::from_utf8(agreed.as_requests(true, None).wire().to_vec()).unwrap()
+    fn wire(state: &ConnectionState) -> String {
+        String::from_utf8(state.as_requests(true, None).wire().to_vec()).unwrap()
     }
 
     #[test]
-    fn what_is_set_again_takes_the_place_of_what_was_set_before() {
-        let mut agreed = Agreed::default();
+    fn a_later_setting_replaces_the_earlier_one() {
+        let mut state = ConnectionState::default();
         for n in 0..100 {
-            agreed.note(&[b"AUTH", format!("user-{n}").as_bytes(), b"pw"]);
-            agreed.note(&[b"CLIENT", b"SETNAME", format!("name-{n}").as_bytes()]);
+            state.record(&[b"AUTH", format!("user-{n}").as_bytes(), b"pw"]);
+            state.record(&[b"CLIENT", b"SETNAME", format!("name-{n}").as_bytes()]);
         }
-        agreed.note(&[b"hello", b"3", b"setname", b"last", b"auth", b"ann", b"secret"]);
-        assert_eq!(agreed.protocol(), Protocol::Resp3);
-        let wire = wire(&agreed);
+        state.record(&[b"hello", b"3", b"setname", b"last", b"auth", b"ann", b"secret"]);
+        assert_eq!(state.protocol(), Protocol::Resp3);
+        let wire = wire(&state);
         assert!(wire.starts_with("*3\r\n$4\r\nAUTH\r\n$3\r\nann\r\n$6\r\nsecret\r\n*2\r\n$5\r\nHELLO\r\n"), "{wire}");
         assert!(wire.contains("last") && !wire.contains("-99"), "{wire}");
     }
 
     #[test]
     fn subscriptions_are_those_that_were_confirmed() {
-        let mut agreed = Agreed::default();
+        let mut state = ConnectionState::default();
         for (message, is_confirmation) in [
             (">3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n", true),
             (">3\r\n$10\r\npsubscribe\r\n$2\r\na*\r\n:2\r\n", true),
@@ -307,10 +307,10 @@ mod tests {
             (">3\r\n$12\r\nsunsubscribe\r\n$-1\r\n:0\r\n", true),
             (">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n", false),
         ] {
-            assert_eq!(agreed.confirm(message.as_bytes()), is_confirmation, "{message}");
+            assert_eq!(state.confirm(message.as_bytes()), is_confirmation, "{message}");
         }
-        assert!(agreed.is_subscribed());
-        let wire = wire(&agreed);
+        assert!(state.is_subscribed());
+        let wire = wire(&state);
         assert!(wire.ends_with("*2\r\n$10\r\npsubscribe\r\n$2\r\na*\r\n") && !wire.contains("news"), "{wire}");
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use ringmaster_ring::{Holder, Ring, RingEpoch, ShardId, Slot};
 
 use super::merge::Join;
-use super::pool::Terms;
+use super::pool::ClientSettings;
 use super::window::ReplyWindow;
 use crate::net::requests::Requests;
 use crate::state::registry::Client;
@@ -24,14 +24,14 @@ pub(crate) struct Caller {
     /// The ring epoch and the settings with which the requests in flight were sent. With a different ring or different
     /// settings a request would use another connection, and could overtake an earlier one.
     ring: Cell<RingEpoch>,
-    terms: RefCell<Option<Rc<Terms>>>,
-    under_way: Cell<usize>,
+    settings: RefCell<Option<Rc<ClientSettings>>>,
+    in_flight: Cell<usize>,
     /// No other request may start until those in flight have ended.
     is_exclusive: Cell<bool>,
     /// The memory use of the caller's proxied requests, in bytes.
     bytes: Cell<usize>,
     window: ReplyWindow,
-    has_returned: Cell<bool>,
+    has_requeued: Cell<bool>,
 }
 
 impl Caller {
@@ -39,32 +39,32 @@ impl Caller {
         Rc::new(Self {
             client,
             ring: Cell::default(),
-            terms: RefCell::default(),
-            under_way: Cell::default(),
+            settings: RefCell::default(),
+            in_flight: Cell::default(),
             is_exclusive: Cell::default(),
             bytes: Cell::default(),
             window: ReplyWindow::default(),
-            has_returned: Cell::default(),
+            has_requeued: Cell::default(),
         })
     }
 
     /// Returns whether a request may be sent now with this ring and these settings. Requests that were sent with
     /// different ones must be answered first. An exclusive request overlaps with no other.
-    pub(crate) fn goes_by(&self, ring: RingEpoch, terms: &Rc<Terms>, is_exclusive: bool) -> bool {
-        let is_same = self.ring.get() == ring && self.terms.borrow().as_ref() == Some(terms);
+    pub(crate) fn try_begin(&self, ring: RingEpoch, settings: &Rc<ClientSettings>, is_exclusive: bool) -> bool {
+        let is_same = self.ring.get() == ring && self.settings.borrow().as_ref() == Some(settings);
         if !self.is_idle() {
             return is_same && !is_exclusive && !self.is_exclusive.get();
         }
         self.is_exclusive.set(is_exclusive);
         if !is_same {
             self.ring.set(ring);
-            self.terms.replace(Some(Rc::clone(terms)));
+            self.settings.replace(Some(Rc::clone(settings)));
         }
         true
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.under_way.get() == 0
+        self.in_flight.get() == 0
     }
 
     /// Whether replies have to arrive before the next request is sent.
@@ -77,8 +77,8 @@ impl Caller {
     }
 
     /// Whether any part was requeued since the last call.
-    pub(crate) fn take_returned(&self) -> bool {
-        self.has_returned.take()
+    pub(crate) fn take_requeued(&self) -> bool {
+        self.has_requeued.take()
     }
 }
 
@@ -130,7 +130,7 @@ impl Part {
             target,
             requests,
             is_read,
-            reply: RefCell::new(PartReply::Back),
+            reply: RefCell::new(PartReply::Unsent),
             was_lost: Cell::default(),
             has_failed: Cell::default(),
         }
@@ -150,14 +150,14 @@ impl Part {
 #[derive(Debug)]
 enum PartReply {
     /// The part has yet to be sent, or was sent and not executed.
-    Back,
-    UnderWay,
-    Given(Vec<u8>),
+    Unsent,
+    InFlight,
+    Received(Vec<u8>),
 }
 
-pub(crate) struct Exchange {
+pub(crate) struct ProxiedRequest {
     pub(crate) caller: Rc<Caller>,
-    pub(crate) terms: Rc<Terms>,
+    pub(crate) settings: Rc<ClientSettings>,
     parts: Vec<Part>,
     /// How many parts have no reply.
     missing: Cell<usize>,
@@ -170,18 +170,18 @@ pub(crate) struct Exchange {
 /// The state of a proxied request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    UnderWay,
+    InFlight,
     Answered,
     /// The outcome is unknown, so the request can never be answered.
     Lost,
 }
 
-impl Exchange {
-    pub(crate) fn new(caller: &Rc<Caller>, terms: &Rc<Terms>, parts: Vec<Part>, join: Join) -> Rc<Self> {
-        caller.under_way.set(caller.under_way.get().saturating_add(1));
-        let exchange = Self {
+impl ProxiedRequest {
+    pub(crate) fn new(caller: &Rc<Caller>, settings: &Rc<ClientSettings>, parts: Vec<Part>, join: Join) -> Rc<Self> {
+        caller.in_flight.set(caller.in_flight.get().saturating_add(1));
+        let proxied = Self {
             caller: Rc::clone(caller),
-            terms: Rc::clone(terms),
+            settings: Rc::clone(settings),
             missing: Cell::new(parts.len()),
             parts,
             is_lost: Cell::default(),
@@ -189,18 +189,18 @@ impl Exchange {
             held_bytes: Cell::default(),
             reply_bytes: Cell::default(),
         };
-        caller.window.begin(exchange.is_read());
-        exchange.hold(exchange.parts.iter().map(|part| part.requests.wire().len()).sum());
-        Rc::new(exchange)
+        caller.window.begin(proxied.is_read());
+        proxied.hold(proxied.parts.iter().map(|part| part.requests.wire().len()).sum());
+        Rc::new(proxied)
     }
 
     /// Creates a request whose only part, of size `bytes`, is already in flight to the migration source.
-    pub(crate) fn with_source(caller: &Rc<Caller>, terms: &Rc<Terms>, bytes: usize) -> Rc<Self> {
+    pub(crate) fn with_source(caller: &Rc<Caller>, settings: &Rc<ClientSettings>, bytes: usize) -> Rc<Self> {
         let part = Part::of_requests(Target::Slot(Slot::FIRST), Requests::default(), false);
-        part.reply.replace(PartReply::UnderWay);
-        let exchange = Self::new(caller, terms, vec![part], Join::ONE);
-        exchange.hold(bytes);
-        exchange
+        part.reply.replace(PartReply::InFlight);
+        let proxied = Self::new(caller, settings, vec![part], Join::ONE);
+        proxied.hold(bytes);
+        proxied
     }
 
     fn is_read(&self) -> bool {
@@ -216,50 +216,51 @@ impl Exchange {
         match self.missing.get() {
             _ if self.is_lost.get() => Progress::Lost,
             0 => Progress::Answered,
-            _ => Progress::UnderWay,
+            _ => Progress::InFlight,
         }
     }
 
     /// Yields the unsent parts with their indices, and marks each as in flight when it is yielded.
     pub(crate) fn take_unsent(&self) -> impl Iterator<Item = (usize, &Part)> {
-        let unsent = self.parts.iter().enumerate().filter(|(_, part)| matches!(*part.reply.borrow(), PartReply::Back));
-        unsent.inspect(|(_, part)| *part.reply.borrow_mut() = PartReply::UnderWay)
+        let unsent =
+            self.parts.iter().enumerate().filter(|(_, part)| matches!(*part.reply.borrow(), PartReply::Unsent));
+        unsent.inspect(|(_, part)| *part.reply.borrow_mut() = PartReply::InFlight)
     }
 
     pub(crate) fn part(&self, number: usize) -> Option<&Part> {
         self.parts.get(number)
     }
 
-    pub(crate) fn give(&self, number: usize, reply: Vec<u8>) {
+    pub(crate) fn set_reply(&self, number: usize, reply: Vec<u8>) {
         self.hold(reply.len());
         self.reply_bytes.update(|bytes| bytes.saturating_add(reply.len()));
         self.missing.set(self.missing.get().saturating_sub(1));
-        self.note(number, PartReply::Given(reply));
+        self.update_part(number, PartReply::Received(reply));
     }
 
     /// Requeues a part that was not executed.
-    pub(crate) fn take_back(&self, number: usize) {
-        self.caller.has_returned.set(true);
-        self.note(number, PartReply::Back);
+    pub(crate) fn requeue(&self, number: usize) {
+        self.caller.has_requeued.set(true);
+        self.update_part(number, PartReply::Unsent);
     }
 
     /// Handles a part whose outcome is unknown. A read is retried once, unless it could then observe a later write of
     /// its client.
-    pub(crate) fn lose(&self, number: usize, precedes_write: bool) {
+    pub(crate) fn mark_lost(&self, number: usize, precedes_write: bool) {
         if !precedes_write && self.part(number).is_some_and(|part| part.is_read && !part.was_lost.replace(true)) {
-            return self.take_back(number);
+            return self.requeue(number);
         }
         self.is_lost.set(true);
         self.caller.is_exclusive.set(true);
         self.caller.client.poke();
     }
 
-    fn note(&self, number: usize, reply: PartReply) {
+    fn update_part(&self, number: usize, reply: PartReply) {
         if let Some(part) = self.part(number) {
-            part.has_failed.set(matches!(reply, PartReply::Back));
+            part.has_failed.set(matches!(reply, PartReply::Unsent));
             part.reply.replace(reply);
         }
-        if self.caller.has_returned.get() || self.missing.get() == 0 {
+        if self.caller.has_requeued.get() || self.missing.get() == 0 {
             self.caller.client.poke();
         }
     }
@@ -268,8 +269,8 @@ impl Exchange {
     /// skipped.
     pub(crate) fn reply(&self) -> Vec<u8> {
         let take = |part: &Part| match &mut *part.reply.borrow_mut() {
-            PartReply::Given(reply) => std::mem::take(reply),
-            PartReply::Back | PartReply::UnderWay => Vec::new(),
+            PartReply::Received(reply) => std::mem::take(reply),
+            PartReply::Unsent | PartReply::InFlight => Vec::new(),
         };
         if let [only] = self.parts.as_slice() {
             return take(only);
@@ -279,16 +280,16 @@ impl Exchange {
     }
 }
 
-impl Drop for Exchange {
+impl Drop for ProxiedRequest {
     fn drop(&mut self) {
-        let Caller { under_way, bytes, window, .. } = &*self.caller;
+        let Caller { in_flight, bytes, window, .. } = &*self.caller;
         window.end(self.is_read(), self.reply_bytes.get());
-        under_way.set(under_way.get().saturating_sub(1));
+        in_flight.set(in_flight.get().saturating_sub(1));
         bytes.set(bytes.get().saturating_sub(self.held_bytes.get()));
     }
 }
 
-impl fmt::Debug for Exchange {
+impl fmt::Debug for ProxiedRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Exchange").field("parts", &self.parts).finish_non_exhaustive()
     }
@@ -305,8 +306,8 @@ mod tests {
         Caller::new(Arc::clone(&registration.client))
     }
 
-    fn terms(touches: bool) -> Rc<Terms> {
-        Rc::new(Terms {
+    fn settings(touches: bool) -> Rc<ClientSettings> {
+        Rc::new(ClientSettings {
             user: None,
             protocol: ringmaster_engine::Protocol::Resp2,
             db: 0,
@@ -314,34 +315,36 @@ mod tests {
             writer: 0,
             touches,
             over_tls: false,
-            is_impatient: false,
+            rejects_when_throttled: false,
         })
     }
 
     #[test]
-    fn exchanges_by_another_ring_or_on_other_terms_wait_for_those_before_them() {
-        let (caller, present, next) = (caller(), terms(true), terms(false));
-        assert!(caller.goes_by(RingEpoch(1), &present, false));
-        let exchange = Exchange::new(&caller, &present, Vec::new(), Join::ONE);
-        assert!(caller.goes_by(RingEpoch(1), &terms(true), false) && !caller.goes_by(RingEpoch(1), &next, false));
-        assert!(!caller.goes_by(RingEpoch(2), &present, false));
-        drop(exchange);
-        assert!(caller.goes_by(RingEpoch(2), &next, false));
+    fn requests_with_another_ring_or_settings_wait_for_earlier_ones() {
+        let (caller, current, next) = (caller(), settings(true), settings(false));
+        assert!(caller.try_begin(RingEpoch(1), &current, false));
+        let proxied = ProxiedRequest::new(&caller, &current, Vec::new(), Join::ONE);
+        assert!(
+            caller.try_begin(RingEpoch(1), &settings(true), false) && !caller.try_begin(RingEpoch(1), &next, false)
+        );
+        assert!(!caller.try_begin(RingEpoch(2), &current, false));
+        drop(proxied);
+        assert!(caller.try_begin(RingEpoch(2), &next, false));
     }
 
     #[test]
-    fn a_read_is_asked_for_again_once() {
+    fn a_lost_read_is_retried_once() {
         let parts = vec![Part::new(Target::Slot(Slot::FIRST), &[], true)];
-        let exchange = Exchange::new(&caller(), &terms(true), parts, Join::ONE);
-        assert_eq!(exchange.take_unsent().count(), 1);
-        exchange.lose(0, false);
-        assert_eq!((exchange.progress(), exchange.take_unsent().count()), (Progress::UnderWay, 1));
-        exchange.lose(0, false);
-        assert_eq!(exchange.progress(), Progress::Lost, "its reply may be what ends the connection");
+        let proxied = ProxiedRequest::new(&caller(), &settings(true), parts, Join::ONE);
+        assert_eq!(proxied.take_unsent().count(), 1);
+        proxied.mark_lost(0, false);
+        assert_eq!((proxied.progress(), proxied.take_unsent().count()), (Progress::InFlight, 1));
+        proxied.mark_lost(0, false);
+        assert_eq!(proxied.progress(), Progress::Lost, "its reply may be what ends the connection");
     }
 
     #[test]
-    fn a_part_for_a_shard_follows_the_shard_and_no_other_is_changed_in_its_place() {
+    fn a_part_follows_its_shard_and_never_writes_to_another() {
         let mut ring = ringmaster_runtime::fixture::ring_with_slot_migration(ShardId(0));
         let (slot, shard) = (Target::Slot(Slot::FIRST), Target::Shard(ShardId(0), Slot::FIRST));
         let parts = [Part::new(slot, &[], false), Part::new(shard, &[], true), Part::new(shard, &[], false)];

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::state::stats::human;
 
 /// Sections that describe one process.
-const OF_FIRST: [&str; 3] = ["# Server", "# Replication", "# Cluster"];
+const PROCESS_SECTIONS: [&str; 3] = ["# Server", "# Replication", "# Cluster"];
 /// Flags, peaks and durations: the greatest value stands for the cluster.
 const GREATEST: &str = "loading aof_enabled rdb_bgsave_in_progress active_defrag_running tier_exhausted memory_pressure \
     client_recent_max_input_buffer client_recent_max_output_buffer paused_timeout_milliseconds storage_unsynced_ms \
@@ -32,7 +32,7 @@ pub(crate) fn merge_info(texts: &[&str]) -> String {
     let sections = texts.iter().flat_map(|text| text.split("\r\n\r\n")).filter(|section| !section.is_empty());
     let sections = Fields::of(sections.map(|section| section.split_once("\r\n").unwrap_or((section, ""))));
     let merged = sections.names.iter().map(|title| {
-        let bodies = sections.get(title).iter().take(if OF_FIRST.contains(title) { 1 } else { usize::MAX });
+        let bodies = sections.get(title).iter().take(if PROCESS_SECTIONS.contains(title) { 1 } else { usize::MAX });
         let fields = Fields::of(bodies.flat_map(|body| body.lines()).filter_map(|line| line.split_once(':')));
         let mut names = fields.names.clone();
         if *title == "# Keyspace" {

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_knows_the_secret_speaks_for_others_and_only_to_one_process() {
+    fn an_introduction_needs_the_secret_and_is_valid_for_one_process() {
         let secrets = Secrets::parse("secret").unwrap();
         let to = Holder { member: MemberId(1), boot: BootId(7) };
         let introduction = Introduction { user: Some(b"ann".to_vec()), addr: "10.0.0.1:5000".parse().unwrap() };
@@ -66,12 +66,12 @@ mod tests {
         assert_eq!(read(&signed, to, &secrets), Some(introduction.clone()));
         assert_eq!(read(&signed, Holder { boot: BootId(8), ..to }, &secrets), None);
         assert_eq!(read(&signed, to, &Secrets::parse("other").unwrap()), None);
-        for (place, forged) in [(0, "bob"), (0, ""), (1, "127.0.0.1:5000"), (2, "00"), (2, "x"), (2, "")] {
+        for (index, forged) in [(0, "bob"), (0, ""), (1, "127.0.0.1:5000"), (2, "00"), (2, "x"), (2, "")] {
             let mut changed = signed.clone();
-            changed[place] = forged.into();
+            changed[index] = forged.into();
             assert_eq!(read(&changed, to, &secrets), None, "{forged}");
         }
-        let nobody = Introduction { user: None, ..introduction };
-        assert_eq!(read(&nobody.sign(to, &secrets), to, &secrets), Some(nobody));
+        let anonymous = Introduction { user: None, ..introduction };
+        assert_eq!(read(&anonymous.sign(to, &secrets), to, &secrets), Some(anonymous));
     }
 }

@@ -148,7 +148,7 @@ mod tests {
     fn replies_to_parts_become_one() {
         let batch = || Transaction(vec![(vec![(1, 0)], Join::ONE), (vec![(0, 0), (1, 1)], Plain(Merge::Sum))]);
         // A space stands for the end of a line.
-        for (join, replies, due) in [
+        for (join, replies, expected) in [
             (Plain(Merge::Sum), &[":2 ", ":40 "][..], ":42 "),
             (ByKey(vec![vec![2, 0], vec![1]]), &["*2 $1 c $-1 ", "*1 $3 b  "], "*3 $-1 $3 b  $1 c "),
             (Plain(Merge::Concat), &["*1 $1 a ", "*0 ", "*1 $1 b "], "*2 $1 a $1 b "),
@@ -167,7 +167,7 @@ mod tests {
         ] {
             let replies: Vec<String> = replies.iter().map(|reply| reply.replace(' ', "\r\n")).collect();
             let merged = join.apply(&replies.iter().map(String::as_bytes).collect::<Vec<_>>());
-            assert_eq!(String::from_utf8(merged).unwrap().replace("\r\n", " "), due, "{join:?}");
+            assert_eq!(String::from_utf8(merged).unwrap().replace("\r\n", " "), expected, "{join:?}");
         }
     }
 }

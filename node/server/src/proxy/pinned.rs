@@ -37,8 +37,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use detour::Failure;
-pub(crate) use detour::{Detour, Detoured, Returned};
-use meaning::{Meaning, Request};
+pub(crate) use detour::{ForwardingState, ResumedConnection, TempForwarding};
+use meaning::{Effect, Request};
 use overlap::{Overlap, Sender};
 use ringmaster_engine::{ParseLimits, Protocol};
 use ringmaster_replica::Mono;
@@ -46,19 +46,19 @@ use ringmaster_ring::{Feature, Holder, Shard, Slot};
 use ringmaster_runtime::env::boot_now;
 use tokio::time::Sleep;
 
-use super::agreed::{Agreed, ReplyMode};
+use super::agreed::{ConnectionState, ReplyMode};
 use super::introduction::Introduction;
 use super::upstream::{
-    self, Arrived, Broken, DIAL_LIMIT, Destination, KEPT_BYTES_MAX, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Reply,
-    Upstream, Wants, ends_at, free_if_empty, pass, tls_to_members,
+    self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply,
+    ReplyOptions, Upstream, UpstreamError, UpstreamEvent, free_if_empty, pass, sleep_or_pending, tls_to_members,
 };
 use crate::net::input::Input;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::state::mail::encode;
 use crate::state::pubsub::Subscriptions;
-use crate::state::registry::{Client, Holdings, Registration};
-use crate::state::retirement::{ends_with_reply, ends_with_reset, kept_now};
+use crate::state::registry::{Client, MemoryUsage, Registration};
+use crate::state::retirement::{closes_with_reply, closes_with_reset, time_until_close};
 use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
@@ -68,7 +68,7 @@ const SENT_MAX: usize = 4_096;
 const RETRY_MAX: Duration = Duration::from_millis(100);
 /// The connect timeout for handover forwarding. If a NetworkPolicy blocks traffic between members, the connection never
 /// succeeds.
-const DETOUR_DIAL_LIMIT: Duration = Duration::from_millis(100);
+const HANDOVER_DIAL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The parts of a connection that is about to be pinned. The input's current request is the first one to forward.
 pub(crate) struct Parts {
@@ -77,16 +77,16 @@ pub(crate) struct Parts {
     pub(crate) registration: Registration,
     pub(crate) input: Input,
     pub(crate) limits: ParseLimits,
-    pub(crate) carried: Carried,
+    pub(crate) transfer: SessionTransfer,
     /// If the current request has already blocked at this member: its offset in the input, and its deadline.
     pub(crate) waits_until: Option<(u64, Option<Mono>)>,
     /// Set if the connection is pinned only temporarily. `None` with cluster mode off.
-    pub(crate) detour: Option<Detour>,
+    pub(crate) temporary: Option<TempForwarding>,
 }
 
 /// The session state that is transferred to the next member.
-pub(crate) struct Carried {
-    pub(crate) agreed: Agreed,
+pub(crate) struct SessionTransfer {
+    pub(crate) state: ConnectionState,
     /// Which replies the client wants.
     pub(crate) mode: ReplyMode,
     /// A transaction that the client began here. The client already has the replies to these requests.
@@ -97,23 +97,23 @@ pub(crate) struct Carried {
 
 /// Forwards until either side closes the connection, or until this member resumes serving it. In that case, returns the
 /// connection.
-pub(crate) async fn run(parts: Parts) -> Option<Returned> {
-    let Parts { thread, stream, registration, input, limits, carried, waits_until, mut detour } = parts;
-    let Carried { agreed, mode, begun, subscriptions } = carried;
+pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
+    let Parts { thread, stream, registration, input, limits, transfer, waits_until, mut temporary } = parts;
+    let SessionTransfer { state, mode, begun, subscriptions } = transfer;
     let in_transaction = begun.replies() > 0;
     let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
-    if detour.as_ref().is_none_or(|detour| detour.is_first) {
+    if temporary.as_ref().is_none_or(|temporary| temporary.is_first) {
         thread.counters.forwarded().add(1);
     }
-    let upstream = detour.as_mut().and_then(|detour| detour.known_connection(&agreed, &begun));
-    let mut forward = Forward {
+    let upstream = temporary.as_mut().and_then(|temporary| temporary.reuse_connection(&state, &begun));
+    let mut forward = PinnedConnection {
         client: Arc::clone(&registration.client),
         registration,
         thread,
         stream,
         input,
         limits,
-        agreed,
+        state,
         mode,
         begun,
         waits_until,
@@ -125,20 +125,20 @@ pub(crate) async fn run(parts: Parts) -> Option<Returned> {
         unsent: 0,
         in_transaction,
         is_queueing: in_transaction,
-        watches: detour.as_ref().is_some_and(|detour| detour.watches),
+        watches: temporary.as_ref().is_some_and(|temporary| temporary.watches),
         opaque: false,
         ending: false,
-        has_said_all: false,
+        is_input_closed: false,
         reads_ahead: false,
         upstream,
         overlap,
-        attempts: detour.as_ref().map_or(0, |detour| detour.tries),
-        patience: None,
-        farewell: None,
-        detour,
+        attempts: temporary.as_ref().map_or(0, |temporary| temporary.tries),
+        reply_timeout: None,
+        close_timer: None,
+        temporary,
     };
     forward.opaque =
-        forward.agreed.is_subscribed() && !forward.thread.rings.newest().as_deref().is_some_and(marks_replies);
+        forward.state.is_subscribed() && !forward.thread.rings.newest().as_deref().is_some_and(marks_replies);
     forward.take_mail();
     let mut rings = forward.thread.shared.rings.get().cloned();
     while forward.turn().is_continue() {
@@ -150,21 +150,21 @@ pub(crate) async fn run(parts: Parts) -> Option<Returned> {
                 }
                 Event::Mail
             }
-            () = ends_at(&mut forward.patience) => return None,
-            () = ends_at(&mut forward.farewell) => Event::Looked,
-            () = ring_changes(&mut rings) => Event::Looked,
+            () = sleep_or_pending(&mut forward.reply_timeout) => return None,
+            () = sleep_or_pending(&mut forward.close_timer) => Event::Recheck,
+            () = ring_changes(&mut rings) => Event::Recheck,
             ready = forward.stream.readable(), if forward.may_read() => Event::FromClient(ready),
             ready = forward.stream.writable(), if !forward.to_client.is_empty() => Event::Ready(ready),
             arrived = upstream::event(&mut forward.upstream, forward.to_client.len()) => Event::Upstream(arrived),
             arrived = former_event(&mut forward.overlap, unread_bytes) => Event::Former(arrived),
         };
-        let goes_on = match event {
-            Event::Looked | Event::Ready(Ok(())) => ControlFlow::Continue(()),
+        let flow = match event {
+            Event::Recheck | Event::Ready(Ok(())) => ControlFlow::Continue(()),
             Event::Ready(Err(_)) | Event::FromClient(Err(_)) => ControlFlow::Break(()),
             Event::FromClient(Ok(())) => forward.read(),
-            Event::Upstream(arrived) => forward.take(arrived),
+            Event::Upstream(arrived) => forward.handle_upstream(arrived),
             Event::Former(arrived) => {
-                forward.take_former(arrived);
+                forward.handle_former(arrived);
                 ControlFlow::Continue(())
             }
             Event::Mail => {
@@ -172,34 +172,34 @@ pub(crate) async fn run(parts: Parts) -> Option<Returned> {
                 ControlFlow::Continue(())
             }
         };
-        if goes_on.is_break() {
+        if flow.is_break() {
             // Before closing, write as many pending replies as the client's socket accepts without blocking.
             let _ = forward.write();
             return None;
         }
     }
-    forward.into_returned()
+    forward.into_resumed()
 }
 
 enum Event {
-    Looked,
+    Recheck,
     FromClient(io::Result<()>),
     Ready(io::Result<()>),
-    Upstream(Arrived),
+    Upstream(UpstreamEvent),
     /// An event on the connection to the former primary. `None` means that the overlap has timed out.
-    Former(Option<Arrived>),
+    Former(Option<UpstreamEvent>),
     /// This member was the primary, and has messages for the client.
     Mail,
 }
 
-struct Forward {
+struct PinnedConnection {
     client: Arc<Client>,
     registration: Registration,
     thread: Rc<Thread>,
     stream: ClientStream,
     input: Input,
     limits: ParseLimits,
-    agreed: Agreed,
+    state: ConnectionState,
     mode: ReplyMode,
     /// A transaction that the client began at this member.
     begun: Requests,
@@ -224,7 +224,7 @@ struct Forward {
     /// Nothing more is read.
     ending: bool,
     /// The client has closed its sending side, but may still wait for replies.
-    has_said_all: bool,
+    is_input_closed: bool,
     /// More requests may be read although the client is not reading its replies.
     reads_ahead: bool,
     upstream: Option<Upstream>,
@@ -232,14 +232,14 @@ struct Forward {
     /// The number of attempts to reach the primary since the last success.
     attempts: u32,
     /// When to give up on a former primary that still has unanswered requests.
-    patience: Option<Pin<Box<Sleep>>>,
+    reply_timeout: Option<Pin<Box<Sleep>>>,
     /// When a retired member may close the connection, if the client stays idle until then.
-    farewell: Option<Pin<Box<Sleep>>>,
+    close_timer: Option<Pin<Box<Sleep>>>,
     /// Set if the connection is pinned only temporarily. `None` with cluster mode off.
-    detour: Option<Detour>,
+    temporary: Option<TempForwarding>,
 }
 
-impl Forward {
+impl PinnedConnection {
     /// Makes as much progress as is possible without waiting. Breaks if the connection must be closed, or if this
     /// member resumes serving it.
     fn turn(&mut self) -> ControlFlow<()> {
@@ -249,70 +249,70 @@ impl Forward {
         if !waits_for_tls {
             self.take_requests(self.upstream.as_ref().map_or(marks, |upstream| upstream.marks));
         }
-        let has_taken_all = self.owed() < SENT_MAX;
-        let slot = self.detour.as_ref().map(|detour| detour.slot);
+        let has_taken_all = self.unanswered() < SENT_MAX;
+        let slot = self.temporary.as_ref().map(|temporary| temporary.slot);
         let primary = topology.as_deref().and_then(|topology| primary_of(topology, slot));
         // If the upstream connection is stored for its watched keys, other requests may go elsewhere meanwhile.
-        let watches = self.watches && !self.detour.as_ref().is_some_and(|detour| detour.is_alone);
+        let watches = self.watches && !self.temporary.as_ref().is_some_and(|temporary| temporary.is_dedicated);
         let is_quiet = self.sent.is_empty() && !watches && !self.in_transaction;
-        let moved_on =
+        let is_former =
             |upstream: &Upstream| primary.as_ref().is_some_and(|(holder, ..)| Some(*holder) != upstream.holder);
-        if self.upstream.as_ref().is_some_and(moved_on) {
+        if self.upstream.as_ref().is_some_and(is_former) {
             if self.unsent > self.answered {
-                self.patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)));
+                self.reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)));
             } else {
                 self.leave_primary(true)?;
             }
         } else {
-            self.patience = None;
+            self.reply_timeout = None;
         }
-        let is_last_reply = is_quiet && !self.to_client.is_empty() && self.detour.is_none() && !self.agreed.listens();
-        if is_last_reply && ends_with_reply(&self.thread, &self.client, &mut self.input) {
+        let is_last_reply = is_quiet && !self.to_client.is_empty() && self.temporary.is_none() && !self.state.listens();
+        if is_last_reply && closes_with_reply(&self.thread, &self.client, &mut self.input) {
             self.stream.cork();
             self.ending = true;
         }
         self.write()?;
-        if self.returns(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
+        if self.should_resume(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
             return ControlFlow::Break(());
         }
         if !self.to_client.is_empty() {
-            let (waiting, together_bytes) =
+            let (waiting, all_clients_bytes) =
                 (self.input.count_waiting(&self.limits), self.thread.shared.registry.memory_bytes());
-            self.reads_ahead = self.thread.limits().may_wait(waiting, self.input.bytes(), together_bytes);
+            self.reads_ahead = self.thread.limits().can_queue(waiting, self.input.bytes(), all_clients_bytes);
         }
         // A client that waits for a reply, or for messages, is not idle.
-        let listens = self.opaque || self.agreed.listens();
-        self.client.blocked.store(self.owed() > 0 || listens, Ordering::Relaxed);
-        self.show_transaction();
-        self.note_holdings();
+        let listens = self.opaque || self.state.listens();
+        self.client.blocked.store(self.unanswered() > 0 || listens, Ordering::Relaxed);
+        self.publish_transaction();
+        self.record_memory();
         let done = is_quiet && self.to_client.is_empty();
         // If replies are not counted, only the primary knows when it has sent the last one. It then closes the
         // connection.
-        let has_all = self.has_said_all && !(self.opaque && self.upstream.is_some());
+        let has_all = self.is_input_closed && !(self.opaque && self.upstream.is_some());
         let is_between = self.input.unparsed() == 0;
-        self.farewell = None;
+        self.close_timer = None;
         if done && (self.ending || has_all) {
             return ControlFlow::Break(());
         }
-        if done && is_between && self.is_let_go() {
+        if done && is_between && self.should_disconnect() {
             // The client is between two requests, so close the connection and let it reconnect to another member. But
             // first check whether the next request has arrived while this thread was busy.
             self.read()?;
             if self.input.unparsed() > 0 {
                 return self.turn();
             }
-            if ends_with_reset(&self.client) {
+            if closes_with_reset(&self.client) {
                 self.stream.reset_on_close();
             }
             return ControlFlow::Break(());
         }
-        if self.upstream.is_none() && (!self.sent.is_empty() || self.agreed.listens()) {
+        if self.upstream.is_none() && (!self.sent.is_empty() || self.state.listens()) {
             self.dial(primary, marks);
         }
         if self.upstream.as_ref().is_some_and(Upstream::is_greeted) {
             let is_new = std::mem::take(&mut self.attempts) > 0;
-            if let Some(detour) = self.detour.as_ref().filter(|_| is_new) {
-                self.thread.shared.handovers.note_reachable(detour.slot, true);
+            if let Some(temporary) = self.temporary.as_ref().filter(|_| is_new) {
+                self.thread.shared.handovers.record_reachable(temporary.slot, true);
             }
             if let Some(overlap) = &mut self.overlap {
                 overlap.end_soon();
@@ -322,8 +322,8 @@ impl Forward {
         self.upstream.iter_mut().for_each(Upstream::flush);
         // At the proxy port, an EXEC later in the input needs the connection on which its keys are watched.
         let awaits_exec =
-            self.detour.is_some() && self.sent.back().is_some_and(|last| matches!(last.meaning, Meaning::Watches));
-        if self.has_said_all
+            self.temporary.is_some() && self.sent.back().is_some_and(|last| matches!(last.effect, Effect::Watches));
+        if self.is_input_closed
             && !awaits_exec
             && has_taken_all
             && self.unsent >= self.sent.len()
@@ -336,34 +336,34 @@ impl Forward {
 
     /// Whether the client of a retired member should reconnect to another member now. If that is due later, sets a
     /// timer to check again.
-    fn is_let_go(&mut self) -> bool {
-        if let Some(detour) = &self.detour {
-            self.farewell = Some(Box::pin(tokio::time::sleep(detour.left())));
+    fn should_disconnect(&mut self) -> bool {
+        if let Some(temporary) = &self.temporary {
+            self.close_timer = Some(Box::pin(tokio::time::sleep(temporary.time_left())));
             return false;
         }
-        let kept = kept_now(&self.thread, &self.client);
-        self.farewell = kept.map(|kept| Box::pin(tokio::time::sleep(kept)));
-        kept == Some(Duration::ZERO)
+        let delay = time_until_close(&self.thread, &self.client);
+        self.close_timer = delay.map(|delay| Box::pin(tokio::time::sleep(delay)));
+        delay == Some(Duration::ZERO)
     }
 
     fn dial(&mut self, primary: Option<(Holder, String, u16)>, marks: bool) {
-        let Self { agreed, begun, answered, .. } = &*self;
+        let Self { state, begun, answered, .. } = &*self;
         let pause = RETRY.saturating_mul(self.attempts);
         let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
-        let introduction = Introduction { user: agreed.user().map(<[u8]>::to_vec), addr: self.client.addr.shown() };
+        let introduction = Introduction { user: state.user().map(<[u8]>::to_vec), addr: self.client.addr.effective() };
         let secrets = self.thread.shared.secrets.get().filter(|_| marks);
         let introduction = primary.as_ref().zip(secrets).map(|((to, ..), secrets)| introduction.sign(*to, secrets));
         let topology = self.thread.rings.newest();
         let tls = topology
             .and_then(|topology| tls_to_members(&self.thread.shared, &topology.ring, self.stream.is_over_tls()));
-        let is_detour = self.detour.as_ref().is_some_and(|detour| !detour.is_alone);
-        let connect_limit = if is_detour { DETOUR_DIAL_LIMIT } else { DIAL_LIMIT };
+        let is_handover = self.temporary.as_ref().is_some_and(|temporary| !temporary.is_dedicated);
+        let connect_timeout = if is_handover { HANDOVER_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
         let destination =
-            Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered: *answered };
+            Destination { primary, connect_timeout, tls, marks, introduction, state, begun, answered: *answered };
         self.upstream = Some(Upstream::dial(destination, pause));
         self.attempts = self.attempts.saturating_add(1);
         self.unsent = 0;
-        self.patience = None;
+        self.reply_timeout = None;
         if let Some(overlap) = &mut self.overlap {
             overlap.begin();
         }
@@ -372,20 +372,20 @@ impl Forward {
     /// Drops the connection to a primary that has no unanswered requests, so that the next request goes to the next
     /// primary. Breaks if the primary has state that cannot be transferred. The client must then reconnect and set up
     /// its state again.
-    fn leave_primary(&mut self, is_there: bool) -> ControlFlow<()> {
-        if self.watches && self.fail_detour(Failure::NotPrimary) {
+    fn leave_primary(&mut self, is_connected: bool) -> ControlFlow<()> {
+        if self.watches && self.fail_temporary(Failure::NotPrimary) {
             return ControlFlow::Continue(());
         }
         let former = self.upstream.take();
         let is_greeted = former.as_ref().is_some_and(Upstream::is_greeted);
-        if self.watches || is_greeted && (self.opaque || self.agreed.is_bound()) {
+        if self.watches || is_greeted && (self.opaque || self.state.is_bound()) {
             return ControlFlow::Break(());
         }
-        if is_there && is_greeted && self.agreed.is_subscribed() {
+        if is_connected && is_greeted && self.state.is_subscribed() {
             self.end_overlap();
             self.overlap = Some(Overlap::with(former, None));
         }
-        if is_greeted && self.agreed.tracks() && self.agreed.protocol() == Protocol::Resp3 {
+        if is_greeted && self.state.tracks() && self.state.protocol() == Protocol::Resp3 {
             // Changes during the switch of primaries are not reported, so invalidate the client's whole cache.
             self.to_client.extend_from_slice(&encode(|push| {
                 push.push(2);
@@ -397,24 +397,24 @@ impl Forward {
     }
 
     /// Counts the connection's buffers as client memory, as for any other client.
-    fn note_holdings(&self) {
+    fn record_memory(&self) {
         let (query, replies) = (self.input.bytes().saturating_add(self.unwritten_bytes()), self.unread_bytes());
         let connections = self.upstream.as_ref().map_or(0, Upstream::held_bytes);
         let connections = connections.saturating_add(self.overlap.as_ref().map_or(0, Overlap::held_bytes));
         let unread = self.to_client.capacity().saturating_add(self.message_bytes);
         let total = self.input.held_bytes().saturating_add(connections).saturating_add(unread);
         let total = total.saturating_add(self.stream.held_bytes());
-        self.client.note_holdings(Holdings { query, query_free: 0, multi: 0, replies, total });
-        self.thread.shared.registry.keep_within(self.thread.limits().memory_bytes_max);
+        self.client.record_memory(MemoryUsage { query, query_free: 0, multi: 0, replies, total });
+        self.thread.shared.registry.enforce_memory_limit(self.thread.limits().memory_bytes_max);
     }
 
     /// Whether more input may be read. A client that is not reading replies may have to finish sending its pipeline
     /// first.
     fn may_read(&self) -> bool {
-        let is_ahead = self.owed() > 0 && self.input.bytes() >= READ_AHEAD_BYTES_MAX;
-        let keeps_up = self.owed() < SENT_MAX && self.unwritten_bytes() < READ_AHEAD_BYTES_MAX && !is_ahead;
+        let is_ahead = self.unanswered() > 0 && self.input.bytes() >= READ_AHEAD_BYTES_MAX;
+        let keeps_up = self.unanswered() < SENT_MAX && self.unwritten_bytes() < READ_AHEAD_BYTES_MAX && !is_ahead;
         let is_stuck = !self.to_client.is_empty();
-        !self.ending && !self.has_said_all && if is_stuck { self.reads_ahead } else { keeps_up }
+        !self.ending && !self.is_input_closed && if is_stuck { self.reads_ahead } else { keeps_up }
     }
 
     /// The bytes of replies and messages that are not yet written to the client's socket.
@@ -430,15 +430,15 @@ impl Forward {
 
     /// The number of requests without any reply. A transaction's queued requests stay in `sent` until it is executed,
     /// but count as answered.
-    fn owed(&self) -> usize {
+    fn unanswered(&self) -> usize {
         self.sent.len().saturating_sub(self.answered)
     }
 
     fn read(&mut self) -> ControlFlow<()> {
-        match self.stream.try_read_buf(self.input.room()) {
-            Ok(0) => self.has_said_all = true,
+        match self.stream.try_read_buf(self.input.read_buffer()) {
+            Ok(0) => self.is_input_closed = true,
             Ok(count) => {
-                self.input.note_read(count);
+                self.input.record_read(count);
                 self.thread.counters.bytes_read().add(count as u64);
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -474,11 +474,12 @@ impl Forward {
         while (self.opaque || requests.len() < READ_AHEAD_BYTES_MAX)
             && let Some(request) = self.sent.get(self.unsent)
         {
-            let Some(bytes) = self.input.kept_from(request.offset).and_then(|kept| kept.get(..request.len)) else {
+            let Some(bytes) = self.input.kept_from(request.offset).and_then(|buffered| buffered.get(..request.len))
+            else {
                 return ControlFlow::Break(());
             };
-            let in_time = match request.meaning {
-                Meaning::Waits(until) => time_left::ending_at(until, boot_now(), bytes, &self.limits),
+            let in_time = match request.effect {
+                Effect::Waits(until) => time_left::with_deadline(until, boot_now(), bytes, &self.limits),
                 _ => None,
             };
             requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
@@ -493,20 +494,20 @@ impl Forward {
     }
 
     /// Handles an event on the connection to the primary.
-    fn take(&mut self, arrived: Arrived) -> ControlFlow<()> {
-        match arrived {
-            Arrived::Nothing => {}
-            Arrived::NotThere if self.fail_detour(Failure::NotThere) => {}
-            Arrived::NotThere => self.upstream = None,
+    fn handle_upstream(&mut self, event: UpstreamEvent) -> ControlFlow<()> {
+        match event {
+            UpstreamEvent::Nothing => {}
+            UpstreamEvent::Unreachable if self.fail_temporary(Failure::Unreachable) => {}
+            UpstreamEvent::Unreachable => self.upstream = None,
             // The primary closed the connection after its last reply, because this member had closed the sending side.
-            Arrived::Gone if self.has_said_all && self.detour.is_none() => self.end_with_replies(),
+            UpstreamEvent::Closed if self.is_input_closed && self.temporary.is_none() => self.end_with_replies(),
             // The outcome of the unanswered requests is unknown.
-            Arrived::Gone if self.unsent > self.answered => return ControlFlow::Break(()),
+            UpstreamEvent::Closed if self.unsent > self.answered => return ControlFlow::Break(()),
             // The client reads too slowly, and has exceeded the primary's output buffer limit.
-            Arrived::Gone if self.to_client.len() >= KEPT_BYTES_MAX => return ControlFlow::Break(()),
-            Arrived::Gone if !self.sent.is_empty() && self.fail_detour(Failure::NotThere) => {}
-            Arrived::Gone => return self.leave_primary(false),
-            Arrived::Bytes => return self.take_replies(),
+            UpstreamEvent::Closed if self.to_client.len() >= BACKLOG_BYTES_MAX => return ControlFlow::Break(()),
+            UpstreamEvent::Closed if !self.sent.is_empty() && self.fail_temporary(Failure::Unreachable) => {}
+            UpstreamEvent::Closed => return self.leave_primary(false),
+            UpstreamEvent::Bytes => return self.take_replies(),
         }
         ControlFlow::Continue(())
     }
@@ -523,37 +524,37 @@ impl Forward {
     fn take_replies(&mut self) -> ControlFlow<()> {
         let now_ms = self.thread.shared.now_ms();
         loop {
-            let wants = Wants {
+            let wants = ReplyOptions {
                 protocol: self.protocol(),
-                silence: self.sent.get(self.answered).is_some_and(|request| request.is_silent),
+                is_silent: self.sent.get(self.answered).is_some_and(|request| request.is_silent),
             };
             let Some(upstream) = &mut self.upstream else { return ControlFlow::Continue(()) };
             match upstream.reply(&mut self.to_client, wants) {
                 Ok(None) => return ControlFlow::Continue(()),
-                Ok(Some(Reply::Given { is_error })) => {
-                    self.client.note_end_of_wait(now_ms);
-                    self.note_reply(is_error);
+                Ok(Some(Reply::Answered { is_error })) => {
+                    self.client.record_end_of_wait(now_ms);
+                    self.record_reply(is_error);
                     self.pass_waiting_messages();
                 }
                 Ok(Some(Reply::Message(message))) => {
                     let is_greeted = upstream.is_greeted();
-                    if !self.agreed.confirm(&message) {
-                        self.pass_message(Sender::Present, &message);
+                    if !self.state.confirm(&message) {
+                        self.pass_message(Sender::Current, &message);
                     } else if is_greeted {
                         pass(&message, false, self.protocol(), &mut self.to_client);
                     }
                     // Drop the confirmation of a replayed subscription: the client has already received one.
                 }
-                Ok(Some(Reply::Moved)) if self.fail_detour(Failure::NotPrimary) => return ControlFlow::Continue(()),
+                Ok(Some(Reply::Moved)) if self.fail_temporary(Failure::NotPrimary) => return ControlFlow::Continue(()),
                 Ok(Some(Reply::Moved)) => {
                     self.attempts = self.attempts.max(1);
                     self.leave_primary(true)?;
                 }
-                Ok(Some(Reply::Ended)) if self.detour.is_some() && self.sent.is_empty() => self.upstream = None,
+                Ok(Some(Reply::Ended)) if self.temporary.is_some() && self.sent.is_empty() => self.upstream = None,
                 Ok(Some(Reply::Ended)) => self.end_with_replies(),
                 Err(error) => {
                     tracing::warn!(%error, "the primary of what this member forwards");
-                    if matches!(error, Broken::Greeting(_)) && self.fail_detour(Failure::Refused) {
+                    if matches!(error, UpstreamError::Greeting(_)) && self.fail_temporary(Failure::Refused) {
                         return ControlFlow::Continue(());
                     }
                     return ControlFlow::Break(());
@@ -566,7 +567,7 @@ impl Forward {
     /// protocol, and RESP3 leaves them unchanged.
     fn protocol(&self) -> Protocol {
         let marks = self.upstream.as_ref().is_none_or(|upstream| upstream.marks);
-        if marks { self.agreed.protocol() } else { Protocol::Resp3 }
+        if marks { self.state.protocol() } else { Protocol::Resp3 }
     }
 }
 
@@ -587,7 +588,7 @@ fn primary_of(topology: &Topology, slot: Option<Slot>) -> Option<(Holder, String
 async fn poked(client: &Client) -> bool {
     std::future::poll_fn(|cx| {
         client.register(cx.waker());
-        match client.is_to_close() {
+        match client.should_close() {
             true => Poll::Ready(true),
             false if client.take_poke() => Poll::Ready(false),
             false => Poll::Pending,
@@ -597,10 +598,10 @@ async fn poked(client: &Client) -> bool {
 }
 
 /// Waits for an event on the connection to the former primary. Returns `None` once the overlap has timed out.
-async fn former_event(overlap: &mut Option<Overlap>, waiting_bytes: usize) -> Option<Arrived> {
+async fn former_event(overlap: &mut Option<Overlap>, waiting_bytes: usize) -> Option<UpstreamEvent> {
     let Some(Overlap { upstream, ends, .. }) = overlap else { return std::future::pending().await };
     tokio::select! {
         arrived = upstream::event(upstream, waiting_bytes) => Some(arrived),
-        () = ends_at(ends) => None,
+        () = sleep_or_pending(ends) => None,
     }
 }

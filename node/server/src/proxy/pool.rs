@@ -15,12 +15,12 @@ use ringmaster_engine::Protocol;
 use ringmaster_ring::{Holder, Ring};
 use tokio::sync::Notify;
 
-use super::agreed::Agreed;
-use super::exchange::{Caller, Exchange, SHARD_GONE, Target};
+use super::agreed::ConnectionState;
+use super::exchange::{Caller, ProxiedRequest, SHARD_GONE, Target};
 use super::introduction::Introduction;
 use super::upstream::{
-    self, Arrived, Broken, DIAL_LIMIT, Destination, PATIENCE, READ_AHEAD_BYTES_MAX, RETRY, Reply, Upstream, Wants,
-    ends_at, lacks_tls, tls_to_members,
+    self, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply, ReplyOptions, Upstream,
+    UpstreamError, UpstreamEvent, lacks_tls, sleep_or_pending, tls_to_members,
 };
 use crate::net::requests::Requests;
 use crate::state::Shared;
@@ -28,7 +28,7 @@ use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
 /// A connection is closed after one or two such periods without a request.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times in a row a member may refuse a connection before the clients get an error. The member may learn of a
 /// new user slightly later than this one, or may still be starting.
 const REFUSALS_MAX: u32 = 100;
@@ -37,7 +37,7 @@ const PAUSE_STEPS_MAX: u32 = 4;
 
 /// The settings of a client that affect how another member executes its requests.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct ClientSettings {
     /// `None` if the client has not authenticated.
     pub(crate) user: Option<Vec<u8>>,
     pub(crate) protocol: Protocol,
@@ -51,29 +51,29 @@ pub(crate) struct Terms {
     pub(crate) touches: bool,
     pub(crate) over_tls: bool,
     /// A request that exceeds the rate limit of the client's bucket is rejected instead of delayed.
-    pub(crate) is_impatient: bool,
+    pub(crate) rejects_when_throttled: bool,
 }
 
-impl Terms {
-    fn agreed(&self) -> Agreed {
-        let mut agreed = Agreed::default();
-        agreed.be_proxied(self.writer);
+impl ClientSettings {
+    fn to_state(&self) -> ConnectionState {
+        let mut state = ConnectionState::default();
+        state.set_proxied(self.writer);
         if let Some(user) = &self.user {
-            agreed.become_user(user);
+            state.set_user(user);
         }
         if self.protocol == Protocol::Resp3 {
-            agreed.note(&[b"HELLO", b"3"]);
+            state.record(&[b"HELLO", b"3"]);
         }
         if self.db > 0 {
-            agreed.note(&[b"SELECT", self.db.to_string().as_bytes()]);
+            state.record(&[b"SELECT", self.db.to_string().as_bytes()]);
         }
         if !self.touches {
-            agreed.note(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
+            state.record(&[b"CLIENT", b"NO-TOUCH", b"ON"]);
         }
-        if self.is_impatient {
-            agreed.be_impatient();
+        if self.rejects_when_throttled {
+            state.reject_when_throttled();
         }
-        agreed
+        state
     }
 }
 
@@ -95,8 +95,8 @@ struct Failures {
 #[derive(Debug)]
 struct PooledConnection {
     to: Option<Holder>,
-    terms: Rc<Terms>,
-    asked: RefCell<VecDeque<(Rc<Exchange>, usize)>>,
+    settings: Rc<ClientSettings>,
+    queue: RefCell<VecDeque<(Rc<ProxiedRequest>, usize)>>,
     /// How many parts at the front of `queue` may have reached the primary.
     sent: Cell<usize>,
     has_more: Notify,
@@ -106,13 +106,13 @@ struct PooledConnection {
 #[derive(Debug)]
 enum End {
     /// The unanswered requests were not executed.
-    Unheard,
+    NotExecuted,
     /// The primary has refused the client, so no request was executed.
     Refused(String),
     /// The outcome of the requests that were sent is unknown.
     Lost,
     /// The connection is no longer needed. The unanswered requests were not executed.
-    Over,
+    Obsolete,
 }
 
 thread_local! {
@@ -126,26 +126,26 @@ impl Pool {
     }
 
     /// Sends each unsent part of a proxied request to its target member.
-    pub(crate) fn send(self: &Rc<Self>, thread: &Thread, topology: Option<&Topology>, exchange: &Rc<Exchange>) {
+    pub(crate) fn send(self: &Rc<Self>, thread: &Thread, topology: Option<&Topology>, proxied: &Rc<ProxiedRequest>) {
         let ring = topology.map(|topology| &topology.ring);
-        for (number, part) in exchange.take_unsent() {
+        for (number, part) in proxied.take_unsent() {
             let to = match (part.target, part.slot_by(ring.map(Arc::as_ref))) {
                 // A member that neither answers nor holds data is treated as gone, together with its clients.
                 (Target::Member(member), _)
                     if part.has_failed.get() && !ring.is_some_and(|ring| is_in_sync(ring, member)) =>
                 {
-                    exchange.give(number, Vec::new());
+                    proxied.set_reply(number, Vec::new());
                     continue;
                 }
                 (Target::Member(member), _) => Some(member),
                 (_, Some(slot)) => topology.and_then(|topology| topology.primary_of(slot)),
                 (_, None) => {
-                    exchange.give(number, format!("-{SHARD_GONE}\r\n").into());
+                    proxied.set_reply(number, format!("-{SHARD_GONE}\r\n").into());
                     continue;
                 }
             };
-            let connection = self.to(to, exchange, &thread.shared, ring);
-            connection.asked.borrow_mut().push_back((Rc::clone(exchange), number));
+            let connection = self.connection_to(to, proxied, &thread.shared, ring);
+            connection.queue.borrow_mut().push_back((Rc::clone(proxied), number));
             connection.has_more.notify_one();
         }
     }
@@ -153,52 +153,52 @@ impl Pool {
     /// Drops the unsent requests of a caller that no longer waits for them. They would pile up if a primary is stuck.
     pub(crate) fn withdraw(&self, caller: &Rc<Caller>) {
         for connection in self.open.borrow().values().flatten() {
-            let mut asked = connection.asked.borrow_mut();
-            let sent = connection.sent.get().min(asked.len());
-            let unsent = asked.split_off(sent);
-            asked.extend(unsent.into_iter().filter(|(exchange, _)| !Rc::ptr_eq(&exchange.caller, caller)));
+            let mut queue = connection.queue.borrow_mut();
+            let sent = connection.sent.get().min(queue.len());
+            let unsent = queue.split_off(sent);
+            queue.extend(unsent.into_iter().filter(|(proxied, _)| !Rc::ptr_eq(&proxied.caller, caller)));
         }
     }
 
     /// Returns the connection to the member `to` with the request's settings, and opens it if necessary.
-    fn to(
+    fn connection_to(
         self: &Rc<Self>,
         to: Option<Holder>,
-        exchange: &Exchange,
+        proxied: &ProxiedRequest,
         shared: &Arc<Shared>,
         ring: Option<&Arc<Ring>>,
     ) -> Rc<PooledConnection> {
         let mut open = self.open.borrow_mut();
         let connections = open.entry(to).or_default();
-        if let Some(connection) = connections.iter().find(|connection| connection.terms == exchange.terms) {
+        if let Some(connection) = connections.iter().find(|connection| connection.settings == proxied.settings) {
             return Rc::clone(connection);
         }
         let connection = Rc::new(PooledConnection {
             to,
-            terms: Rc::clone(&exchange.terms),
-            asked: RefCell::default(),
+            settings: Rc::clone(&proxied.settings),
+            queue: RefCell::default(),
             sent: Cell::default(),
             has_more: Notify::new(),
         });
         connections.push(Rc::clone(&connection));
         let steps = self.failures.borrow().get(&to).map_or(0, |failures| failures.all).min(PAUSE_STEPS_MAX);
-        let upstream = dial(&connection, exchange, shared, ring, RETRY.saturating_mul(steps));
-        tokio::task::spawn_local(Rc::clone(self).keep(Rc::clone(&connection), upstream, Arc::clone(shared)));
+        let upstream = dial(&connection, proxied, shared, ring, RETRY.saturating_mul(steps));
+        tokio::task::spawn_local(Rc::clone(self).run(Rc::clone(&connection), upstream, Arc::clone(shared)));
         connection
     }
 
     /// Runs a connection until it ends. Then resolves all of its outstanding requests without yielding, so that no
     /// request overtakes another.
-    async fn keep(self: Rc<Self>, connection: Rc<PooledConnection>, upstream: Upstream, shared: Arc<Shared>) {
-        let end = carry(&self, &connection, upstream, &shared).await;
+    async fn run(self: Rc<Self>, connection: Rc<PooledConnection>, upstream: Upstream, shared: Arc<Shared>) {
+        let end = transfer(&self, &connection, upstream, &shared).await;
         if let Some(connections) = self.open.borrow_mut().get_mut(&connection.to) {
             connections.retain(|other| !Rc::ptr_eq(other, &connection));
         }
         self.open.borrow_mut().retain(|_, connections| !connections.is_empty());
-        let (sent, asked) = (connection.sent.get(), connection.asked.take());
+        let (sent, queue) = (connection.sent.get(), connection.queue.take());
         let refusals = match end {
-            End::Unheard | End::Refused(_) | End::Lost if !asked.is_empty() => {
-                self.note_failure(connection.to, &end, &shared)
+            End::NotExecuted | End::Refused(_) | End::Lost if !queue.is_empty() => {
+                self.record_failure(connection.to, &end, &shared)
             }
             _ => {
                 self.forget_failures(connection.to);
@@ -206,30 +206,30 @@ impl Pool {
             }
         };
         let mut last_writes = BTreeMap::new();
-        for (place, (exchange, number)) in asked.iter().enumerate().take(sent) {
-            if exchange.part(*number).is_some_and(|part| !part.is_read) {
-                last_writes.insert(exchange.caller.client.id, place);
+        for (index, (proxied, number)) in queue.iter().enumerate().take(sent) {
+            if proxied.part(*number).is_some_and(|part| !part.is_read) {
+                last_writes.insert(proxied.caller.client.id, index);
             }
         }
-        for (place, (exchange, number)) in asked.into_iter().enumerate() {
-            let precedes_write = last_writes.get(&exchange.caller.client.id).is_some_and(|last| place < *last);
+        for (index, (proxied, number)) in queue.into_iter().enumerate() {
+            let precedes_write = last_writes.get(&proxied.caller.client.id).is_some_and(|last| index < *last);
             match &end {
-                End::Lost if place < sent => exchange.lose(number, precedes_write),
+                End::Lost if index < sent => proxied.mark_lost(number, precedes_write),
                 End::Refused(why) if refusals > REFUSALS_MAX => {
                     let why = why.trim_start_matches('-');
-                    exchange.give(
+                    proxied.set_reply(
                         number,
                         format!("-ERR the member that has the data refuses this client: {why}\r\n").into(),
                     );
                 }
-                End::Unheard | End::Refused(_) | End::Lost | End::Over => exchange.take_back(number),
+                End::NotExecuted | End::Refused(_) | End::Lost | End::Obsolete => proxied.requeue(number),
             }
         }
     }
 
     /// Records a connection failure, and returns the number of consecutive refusals. Also drops the counts of former
     /// members.
-    fn note_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
+    fn record_failure(&self, to: Option<Holder>, end: &End, shared: &Shared) -> u32 {
         let mut failures = self.failures.borrow_mut();
         if let Some(ring) = shared.rings.get().and_then(|rings| rings.borrow().clone()) {
             failures.retain(|of, _| of.is_none_or(|of| is_in_sync(&ring, of)));
@@ -251,7 +251,7 @@ fn is_in_sync(ring: &Ring, member: Holder) -> bool {
 
 fn dial(
     connection: &PooledConnection,
-    exchange: &Exchange,
+    proxied: &ProxiedRequest,
     shared: &Shared,
     ring: Option<&Arc<Ring>>,
     pause: Duration,
@@ -261,75 +261,75 @@ fn dial(
         Some((to, address.host.clone(), address.client_port))
     });
     // The primary lists the connection as a client that comes from this member's port.
-    let introduction = Introduction { user: connection.terms.user.clone(), addr: exchange.caller.client.laddr };
+    let introduction = Introduction { user: connection.settings.user.clone(), addr: proxied.caller.client.laddr };
     let destination = Destination {
         introduction: connection.to.zip(shared.secrets.get()).map(|(to, secrets)| introduction.sign(to, secrets)),
-        tls: ring.and_then(|ring| tls_to_members(shared, ring, connection.terms.over_tls)),
+        tls: ring.and_then(|ring| tls_to_members(shared, ring, connection.settings.over_tls)),
         primary: address,
-        connect_limit: DIAL_LIMIT,
+        connect_timeout: DIAL_TIMEOUT,
         marks: true,
-        agreed: &connection.terms.agreed(),
+        state: &connection.settings.to_state(),
         begun: &Requests::default(),
         answered: 0,
     };
     Upstream::dial(destination, pause)
 }
 
-async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, shared: &Shared) -> End {
+async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream, shared: &Shared) -> End {
     let mut upstream = Some(upstream);
     let mut rings = shared.rings.get().cloned();
-    let (mut reply, mut patience, mut is_proven) = (Vec::new(), None, false);
+    let (mut reply, mut reply_timeout, mut is_proven) = (Vec::new(), None, false);
     let (mut is_former, mut waits_for_tls) = (false, false);
     // How many replies the oldest part has had.
     let mut replies = 0;
-    let (mut idle, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE)), false);
-    let wants = Wants { protocol: connection.terms.protocol, silence: false };
+    let (mut idle, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE_TIMEOUT)), false);
+    let options = ReplyOptions { protocol: connection.settings.protocol, is_silent: false };
     loop {
         match (waits_for_tls, connection.sent.get()) {
-            (true, 0) => return End::Over,
+            (true, 0) => return End::Obsolete,
             (true, _) => {}
             (false, _) => connection.send(&mut upstream),
         }
-        let is_empty = connection.asked.borrow().is_empty();
+        let is_empty = connection.queue.borrow().is_empty();
         match (is_former, connection.sent.get()) {
-            (true, 0) => return End::Over,
+            (true, 0) => return End::Obsolete,
             // A former primary that is alive reports immediately which requests it has not executed.
-            (true, _) => drop(patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)))),
+            (true, _) => drop(reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)))),
             // Admin requests need a timeout too: no ring change ends the wait for a member that holds no data.
-            (false, _) if connection.terms.is_admin && !is_empty => {
-                patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(PATIENCE)));
+            (false, _) if connection.settings.is_admin && !is_empty => {
+                reply_timeout.get_or_insert_with(|| Box::pin(tokio::time::sleep(REPLY_TIMEOUT)));
             }
-            (false, _) => patience = None,
+            (false, _) => reply_timeout = None,
         }
-        let arrived = tokio::select! {
-            arrived = upstream::event(&mut upstream, 0) => arrived,
+        let event = tokio::select! {
+            event = upstream::event(&mut upstream, 0) => event,
             () = connection.has_more.notified() => continue,
             () = ring_changes(&mut rings) => {
                 let ring = rings.as_ref().and_then(|rings| rings.borrow().clone());
                 waits_for_tls = ring.as_ref().is_some_and(|ring| lacks_tls(upstream.as_ref(), shared, ring));
-                let primary = connection.to.filter(|_| !connection.terms.is_admin);
+                let primary = connection.to.filter(|_| !connection.settings.is_admin);
                 is_former = primary.zip(ring).is_some_and(|(to, ring)| !ring.shards.values().any(|shard| shard.primary == to));
                 continue;
             }
-            () = ends_at(&mut patience) => return End::Lost,
+            () = sleep_or_pending(&mut reply_timeout) => return End::Lost,
             () = &mut idle => {
                 if !std::mem::take(&mut was_used) && is_empty {
-                    return End::Over;
+                    return End::Obsolete;
                 }
-                idle.set(tokio::time::sleep(IDLE));
+                idle.set(tokio::time::sleep(IDLE_TIMEOUT));
                 continue;
             }
         };
-        match arrived {
-            Arrived::Nothing => continue,
-            Arrived::NotThere => return End::Unheard,
-            Arrived::Gone => return End::Lost,
-            Arrived::Bytes => {}
+        match event {
+            UpstreamEvent::Nothing => continue,
+            UpstreamEvent::Unreachable => return End::NotExecuted,
+            UpstreamEvent::Closed => return End::Lost,
+            UpstreamEvent::Bytes => {}
         }
         while let Some(primary) = &mut upstream {
-            match primary.reply(&mut reply, wants) {
+            match primary.reply(&mut reply, options) {
                 Ok(None) => break,
-                Ok(Some(Reply::Given { .. })) => {
+                Ok(Some(Reply::Answered { .. })) => {
                     if !std::mem::replace(&mut is_proven, true) {
                         pool.forget_failures(connection.to);
                     }
@@ -340,16 +340,16 @@ async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, s
                     }
                     replies = 0;
                     connection.sent.set(connection.sent.get().saturating_sub(1));
-                    let answered = connection.asked.borrow_mut().pop_front();
-                    if let Some((exchange, number)) = answered {
-                        exchange.give(number, std::mem::take(&mut reply));
+                    let answered = connection.queue.borrow_mut().pop_front();
+                    if let Some((proxied, number)) = answered {
+                        proxied.set_reply(number, std::mem::take(&mut reply));
                     }
                 }
                 // Pooled connections have no subscriptions and no tracking.
                 Ok(Some(Reply::Message(_))) => {}
-                Ok(Some(Reply::Moved | Reply::Ended)) => return End::Unheard,
-                Err(Broken::Greeting(why)) => return End::Refused(why),
-                Err(error @ Broken::NoReply(_)) => {
+                Ok(Some(Reply::Moved | Reply::Ended)) => return End::NotExecuted,
+                Err(UpstreamError::Greeting(why)) => return End::Refused(why),
+                Err(error @ UpstreamError::NoReply(_)) => {
                     tracing::warn!(%error, "a member that executes requests of this one's clients");
                     return End::Lost;
                 }
@@ -361,19 +361,19 @@ async fn carry(pool: &Pool, connection: &PooledConnection, upstream: Upstream, s
 impl PooledConnection {
     /// How many replies the oldest part expects.
     fn replies_due(&self) -> Option<usize> {
-        let asked = self.asked.borrow();
-        let (exchange, number) = asked.front()?;
-        Some(exchange.part(*number)?.requests.replies())
+        let queue = self.queue.borrow();
+        let (proxied, number) = queue.front()?;
+        Some(proxied.part(*number)?.requests.replies())
     }
 
     /// Writes the queued parts to the upstream connection, up to its buffer limit.
     fn send(&self, upstream: &mut Option<Upstream>) {
         let Some(requests) = upstream.as_mut().and_then(Upstream::requests) else { return };
-        let asked = self.asked.borrow();
+        let queue = self.queue.borrow();
         while requests.len() < READ_AHEAD_BYTES_MAX
-            && let Some((exchange, number)) = asked.get(self.sent.get())
+            && let Some((proxied, number)) = queue.get(self.sent.get())
         {
-            requests.extend_from_slice(exchange.part(*number).map_or(&[], |part| part.requests.wire()));
+            requests.extend_from_slice(proxied.part(*number).map_or(&[], |part| part.requests.wire()));
             self.sent.set(self.sent.get().saturating_add(1));
         }
         upstream.iter_mut().for_each(Upstream::flush);

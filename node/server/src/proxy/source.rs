@@ -29,7 +29,7 @@ use crate::state::topology::ring_changes;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// After the cut-over, how long local messages are held back to wait for the source's last ones.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the member still listens to the source after that. A member that learns of the cut-over late still
 /// publishes there.
 const LINGER: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
         let drained = Arc::new(Notify::new());
         let notify = Arc::clone(&drained);
         shared.pubsub.mirror.sync(move || notify.notify_one());
-        let _ = timeout(DRAIN_MAX, drained.notified()).await;
+        let _ = timeout(DRAIN_TIMEOUT, drained.notified()).await;
         shared.pubsub.end_mirror();
         sleep(LINGER).await;
     };
@@ -81,16 +81,16 @@ async fn discover(thread: &Thread) {
             is_due =
                 !found.as_ref().is_ok_and(|it| !it.topology.is_cluster && it.source.url().kind == SourceKind::Redis);
             following.servers.send_if_modified(|known| {
-                let is_news = match (&*known, &found) {
+                let has_changed = match (&*known, &found) {
                     (Some(Ok(old)), Ok(new)) => old.topology != new.topology || old.source.url() != new.source.url(),
                     // The primary may be up although its Sentinels are not.
                     (Some(Ok(_)), Err(_)) => false,
                     _ => true,
                 };
-                if is_news {
+                if has_changed {
                     *known = Some(found);
                 }
-                is_news
+                has_changed
             });
         }
         sleep(DISCOVERY_INTERVAL_MIN).await;

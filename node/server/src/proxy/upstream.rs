@@ -21,14 +21,14 @@ use ringmaster_runtime::peer::keys::MemberConnector;
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-use super::agreed::Agreed;
+use super::agreed::ConnectionState;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
 use crate::state::Shared;
 
 /// Tells a member that forwards requests that another member is the primary. No command and no script replies with this
 /// kind of error.
-pub(crate) const MOVED_ON: &[u8] = b"!5\r\nMOVED\r\n";
+pub(crate) const NOT_PRIMARY: &[u8] = b"!5\r\nMOVED\r\n";
 /// The request was executed, and has no reply. As with [`NOT_PRIMARY`], no command and no script replies with this kind
 /// of error.
 pub(crate) const DONE: &[u8] = b"!4\r\nDONE\r\n";
@@ -43,16 +43,16 @@ const RAW: &[u8] = b"RAW ";
 pub(crate) const READ_AHEAD_BYTES_MAX: usize = 1 << 20;
 /// How long to wait for a former primary's outstanding replies. If it is alive, it reports immediately which requests
 /// it has not executed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a primary is tried again: it may not be up yet, or not know its role.
 pub(crate) const RETRY: Duration = Duration::from_millis(5);
 /// How long a member may take to accept a connection, including the TLS handshake.
-pub(crate) const DIAL_LIMIT: Duration = Duration::from_secs(1);
+pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum and maximum size of a read. The size starts small, and grows while reads are long.
 const READ_BYTES_MIN: usize = 2 << 10;
 const READ_BYTES: usize = 64 << 10;
 /// Reading from the primary stops while this many bytes wait for the client.
-pub(crate) const KEPT_BYTES_MAX: usize = 1 << 20;
+pub(crate) const BACKLOG_BYTES_MAX: usize = 1 << 20;
 /// A buffer that grew beyond this is freed once it is empty: most connections are idle most of the time.
 const EMPTY_BYTES_MAX: usize = 16 << 10;
 
@@ -76,20 +76,20 @@ pub(crate) struct Upstream {
     /// The number of outstanding replies to the greeting.
     greetings: usize,
     /// The number of upcoming replies to drop, because the client has already received them.
-    known: usize,
+    duplicates: usize,
     begun: Requests,
 }
 
 enum State {
     Dialling(Pin<Box<dyn Future<Output = io::Result<ClientStream>>>>),
-    There(ClientStream),
+    Connected(ClientStream),
 }
 
 /// The kind of frame that is being read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Frame {
     Greeting,
-    Known,
+    Duplicate,
     Message,
     /// A control frame between members, such as [`DONE`].
     Mark,
@@ -99,17 +99,17 @@ enum Frame {
 }
 
 /// An event on an upstream connection.
-pub(crate) enum Arrived {
+pub(crate) enum UpstreamEvent {
     Nothing,
     Bytes,
     /// The primary could not be reached, and nothing was sent to it.
-    NotThere,
-    Gone,
+    Unreachable,
+    Closed,
 }
 
 /// A reply or a message that has come in full.
 pub(crate) enum Reply {
-    Given {
+    Answered {
         is_error: bool,
     },
     Message(Vec<u8>),
@@ -121,23 +121,23 @@ pub(crate) enum Reply {
 
 /// How to pass replies on to the client.
 #[derive(Clone, Copy)]
-pub(crate) struct Wants {
+pub(crate) struct ReplyOptions {
     pub(crate) protocol: Protocol,
     /// The client has suppressed the reply to the oldest request.
-    pub(crate) silence: bool,
+    pub(crate) is_silent: bool,
 }
 
 /// The target of an upstream connection, and the contents of its greeting.
 pub(crate) struct Destination<'a> {
     pub(crate) primary: Option<(Holder, String, u16)>,
     /// The timeout for the TCP connect, at most [`DIAL_TIMEOUT`].
-    pub(crate) connect_limit: Duration,
+    pub(crate) connect_timeout: Duration,
     /// `None` for a plaintext connection.
     pub(crate) tls: Option<MemberConnector>,
     pub(crate) marks: bool,
     /// The client's signed identity. `None` if the client is authenticated by its password alone.
     pub(crate) introduction: Option<[Vec<u8>; 3]>,
-    pub(crate) agreed: &'a Agreed,
+    pub(crate) state: &'a ConnectionState,
     /// A transaction that the client began here. The client already has the replies to these requests.
     pub(crate) begun: &'a Requests,
     /// How many of the first requests are resent ones, whose replies the client already has.
@@ -147,7 +147,7 @@ pub(crate) struct Destination<'a> {
 impl Upstream {
     /// Starts connecting to the primary after `pause`.
     pub(crate) fn dial(destination: Destination<'_>, pause: Duration) -> Self {
-        let Destination { primary, connect_limit, tls, marks, introduction, agreed, begun, answered } = destination;
+        let Destination { primary, connect_timeout, tls, marks, introduction, state, begun, answered } = destination;
         let holder = primary.as_ref().map(|(holder, ..)| *holder);
         let is_over_tls = tls.is_some();
         let dialling = async move {
@@ -157,17 +157,17 @@ impl Upstream {
                 tokio::time::sleep(pause).await;
             }
             let (_, host, port) = primary.ok_or(io::ErrorKind::NotConnected)?;
-            let there = async {
+            let connect = async {
                 let connecting = TcpStream::connect((host.as_str(), port));
-                let stream = tokio::time::timeout(connect_limit, connecting).await??;
+                let stream = tokio::time::timeout(connect_timeout, connecting).await??;
                 configure_socket(&stream)?;
                 let Some(tls) = tls else { return Ok(ClientStream::Plain(stream)) };
                 let (stream, session) = tls.connect(stream).await?;
                 Ok(ClientStream::over_tls(stream, session))
             };
-            tokio::time::timeout(DIAL_LIMIT, there).await?
+            tokio::time::timeout(DIAL_TIMEOUT, connect).await?
         };
-        let greeting = agreed.as_requests(marks, introduction);
+        let greeting = state.as_requests(marks, introduction);
         Self {
             holder,
             marks,
@@ -182,24 +182,24 @@ impl Upstream {
             frame: Frame::Greeting,
             message: Vec::new(),
             greetings: greeting.replies(),
-            known: begun.replies().saturating_add(answered),
+            duplicates: begun.replies().saturating_add(answered),
             begun: begun.clone(),
         }
     }
 
     /// Reuses an idle connection, and queues the transaction that the client has begun since its last use. Returns
     /// `None` if the primary has closed the connection.
-    pub(crate) fn again(mut self, begun: &Requests) -> Option<Self> {
-        let State::There(stream) = &mut self.state else { return None };
+    pub(crate) fn reuse(mut self, begun: &Requests) -> Option<Self> {
+        let State::Connected(stream) = &mut self.state else { return None };
         let read = stream.try_read_buf(&mut self.unread);
         let is_open = read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
-        self.known = begun.replies();
+        self.duplicates = begun.replies();
         self.unwritten.extend_from_slice(begun.wire());
         is_open.then_some(self)
     }
 
     /// Frees the buffers, and returns whether the connection is idle and can be reused later.
-    pub(crate) fn rests(&mut self) -> bool {
+    pub(crate) fn suspend(&mut self) -> bool {
         let is_idle = self.is_greeted() && !self.is_finished && self.unwritten.is_empty() && self.unread.is_empty();
         (self.unwritten, self.unread, self.message) = Default::default();
         is_idle
@@ -217,7 +217,7 @@ impl Upstream {
 
     /// Writes as much as the socket accepts without blocking. [`event`] writes the rest, and reports a failure.
     pub(crate) fn flush(&mut self) {
-        if let State::There(stream) = &mut self.state
+        if let State::Connected(stream) = &mut self.state
             && !self.unwritten.is_empty()
             && let Ok(count) = stream.try_write(&self.unwritten)
         {
@@ -233,7 +233,7 @@ impl Upstream {
     /// The memory use of the connection's buffers.
     pub(crate) fn held_bytes(&self) -> usize {
         let Self { unwritten, unread, message, state, .. } = self;
-        let of_stream = if let State::There(stream) = state { stream.held_bytes() } else { 0 };
+        let of_stream = if let State::Connected(stream) = state { stream.held_bytes() } else { 0 };
         of_stream
             .saturating_add(unwritten.capacity())
             .saturating_add(unread.capacity())
@@ -250,16 +250,20 @@ impl Upstream {
         if !self.is_finished
             && self.is_greeted()
             && self.unwritten.is_empty()
-            && let State::There(stream) = &mut self.state
+            && let State::Connected(stream) = &mut self.state
         {
             self.is_finished = true;
-            stream.end_writing();
+            stream.shutdown_write();
         }
     }
 
     /// Parses the next reply or message from the input. A reply's bytes are appended to `to_client` as they arrive,
     /// unless the reply is dropped.
-    pub(crate) fn reply(&mut self, to_client: &mut Vec<u8>, wants: Wants) -> Result<Option<Reply>, Broken> {
+    pub(crate) fn reply(
+        &mut self,
+        to_client: &mut Vec<u8>,
+        options: ReplyOptions,
+    ) -> Result<Option<Reply>, UpstreamError> {
         let mut at = self.taken;
         let outcome = loop {
             let rest = self.unread.get(at..).unwrap_or_default();
@@ -273,38 +277,38 @@ impl Upstream {
                     Some(b'!') => Frame::Mark,
                     first if self.greetings > 0 => {
                         if first == Some(&b'-') {
-                            return Err(Broken::Greeting(String::from_utf8_lossy(bytes).trim_end().to_owned()));
+                            return Err(UpstreamError::Greeting(String::from_utf8_lossy(bytes).trim_end().to_owned()));
                         }
                         Frame::Greeting
                     }
-                    _ if self.known > 0 => Frame::Known,
+                    _ if self.duplicates > 0 => Frame::Duplicate,
                     first => Frame::Reply { is_error: first == Some(&b'-') },
                 };
             }
             match self.frame {
                 Frame::Message | Frame::Mark => self.message.extend_from_slice(bytes),
-                Frame::Reply { .. } if !wants.silence => {
+                Frame::Reply { .. } if !options.is_silent => {
                     to_client.reserve(bytes.len() + self.frames.string_bytes_left().min(READ_BYTES));
-                    pass(bytes, is_text, wants.protocol, to_client);
+                    pass(bytes, is_text, options.protocol, to_client);
                 }
-                Frame::Reply { .. } | Frame::Greeting | Frame::Known => {}
+                Frame::Reply { .. } | Frame::Greeting | Frame::Duplicate => {}
             }
             at = at.saturating_add(piece.len);
             if !piece.ends {
                 continue;
             }
             match self.frame {
-                Frame::Mark if self.message == MOVED_ON => break Some(Reply::Moved),
+                Frame::Mark if self.message == NOT_PRIMARY => break Some(Reply::Moved),
                 Frame::Mark if self.message == ENDED => break Some(Reply::Ended),
                 Frame::Mark if raw_content(&self.message).is_some() => {
                     to_client.extend_from_slice(raw_content(&self.message).unwrap_or_default())
                 }
                 Frame::Message => break Some(Reply::Message(std::mem::take(&mut self.message))),
-                Frame::Greeting => self.note_greeting(),
-                Frame::Mark if self.greetings > 0 => self.note_greeting(),
-                Frame::Mark if self.known == 0 => break Some(Reply::Given { is_error: false }),
-                Frame::Known | Frame::Mark => self.known = self.known.saturating_sub(1),
-                Frame::Reply { is_error } => break Some(Reply::Given { is_error }),
+                Frame::Greeting => self.count_greeting_reply(),
+                Frame::Mark if self.greetings > 0 => self.count_greeting_reply(),
+                Frame::Mark if self.duplicates == 0 => break Some(Reply::Answered { is_error: false }),
+                Frame::Duplicate | Frame::Mark => self.duplicates = self.duplicates.saturating_sub(1),
+                Frame::Reply { is_error } => break Some(Reply::Answered { is_error }),
             }
         };
         self.taken = at;
@@ -315,7 +319,7 @@ impl Upstream {
         Ok(outcome)
     }
 
-    fn note_greeting(&mut self) {
+    fn count_greeting_reply(&mut self) {
         self.greetings = self.greetings.saturating_sub(1);
         if self.greetings == 0 {
             self.unwritten.extend_from_slice(self.begun.wire());
@@ -353,7 +357,7 @@ pub(crate) fn pass(piece: &[u8], is_text: bool, protocol: Protocol, to_client: &
 
 /// The primary has refused the greeting, or has sent invalid RESP.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum UpstreamError {
     #[error("it refuses the greeting: {0}")]
     Greeting(String),
     #[error(transparent)]
@@ -362,54 +366,54 @@ pub(crate) enum Broken {
 
 /// Waits for the next event on an upstream connection, and performs its I/O. `waiting_bytes` is the size of the
 /// client's reply backlog.
-pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize) -> Arrived {
+pub(crate) async fn event(upstream: &mut Option<Upstream>, waiting_bytes: usize) -> UpstreamEvent {
     let Some(upstream) = upstream else { return std::future::pending().await };
     let stream = match &mut upstream.state {
-        State::There(stream) => stream,
+        State::Connected(stream) => stream,
         State::Dialling(dialling) => {
             return match dialling.await {
                 Ok(stream) => {
-                    upstream.state = State::There(stream);
-                    Arrived::Nothing
+                    upstream.state = State::Connected(stream);
+                    UpstreamEvent::Nothing
                 }
-                Err(_) => Arrived::NotThere,
+                Err(_) => UpstreamEvent::Unreachable,
             };
         }
     };
-    let may_read = waiting_bytes < KEPT_BYTES_MAX;
+    let may_read = waiting_bytes < BACKLOG_BYTES_MAX;
     tokio::select! {
         // Read first: a primary that has closed the connection may have reported which requests it did not execute.
         biased;
         ready = stream.readable(), if may_read => {
             if ready.is_err() {
-                return Arrived::Gone;
+                return UpstreamEvent::Closed;
             }
             upstream.unread.reserve(upstream.read_bytes);
             match stream.try_read_buf(&mut upstream.unread) {
-                Ok(0) => Arrived::Gone,
+                Ok(0) => UpstreamEvent::Closed,
                 Ok(count) => {
                     upstream.read_bytes = count.saturating_mul(4).clamp(READ_BYTES_MIN, READ_BYTES);
-                    Arrived::Bytes
+                    UpstreamEvent::Bytes
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     free_if_empty(&mut upstream.unread);
-                    Arrived::Nothing
+                    UpstreamEvent::Nothing
                 }
-                Err(_) => Arrived::Gone,
+                Err(_) => UpstreamEvent::Closed,
             }
         }
         ready = stream.writable(), if !upstream.unwritten.is_empty() => {
             if ready.is_err() {
-                return Arrived::Gone;
+                return UpstreamEvent::Closed;
             }
             match stream.try_write(&upstream.unwritten) {
                 Ok(count) => {
                     upstream.unwritten.drain(..count);
                     free_if_empty(&mut upstream.unwritten);
-                    Arrived::Nothing
+                    UpstreamEvent::Nothing
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Arrived::Nothing,
-                Err(_) => Arrived::Gone,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => UpstreamEvent::Nothing,
+                Err(_) => UpstreamEvent::Closed,
             }
         }
         else => std::future::pending().await,
@@ -428,7 +432,7 @@ pub(crate) fn tls_to_members(shared: &Shared, ring: &Ring, is_client_over_tls: b
     shared.tls.get().filter(|_| over_tls).map(|tls| tls.to_members.clone())
 }
 
-pub(crate) async fn ends_at(sleep: &mut Option<Pin<Box<Sleep>>>) {
+pub(crate) async fn sleep_or_pending(sleep: &mut Option<Pin<Box<Sleep>>>) {
     match sleep {
         Some(sleep) => sleep.await,
         None => std::future::pending().await,
@@ -449,14 +453,14 @@ mod tests {
 
     /// A connection whose greeting counts as answered, and that has no socket yet.
     fn greeted() -> Upstream {
-        let (agreed, begun) = (Agreed::default(), Requests::default());
+        let (state, begun) = (ConnectionState::default(), Requests::default());
         let destination = Destination {
             primary: None,
-            connect_limit: DIAL_LIMIT,
+            connect_timeout: DIAL_TIMEOUT,
             tls: None,
             marks: true,
             introduction: None,
-            agreed: &agreed,
+            state: &state,
             begun: &begun,
             answered: 0,
         };
@@ -471,36 +475,36 @@ mod tests {
         let mut upstream = Some(greeted());
         tokio::select! {
             biased;
-            arrived = event(&mut upstream, 0) => assert!(matches!(arrived, Arrived::NotThere)),
+            outcome = event(&mut upstream, 0) => assert!(matches!(outcome, UpstreamEvent::Unreachable)),
             () = std::future::ready(()) => panic!("it waits"),
         }
     }
 
     #[test]
-    fn a_silent_connection_holds_no_large_buffer() {
+    fn an_idle_connection_holds_no_large_buffer() {
         let mut upstream = greeted();
-        let (mut to_client, wants) = (Vec::new(), Wants { protocol: Protocol::Resp2, silence: false });
+        let (mut to_client, options) = (Vec::new(), ReplyOptions { protocol: Protocol::Resp2, is_silent: false });
         upstream.unread = [b"$1000000\r\n".to_vec(), vec![b'v'; 600_000]].concat();
         assert!(upstream.held_bytes() >= 600_000);
-        assert!(matches!(upstream.reply(&mut to_client, wants), Ok(None)) && upstream.is_amid_reply());
+        assert!(matches!(upstream.reply(&mut to_client, options), Ok(None)) && upstream.is_amid_reply());
         upstream.unread = [vec![b'v'; 400_000], b"\r\n".to_vec()].concat();
-        assert!(matches!(upstream.reply(&mut to_client, wants), Ok(Some(Reply::Given { is_error: false }))));
+        assert!(matches!(upstream.reply(&mut to_client, options), Ok(Some(Reply::Answered { is_error: false }))));
         assert_eq!((to_client.len(), upstream.is_amid_reply()), (1_000_012, false));
         assert!(upstream.held_bytes() <= EMPTY_BYTES_MAX, "{}", upstream.held_bytes());
     }
 
     #[tokio::test]
-    async fn no_room_is_kept_where_nothing_came() {
+    async fn no_buffer_is_reserved_for_a_drained_socket() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (stream, accepted) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
         let (mut primary, _) = accepted.unwrap();
         let mut upstream = greeted();
-        upstream.state = State::There(ClientStream::Plain(stream.unwrap()));
+        upstream.state = State::Connected(ClientStream::Plain(stream.unwrap()));
         let (mut upstream, mut to_client) = (Some(upstream), Vec::new());
         primary.write_all(b"+OK\r\n").await.unwrap();
-        assert!(matches!(event(&mut upstream, 0).await, Arrived::Bytes));
-        let wants = Wants { protocol: Protocol::Resp2, silence: false };
-        assert!(matches!(upstream.as_mut().unwrap().reply(&mut to_client, wants), Ok(Some(Reply::Given { .. }))));
+        assert!(matches!(event(&mut upstream, 0).await, UpstreamEvent::Bytes));
+        let options = ReplyOptions { protocol: Protocol::Resp2, is_silent: false };
+        assert!(matches!(upstream.as_mut().unwrap().reply(&mut to_client, options), Ok(Some(Reply::Answered { .. }))));
         let next = tokio::time::timeout(Duration::from_millis(50), event(&mut upstream, 0)).await;
         assert!(next.is_err(), "a drained socket is not read again");
         let held = upstream.unwrap().held_bytes();

@@ -5,14 +5,14 @@
 use ringmaster_engine::{CommandSpec, Flags, Handler, Merge, Routing, SessionCommand, slot_of_scan};
 use ringmaster_ring::{Database, Slot};
 
-use super::scope::{is_about_messages, is_of_connection};
+use super::scope::{is_dispatched_locally, is_pubsub_command};
 use super::{CROSS_SLOT, slot_of};
 
-const HALF_A_PAIR: &str = "ERR wrong number of arguments for 'mset' command";
+const MSET_ARITY: &str = "ERR wrong number of arguments for 'mset' command";
 
 /// How a client sees the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Entry {
+pub(crate) enum ClientMode {
     /// Cluster mode is off. `forwards_listeners` is set if the ring's feature level lets subscribers be forwarded to
     /// the primary.
     Standalone { forwards_listeners: bool },
@@ -36,26 +36,26 @@ pub(crate) enum Route {
     Refused(&'static str),
 }
 
-pub(crate) fn route(entry: Entry, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
-    match (entry, spec.handler) {
-        (Entry::Proxy { is_sharded }, _) => by_rule(is_sharded, db, spec, args),
-        (Entry::Standalone { forwards_listeners }, Handler::Session(command))
-            if is_of_connection(command, args) || !forwards_listeners && is_about_messages(command) =>
+pub(crate) fn route(mode: ClientMode, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
+    match (mode, spec.handler) {
+        (ClientMode::Proxy { is_sharded }, _) => proxy_route(is_sharded, db, spec, args),
+        (ClientMode::Standalone { forwards_listeners }, Handler::Session(command))
+            if is_dispatched_locally(command, args) || !forwards_listeners && is_pubsub_command(command) =>
         {
             Route::Local
         }
-        (Entry::Standalone { .. }, _) => Route::Primary(Slot::FIRST),
-        (Entry::Cluster { .. }, Handler::Session(SessionCommand::Wait)) => Route::History,
-        (Entry::Cluster { .. }, Handler::Session(_)) if !spec.flags.has(Flags::SCRIPT) => Route::Local,
-        (Entry::Cluster { reads_from_replicas: true }, _) if spec.flags.has(Flags::READONLY) => Route::Local,
-        (Entry::Cluster { .. }, _) => match slot_of(db, spec, args, true) {
+        (ClientMode::Standalone { .. }, _) => Route::Primary(Slot::FIRST),
+        (ClientMode::Cluster { .. }, Handler::Session(SessionCommand::Wait)) => Route::History,
+        (ClientMode::Cluster { .. }, Handler::Session(_)) if !spec.flags.has(Flags::SCRIPT) => Route::Local,
+        (ClientMode::Cluster { reads_from_replicas: true }, _) if spec.flags.has(Flags::READONLY) => Route::Local,
+        (ClientMode::Cluster { .. }, _) => match slot_of(db, spec, args, true) {
             Ok(slot) => slot.map_or(Route::Local, Route::Primary),
             Err(_) => Route::Refused(CROSS_SLOT),
         },
     }
 }
 
-fn by_rule(is_sharded: bool, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
+fn proxy_route(is_sharded: bool, db: Database, spec: &CommandSpec, args: &[&[u8]]) -> Route {
     let rule = spec.routing(args).unwrap_or(Routing::Refused(Routing::ONE_MEMBER));
     match (rule, db.slot()) {
         (Routing::Connection, _) => Route::Local,
@@ -72,7 +72,7 @@ fn by_rule(is_sharded: bool, db: Database, spec: &CommandSpec, args: &[&[u8]]) -
         (Routing::Key | Routing::Keys(_), None) => match (slot_of(db, spec, args, true), rule) {
             // Without keys, any primary can run the script or report the error.
             (Ok(slot), _) => Route::Primary(slot.unwrap_or(Slot::FIRST)),
-            (Err(_), _) if spec.name == "mset" && args.len().is_multiple_of(2) => Route::Refused(HALF_A_PAIR),
+            (Err(_), _) if spec.name == "mset" && args.len().is_multiple_of(2) => Route::Refused(MSET_ARITY),
             (Err(_), Routing::Keys(_)) => Route::Split,
             (Err(_), _) => Route::Refused(CROSS_SLOT),
         },
@@ -88,13 +88,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_routed_by_its_command_and_its_clients_entry() {
+    fn a_request_is_routed_by_its_command_and_client_mode() {
         let bucket = Database::of_bucket(16, BucketPlacement::OneShard);
         let clients = [
-            (Entry::Standalone { forwards_listeners: true }, Database::ZERO),
-            (Entry::Cluster { reads_from_replicas: true }, Database::ZERO),
-            (Entry::Proxy { is_sharded: true }, Database::ZERO),
-            (Entry::Proxy { is_sharded: true }, bucket),
+            (ClientMode::Standalone { forwards_listeners: true }, Database::ZERO),
+            (ClientMode::Cluster { reads_from_replicas: true }, Database::ZERO),
+            (ClientMode::Proxy { is_sharded: true }, Database::ZERO),
+            (ClientMode::Proxy { is_sharded: true }, bucket),
         ];
         let [any, a, own] = [Slot::FIRST, Slot::of_key(b"a"), bucket.slot().unwrap()].map(Primary);
         let (crossed, partial) = (Refused(CROSS_SLOT), Refused(Routing::ONE_MEMBER));
@@ -113,11 +113,7 @@ mod tests {
             ("MONITOR", [any, Local, partial, partial]),
         ] {
             let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-            assert_eq!(
-                clients.map(|(entry, db)| route(entry, db, lookup(args[0]).unwrap(), &args)),
-                routes,
-                "{request}"
-            );
+            assert_eq!(clients.map(|(mode, db)| route(mode, db, lookup(args[0]).unwrap(), &args)), routes, "{request}");
         }
     }
 }

@@ -15,22 +15,23 @@ use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
 /// Whether a client that is redirected to `primary` may retry on its existing connection to this member.
-pub(crate) fn leads_back(thread: &Thread, topology: &Topology, client: &Client, primary: MemberId) -> bool {
+pub(crate) fn would_loop(thread: &Thread, topology: &Topology, client: &Client, primary: MemberId) -> bool {
     let ring = &topology.ring;
-    let (Some(me), Some((shard, place, _))) = (ring.members.get(&topology.me), ring.stable_address_of(primary)) else {
+    let (Some(me), Some((shard, address, _))) = (ring.members.get(&topology.me), ring.stable_address_of(primary))
+    else {
         return false;
     };
-    let is_guest = thread.config.guest_port == Some(client.laddr.port());
-    let was_there = !me.is_active() && me.place == Some(place);
+    let is_at_unassigned = thread.config.guest_port == Some(client.laddr.port());
+    let had_address = !me.is_active() && me.place == Some(address);
     primary != topology.me
         && me.shard == Some(shard)
-        && (is_guest || was_there || thread.shared.retirement.ends_at_redirect(client))
+        && (is_at_unassigned || had_address || thread.shared.retirement.closes_at_redirect(client))
 }
 
 /// Whether a client should reconnect now, because its address routes to the shard's current primary instead.
-pub(crate) fn is_to_connect_again(thread: &Thread, client: &Client) -> bool {
+pub(crate) fn should_reconnect(thread: &Thread, client: &Client) -> bool {
     let Some(topology) = thread.rings.newest() else { return false };
     let ring = &topology.ring;
     let shard = ring.members.get(&topology.me).and_then(|me| ring.shards.get(&me.shard?));
-    shard.is_some_and(|shard| leads_back(thread, &topology, client, shard.primary.member))
+    shard.is_some_and(|shard| would_loop(thread, &topology, client, shard.primary.member))
 }

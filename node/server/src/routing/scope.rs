@@ -7,20 +7,20 @@ use super::is_primary;
 use crate::state::thread::Thread;
 
 /// Whether cluster mode is off and another member is the primary, which must answer requests about the server.
-pub(crate) fn is_for_primary(thread: &Thread) -> bool {
+pub(crate) fn forwards_to_primary(thread: &Thread) -> bool {
     !thread.config.cluster_mode && thread.rings.newest().is_some_and(|topology| !is_primary(thread, &topology))
 }
 
 /// Whether subscribers are served by the primary, directly or by forwarding. An older primary does not mark messages
 /// apart from replies, so a forwarded subscriber would be disconnected at each change of primary. Below that feature
 /// level, subscribers are served by the member that they are connected to.
-pub(crate) fn listeners_follow(thread: &Thread) -> bool {
+pub(crate) fn can_forward_listeners(thread: &Thread) -> bool {
     !thread.config.cluster_mode
         && thread.rings.newest().is_some_and(|topology| topology.ring.has(Feature::ForwardedListeners))
 }
 
 /// Whether a command is dispatched locally: it depends only on the connection, or its handler does its own routing.
-pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool {
+pub(super) fn is_dispatched_locally(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
         Acl, Asking, Auth, Bgsave, Client, Cluster, Command, Debug, Discard, Eval, EvalRo, Evalsha, EvalshaRo, Exec,
         Fcall, FcallRo, Flushtag, Hello, Ping, Quit, Readonly, Readwrite, Replicaof, Reset, Save, Select, Shutdown,
@@ -53,12 +53,12 @@ pub(super) fn is_of_connection(command: SessionCommand, args: &[&[u8]]) -> bool 
 }
 
 /// Whether a command replies only with confirmation messages, one per channel or pattern.
-pub(crate) fn is_confirmed_by_messages(command: SessionCommand) -> bool {
+pub(crate) fn is_subscription_command(command: SessionCommand) -> bool {
     use SessionCommand::{Psubscribe, Punsubscribe, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe};
     matches!(command, Psubscribe | Punsubscribe | Ssubscribe | Subscribe | Sunsubscribe | Unsubscribe)
 }
 
-pub(super) fn is_about_messages(command: SessionCommand) -> bool {
+pub(super) fn is_pubsub_command(command: SessionCommand) -> bool {
     use SessionCommand::{Publish, Pubsub, Spublish};
-    is_confirmed_by_messages(command) || matches!(command, Publish | Pubsub | Spublish)
+    is_subscription_command(command) || matches!(command, Publish | Pubsub | Spublish)
 }

@@ -28,7 +28,7 @@ pub(crate) use log::{Context, Entry as LogEntry};
 use parking_lot::{Mutex, RwLock};
 use ringmaster_ring::UserRules;
 pub use selector::RuleError;
-pub(crate) use selector::{Asked, Denied};
+pub(crate) use selector::{AccessRequest, Denial};
 pub use sources::user_problem;
 use sources::{Sources, UsersByName};
 pub(crate) use user::User;
@@ -43,23 +43,23 @@ pub struct Acl {
     /// The effective users.
     users: RwLock<UsersByName>,
     /// The users of buckets. They take precedence over all others, and ACL commands do not list, save or change them.
-    of_buckets: RwLock<UsersByName>,
+    bucket_users: RwLock<UsersByName>,
     /// Incremented after each change. Never 0.
     version: AtomicU64,
     log: Mutex<Log>,
-    errands: OnceLock<Sender<Arc<AclFileRequest>>>,
+    file_requests: OnceLock<Sender<Arc<AclFileRequest>>>,
 }
 
 impl Default for Acl {
     fn default() -> Self {
         let sources = Sources::default();
         Self {
-            users: RwLock::new(sources.in_force()),
-            of_buckets: RwLock::default(),
+            users: RwLock::new(sources.effective_users()),
+            bucket_users: RwLock::default(),
             sources: Mutex::new(sources),
             version: AtomicU64::new(1),
             log: Mutex::default(),
-            errands: OnceLock::new(),
+            file_requests: OnceLock::new(),
         }
     }
 }
@@ -81,7 +81,7 @@ impl Acl {
     /// Whether any data may be inaccessible to clients without a password.
     pub(crate) fn has_passwords(&self) -> bool {
         self.is_authentication_required()
-            || !self.of_buckets.read().is_empty()
+            || !self.bucket_users.read().is_empty()
             || self.users.read().values().any(|user| !user.no_password)
     }
 
@@ -96,7 +96,7 @@ impl Acl {
     }
 
     pub(crate) fn user(&self, name: &[u8]) -> Option<Arc<User>> {
-        let of_bucket = self.of_buckets.read().get(name).cloned();
+        let of_bucket = self.bucket_users.read().get(name).cloned();
         of_bucket.or_else(|| self.users.read().get(name).cloned())
     }
 
@@ -130,7 +130,7 @@ impl Acl {
     }
 
     /// Returns a copy of the user with `change` applied. A missing user starts out as a new one.
-    pub(crate) fn user_after<E>(
+    pub(crate) fn preview_change<E>(
         &self,
         name: &[u8],
         change: impl FnOnce(&mut User) -> Result<(), E>,
@@ -144,7 +144,7 @@ impl Acl {
     /// Changes a user on this member only. On an error nothing is changed.
     pub(crate) fn change_user<E>(&self, name: &[u8], change: impl FnOnce(&mut User) -> Result<(), E>) -> Result<(), E> {
         self.change(|sources| {
-            sources.put_own(self.user_after(name, change)?);
+            sources.put_own(self.preview_change(name, change)?);
             Ok(())
         })
     }
@@ -155,36 +155,36 @@ impl Acl {
     }
 
     /// Applies the users from the ring.
-    pub(crate) fn take_shared(&self, users: &ringmaster_ring::Users) {
-        self.change(|sources| sources.take_shared(users));
+    pub(crate) fn set_ring_users(&self, users: &ringmaster_ring::Users) {
+        self.change(|sources| sources.set_ring_users(users));
     }
 
     /// Applies the buckets from the ring.
-    pub(crate) fn take_buckets(&self, ring: &ringmaster_ring::Ring) {
-        *self.of_buckets.write() = buckets::users_of(&ring.buckets, ring.feature_level);
+    pub(crate) fn set_buckets(&self, ring: &ringmaster_ring::Ring) {
+        *self.bucket_users.write() = buckets::users_of(&ring.buckets, ring.feature_level);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Converts a user to the form in which the ring stores it. `None` if that is impossible: the ring needs UTF-8
     /// names and rules.
-    pub(crate) fn as_shared(&self, user: &User) -> Option<(String, UserRules)> {
+    pub(crate) fn to_ring_user(&self, user: &User) -> Option<(String, UserRules)> {
         let mut user = user.clone();
         if user.name() == DEFAULT && self.has_password_file() {
             // Each member adds the passwords from its file.
             user.set_passwords(Vec::new());
         }
-        sources::as_shared(&user)
+        sources::to_ring_user(&user)
     }
 
     /// The users that clients created or changed locally before the ring supported users, if the ring can store them.
-    pub(crate) fn left_behind(&self) -> BTreeMap<String, UserRules> {
-        let left = self.sources.lock().left_behind();
-        left.iter().filter_map(|user| self.as_shared(user)).collect()
+    pub(crate) fn local_only_users(&self) -> BTreeMap<String, UserRules> {
+        let left = self.sources.lock().local_only_users();
+        left.iter().filter_map(|user| self.to_ring_user(user)).collect()
     }
 
     /// Whether this user is the same on all members.
-    pub(crate) fn is_everywhere(&self, name: &[u8]) -> bool {
-        self.sources.lock().is_everywhere(name)
+    pub(crate) fn is_on_all_members(&self, name: &[u8]) -> bool {
+        self.sources.lock().is_on_all_members(name)
     }
 
     /// Whether the users come from an ACL file, in which case the ring does not change them.
@@ -200,13 +200,13 @@ impl Acl {
     fn change<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
         let mut sources = self.sources.lock();
         let changed = change(&mut sources);
-        *self.users.write() = sources.in_force();
+        *self.users.write() = sources.effective_users();
         self.version.fetch_add(1, Ordering::AcqRel);
         changed
     }
 
     /// Adds a refusal to the ACL log, which sets the entry's count and id.
-    pub(crate) fn note_refusal(&self, entry: LogEntry) {
+    pub(crate) fn log_refusal(&self, entry: LogEntry) {
         self.log.lock().add(entry);
     }
 
@@ -227,15 +227,15 @@ impl Acl {
         self.log.lock().reset();
     }
 
-    fn take_errands_by(&self, orders: Sender<Arc<AclFileRequest>>) {
-        let _first_wins = self.errands.set(orders);
+    fn set_file_requests(&self, sender: Sender<Arc<AclFileRequest>>) {
+        let _first_wins = self.file_requests.set(sender);
     }
 
     /// Asks the file thread to load or save the ACL file. `None` if there is no ACL file.
-    pub(crate) fn run_errand(&self, kind: AclFileAction) -> Option<Arc<AclFileRequest>> {
-        let errand = Arc::new(AclFileRequest::new(kind));
-        self.errands.get()?.send(Arc::clone(&errand)).ok()?;
-        Some(errand)
+    pub(crate) fn request_file_action(&self, kind: AclFileAction) -> Option<Arc<AclFileRequest>> {
+        let request = Arc::new(AclFileRequest::new(kind));
+        self.file_requests.get()?.send(Arc::clone(&request)).ok()?;
+        Some(request)
     }
 }
 

@@ -68,7 +68,7 @@ impl Rate {
 }
 
 /// Applies a ring's buckets. `former` holds those of the previous ring.
-pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_level: bool) {
+pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_level: bool) {
     if former.is_empty() && ring.buckets.is_empty() {
         return;
     }
@@ -111,8 +111,8 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_l
             shared.stats.reset_bucket(bucket.db);
         }
     }
-    shared.pubsub.take_buckets(&ring.buckets);
-    shared.acl.take_buckets(ring);
+    shared.pubsub.set_buckets(&ring.buckets);
+    shared.acl.set_buckets(ring);
     let uid_in = |buckets: &Buckets, name: &str| buckets.buckets.get(name).map(|bucket| bucket.uid.clone());
     let is_gone = |name: &str| uid_in(former, name).is_some_and(|uid| Some(uid) != uid_in(&ring.buckets, name));
     for client in shared.registry.all() {
@@ -124,7 +124,7 @@ pub(crate) fn take(shared: &Shared, former: &Arc<Buckets>, ring: &Ring, is_new_l
 
 /// Evicts up to `budget` keys from each bucket that is over its memory limit, and deletes the keys and scripts of
 /// deleted buckets. Call this frequently.
-pub fn keep_buckets(
+pub fn maintain_buckets(
     engine: &Engine,
     newest_ring: &dyn Fn() -> Option<Arc<Ring>>,
     (now, budget): (UnixMs, usize),

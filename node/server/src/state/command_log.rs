@@ -84,7 +84,7 @@ impl Default for CommandLogs {
             long_bytes: AtomicUsize::new(0),
             times_all: AtomicBool::new(false),
         };
-        logs.note_thresholds();
+        logs.update_derived();
         logs
     }
 }
@@ -100,7 +100,7 @@ impl CommandLogs {
 
     pub(crate) fn set_threshold(&self, measure: Measure, threshold: i64) {
         self.of(measure).threshold.store(threshold, Ordering::Relaxed);
-        self.note_thresholds();
+        self.update_derived();
     }
 
     pub(crate) fn latency_threshold_ms(&self) -> u64 {
@@ -109,7 +109,7 @@ impl CommandLogs {
 
     pub(crate) fn set_latency_threshold_ms(&self, threshold_ms: u64) {
         self.latency_threshold_ms.store(threshold_ms, Ordering::Relaxed);
-        self.note_thresholds();
+        self.update_derived();
     }
 
     /// Whether a command of this duration is recorded in any log.
@@ -133,15 +133,15 @@ impl CommandLogs {
         bytes >= self.long_bytes.load(Ordering::Relaxed)
     }
 
-    fn note_thresholds(&self) {
+    fn update_derived(&self) {
         let bytes_of = |log: &CommandLog| usize::try_from(log.threshold()).unwrap_or(usize::MAX);
         self.long_bytes.store(bytes_of(&self.request).min(bytes_of(&self.reply)), Ordering::Relaxed);
         let step = coarse_step();
         let is_below = |time: Duration| time < step;
         let logs_short = u64::try_from(self.time.threshold()).is_ok_and(|us| is_below(Duration::from_micros(us)));
         let latency_ms = self.latency_threshold_ms();
-        let notes_short = latency_ms > 0 && is_below(Duration::from_millis(latency_ms));
-        self.times_all.store(logs_short || notes_short, Ordering::Relaxed);
+        let monitors_short = latency_ms > 0 && is_below(Duration::from_millis(latency_ms));
+        self.times_all.store(logs_short || monitors_short, Ordering::Relaxed);
     }
 }
 
@@ -263,12 +263,12 @@ impl Stopwatch {
     pub(crate) fn lap(&self, began: Mono) -> Option<Duration> {
         let now = clock_gettime(ClockId::MonotonicCoarse);
         let coarse = (now.tv_sec, now.tv_nsec);
-        if self.coarse.replace(coarse) == coarse { None } else { Some(self.look(began)) }
+        if self.coarse.replace(coarse) == coarse { None } else { Some(self.precise_lap(began)) }
     }
 
     /// Like [`lap`](Self::lap), but always reads the precise clock.
     #[cold]
-    pub(crate) fn look(&self, began: Mono) -> Duration {
+    pub(crate) fn precise_lap(&self, began: Mono) -> Duration {
         let now = boot_now();
         now.since(began.max(self.ended.replace(now)))
     }
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_timed_one_by_one_where_the_coarse_clock_cannot_tell() {
+    fn every_command_is_timed_if_a_threshold_is_below_the_coarse_clocks_step() {
         let logs = CommandLogs::default();
         assert!(!logs.times_all() && !logs.may_be_long(1_000) && logs.may_be_long(1 << 20));
         logs.set_threshold(Measure::Time, 0);

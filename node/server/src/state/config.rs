@@ -23,7 +23,7 @@ use super::options::ServeConfig;
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum ValueType {
     YesNo,
     /// An inclusive range.
     Integer(i64, i64),
@@ -38,9 +38,9 @@ enum Form {
 }
 
 /// A setting that has the same effect as in Valkey. Client limits are separate: see [`SETTINGS`].
-struct Live {
+struct LiveSetting {
     name: &'static str,
-    form: Form,
+    form: ValueType,
     show: fn(&Shared) -> String,
     /// Called only with valid values.
     set: fn(&Shared, &str),
@@ -58,109 +58,109 @@ const SPLIT: &str = "proxy-split-transactions";
 const FENCE: &str = "min-replicas-to-write";
 const FENCED: &str = "99";
 
-const LIVE: &[Live] = &[
-    Live {
+const LIVE: &[LiveSetting] = &[
+    LiveSetting {
         name: "acllog-max-len",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| shared.acl.log_len_max().to_string(),
         set: |shared, len| shared.acl.set_log_len_max(number(len)),
     },
-    Live {
+    LiveSetting {
         name: DEFRAG,
-        form: Form::YesNo,
+        form: ValueType::YesNo,
         show: |shared| if defragments(shared) { "yes" } else { "no" }.to_owned(),
-        set: |shared, defragments| shared.kept.put(DEFRAG, defragments),
+        set: |shared, defragments| shared.stored_settings.put(DEFRAG, defragments),
     },
-    Live {
+    LiveSetting {
         name: SCRIPT_TIME,
-        form: Form::Integer(1, 5_000),
+        form: ValueType::Integer(1, 5_000),
         show: |shared| shared.scripts.bucket_time_limit_ms.load(Relaxed).to_string(),
         set: |shared, ms| shared.scripts.bucket_time_limit_ms.store(number(ms), Relaxed),
     },
-    Live {
+    LiveSetting {
         name: "busy-reply-threshold",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| shared.scripts.threshold_ms().load(Relaxed).to_string(),
         set: |shared, ms| shared.scripts.threshold_ms().store(number(ms), Relaxed),
     },
-    Live {
+    LiveSetting {
         name: "cluster-slot-stats-enabled",
-        form: Form::YesNo,
+        form: ValueType::YesNo,
         show: |shared| if shared.traffic.has_slot_stats() { "yes" } else { "no" }.to_owned(),
         set: |shared, enabled| shared.traffic.set_slot_stats(enabled == "yes"),
     },
-    Live {
+    LiveSetting {
         name: "commandlog-execution-slower-than",
-        form: Form::Integer(-1, MAX),
+        form: ValueType::Integer(-1, MAX),
         show: |shared| log(shared, Measure::Time).threshold().to_string(),
         set: |shared, us| shared.command_logs.set_threshold(Measure::Time, number(us)),
     },
-    Live {
+    LiveSetting {
         name: "commandlog-large-reply-max-len",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| log(shared, Measure::Reply).len_max().to_string(),
         set: |shared, len| log(shared, Measure::Reply).set_len_max(number(len)),
     },
-    Live {
+    LiveSetting {
         name: "commandlog-large-request-max-len",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| log(shared, Measure::Request).len_max().to_string(),
         set: |shared, len| log(shared, Measure::Request).set_len_max(number(len)),
     },
-    Live {
+    LiveSetting {
         name: "commandlog-reply-larger-than",
-        form: Form::Integer(-1, MAX),
+        form: ValueType::Integer(-1, MAX),
         show: |shared| log(shared, Measure::Reply).threshold().to_string(),
         set: |shared, bytes| shared.command_logs.set_threshold(Measure::Reply, number(bytes)),
     },
-    Live {
+    LiveSetting {
         name: "commandlog-request-larger-than",
-        form: Form::Integer(-1, MAX),
+        form: ValueType::Integer(-1, MAX),
         show: |shared| log(shared, Measure::Request).threshold().to_string(),
         set: |shared, bytes| shared.command_logs.set_threshold(Measure::Request, number(bytes)),
     },
-    Live {
+    LiveSetting {
         name: "commandlog-slow-execution-max-len",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| log(shared, Measure::Time).len_max().to_string(),
         set: |shared, len| log(shared, Measure::Time).set_len_max(number(len)),
     },
-    Live {
+    LiveSetting {
         name: "latency-monitor-threshold",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| shared.command_logs.latency_threshold_ms().to_string(),
         set: |shared, ms| shared.command_logs.set_latency_threshold_ms(number(ms)),
     },
-    Live {
+    LiveSetting {
         name: TRACKING,
-        form: Form::YesNo,
+        form: ValueType::YesNo,
         show: |shared| if tracks_latency(shared) { "yes" } else { "no" }.to_owned(),
-        set: |shared, tracks| shared.kept.put(TRACKING, tracks),
+        set: |shared, tracks| shared.stored_settings.put(TRACKING, tracks),
     },
-    Live {
+    LiveSetting {
         name: PERCENTILES,
-        form: Form::Percentiles,
-        show: |shared| shared.kept.get(PERCENTILES).unwrap_or_else(|| "50 99 99.9".to_owned()),
-        set: |shared, percentiles| shared.kept.put(PERCENTILES, percentiles),
+        form: ValueType::Percentiles,
+        show: |shared| shared.stored_settings.get(PERCENTILES).unwrap_or_else(|| "50 99 99.9".to_owned()),
+        set: |shared, percentiles| shared.stored_settings.put(PERCENTILES, percentiles),
     },
-    Live {
+    LiveSetting {
         name: "notify-keyspace-events",
-        form: Form::Events,
+        form: ValueType::Events,
         show: |shared| shared.notifications.classes(None).to_string(),
         set: |shared, letters| {
             shared.notifications.set(Classes::parse(letters).unwrap_or_default());
             shared.observe();
         },
     },
-    Live {
+    LiveSetting {
         name: SPLIT,
-        form: Form::YesNo,
+        form: ValueType::YesNo,
         show: |shared| if splits_transactions(shared) { "yes" } else { "no" }.to_owned(),
-        set: |shared, splits| shared.kept.put(SPLIT, splits),
+        set: |shared, splits| shared.stored_settings.put(SPLIT, splits),
     },
-    Live {
+    LiveSetting {
         name: "tracking-table-max-keys",
-        form: Form::Integer(0, MAX),
+        form: ValueType::Integer(0, MAX),
         show: |shared| shared.tracking.keys_max().to_string(),
         set: |shared, keys| shared.tracking.set_keys_max(number(keys)),
     },
@@ -177,9 +177,9 @@ fn number<T: std::str::FromStr + Default>(text: &str) -> T {
 
 /// The values that clients have set for settings that no other component stores.
 #[derive(Debug, Default)]
-pub(crate) struct Kept(Mutex<BTreeMap<&'static str, String>>);
+pub(crate) struct StoredSettings(Mutex<BTreeMap<&'static str, String>>);
 
-impl Kept {
+impl StoredSettings {
     fn get(&self, name: &'static str) -> Option<String> {
         self.0.lock().get(name).cloned()
     }
@@ -191,12 +191,12 @@ impl Kept {
 
 /// Every setting and its value, by name.
 pub(crate) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static str, String> {
-    let fixed = fixed().map(|(name, value, _)| (name, of_member(name, shared, config).unwrap_or(value.to_owned())));
+    let fixed = fixed().map(|(name, value, _)| (name, member_value(name, shared, config).unwrap_or(value.to_owned())));
     let without_effect = WITHOUT_EFFECT
         .iter()
-        .map(|(name, value, _)| (*name, shared.kept.get(name).unwrap_or_else(|| (*value).to_owned())));
+        .map(|(name, value, _)| (*name, shared.stored_settings.get(name).unwrap_or_else(|| (*value).to_owned())));
     let live = LIVE.iter().map(|live| (live.name, (live.show)(shared)));
-    let limits = shared.limits.present();
+    let limits = shared.limits.current();
     let limits = SETTINGS.iter().map(|setting| (setting.name, (setting.show)(&limits)));
     let mut all: BTreeMap<_, _> = fixed.chain(without_effect).chain(live).chain(limits).collect();
     for (alias, name) in ALIASES {
@@ -209,24 +209,24 @@ pub(crate) fn all(shared: &Shared, config: &ServeConfig) -> BTreeMap<&'static st
 
 /// Whether `activedefrag` is on, so that the member defragments even without memory pressure.
 pub(crate) fn defragments(shared: &Shared) -> bool {
-    shared.kept.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
+    shared.stored_settings.get(DEFRAG).is_none_or(|defragments| defragments == "yes")
 }
 
 /// The zone that INFO and HELLO report, for clients that prefer members in their own zone: the setting, or else the
 /// member's zone in the ring. Empty if there is neither.
 pub(crate) fn availability_zone(shared: &Shared) -> String {
     let in_ring = || Some(shared.ring()?.members.get(&shared.holder.member)?.placement.zone.clone());
-    shared.kept.get("availability-zone").filter(|zone| !zone.is_empty()).or_else(in_ring).unwrap_or_default()
+    shared.stored_settings.get("availability-zone").filter(|zone| !zone.is_empty()).or_else(in_ring).unwrap_or_default()
 }
 
 /// Whether the proxy port divides a transaction of writes among the slots of its keys.
 pub(crate) fn splits_transactions(shared: &Shared) -> bool {
-    shared.kept.get(SPLIT).is_some_and(|splits| splits == "yes")
+    shared.stored_settings.get(SPLIT).is_some_and(|splits| splits == "yes")
 }
 
 /// Whether INFO shows each command's latencies. They are always measured, for the metrics.
 pub(crate) fn tracks_latency(shared: &Shared) -> bool {
-    shared.kept.get(TRACKING).is_none_or(|tracks| tracks == "yes")
+    shared.stored_settings.get(TRACKING).is_none_or(|tracks| tracks == "yes")
 }
 
 /// The percentiles that INFO shows of each command's times.
@@ -245,7 +245,7 @@ fn fixed() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
 }
 
 /// The value of a fixed setting, if it depends on the member.
-fn of_member(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String> {
+fn member_value(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String> {
     Some(match name {
         "bind" => config.bind.clone(),
         "cluster-enabled" => if config.cluster_mode { "yes" } else { "no" }.to_owned(),
@@ -296,7 +296,7 @@ impl Change {
             return Ok(Self { name, value: form.read(value)? });
         }
         if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == name) {
-            let mut limits = shared.limits.present();
+            let mut limits = shared.limits.current();
             // Valkey's own example for this setting is a percentage of `maxmemory`.
             let percent = value.strip_suffix('%').filter(|_| name == "maxmemory-clients").and_then(|n| n.parse().ok());
             let bytes = percent.map(|percent: u64| shared.engine.maxmemory_bytes().saturating_mul(percent) / 100);
@@ -309,30 +309,30 @@ impl Change {
         if name == FENCE && ["0", FENCED].contains(&value) && shared.can_be_followed() {
             return Ok(Self { name: FENCE, value: value.to_owned() });
         }
-        let (name, holds, why) = fixed().find(|(other, ..)| *other == name).ok_or(Refusal::Unknown)?;
-        let holds = of_member(name, shared, config).unwrap_or_else(|| holds.to_owned());
-        let same_bytes = || parse_bytes(value).is_some_and(|bytes| Some(bytes) == parse_bytes(&holds));
+        let (name, current, why) = fixed().find(|(other, ..)| *other == name).ok_or(Refusal::Unknown)?;
+        let current = member_value(name, shared, config).unwrap_or_else(|| current.to_owned());
+        let same_bytes = || parse_bytes(value).is_some_and(|bytes| Some(bytes) == parse_bytes(&current));
         // Many clients set the current value again at every start.
-        if holds.eq_ignore_ascii_case(value.trim()) || same_bytes() {
-            return Ok(Self { name, value: holds });
+        if current.eq_ignore_ascii_case(value.trim()) || same_bytes() {
+            return Ok(Self { name, value: current });
         }
         Err(why.to_owned().into())
     }
 
     /// Whether applying the change does anything. A fixed setting may be set to its current value, which has no effect.
-    pub(crate) fn is_made(&self, shared: &Shared) -> bool {
+    pub(crate) fn has_effect(&self, shared: &Shared) -> bool {
         let moves_fence = self.name == FENCE && (self.value == FENCED) != shared.pause.is_fenced.load(Relaxed);
         moves_fence || !fixed().any(|(name, ..)| name == self.name)
     }
 
-    pub(crate) fn make(&self, shared: &Shared) {
+    pub(crate) fn apply(&self, shared: &Shared) {
         let Self { name, value } = self;
         if let Some(live) = LIVE.iter().find(|live| live.name == *name) {
             (live.set)(shared, value);
         } else if let Some(setting) = SETTINGS.iter().find(|setting| setting.name == *name) {
             shared.limit_clients(|limits| (setting.set)(limits, value));
         } else if WITHOUT_EFFECT.iter().any(|(other, ..)| other == name) {
-            shared.kept.put(name, value);
+            shared.stored_settings.put(name, value);
         } else if *name == FENCE {
             shared.pause.is_fenced.store(value == FENCED, Relaxed);
         }
@@ -362,7 +362,7 @@ pub fn setting_problem(name: &str, value: &str) -> Option<String> {
     Some(fixed.map_or("there is no such setting".to_owned(), |(_, _, why)| format!("cannot be changed so: {why}")))
 }
 
-impl Form {
+impl ValueType {
     /// Returns the normalized value, or Valkey's error message if it is invalid.
     fn read(self, text: &str) -> Result<String, String> {
         let number = || text.parse::<i64>().map_err(|_| "argument couldn't be parsed into an integer".to_owned());
@@ -383,8 +383,9 @@ impl Form {
                 .map(|classes| classes.to_string())
                 .ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned()),
             Self::Percentiles => {
-                let is_part = |word: &str| word.parse::<f64>().is_ok_and(|percent| (0.0..=100.0).contains(&percent));
-                match text.split_ascii_whitespace().all(is_part) {
+                let is_percentile =
+                    |word: &str| word.parse::<f64>().is_ok_and(|percent| (0.0..=100.0).contains(&percent));
+                match text.split_ascii_whitespace().all(is_percentile) {
                     true => Ok(text.to_owned()),
                     false => Err(format!("{PERCENTILES} parameters should sit between [0.0,100.0]")),
                 }
@@ -405,7 +406,7 @@ mod tests {
     const NAMES_OF_VALKEY: &str = include_str!("config/valkey_names.txt");
 
     #[test]
-    fn every_name_of_valkey_is_known_and_stands_in_one_table() {
+    fn every_valkey_setting_is_in_exactly_one_table() {
         let limits = SETTINGS.iter().map(|setting| setting.name);
         let names = LIVE.iter().map(|live| live.name).chain(limits).chain(fixed().map(|(name, ..)| name));
         let mut names: Vec<&str> = names.chain(WITHOUT_EFFECT.iter().map(|(name, ..)| *name)).collect();
@@ -417,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn the_author_of_a_resource_is_told_what_is_wrong() {
+    fn invalid_settings_in_a_resource_are_explained() {
         for (name, value) in [
             ("notify-keyspace-events", "Ex"),
             ("Timeout", "60"),
@@ -441,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_has_a_valid_value_from_the_start() {
+    fn settings_without_effect_have_valid_defaults() {
         for (name, value, form) in WITHOUT_EFFECT {
             assert_eq!(form.read(value).as_deref(), Ok(*value), "{name}");
         }

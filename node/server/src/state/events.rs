@@ -17,7 +17,7 @@ impl Shared {
     /// Turns the engine's change reports on if any listener needs them, and off otherwise.
     pub(crate) fn observe(&self) {
         // Serialize the check and the update, so that a thread cannot apply a stale result.
-        let _in_turn = self.observing.lock();
+        let _guard = self.observing.lock();
         let is_tracked = self.tracking.clients() > 0 || self.pubsub.followers.want_any(Topic::Invalidations);
         self.tracking.is_active.store(is_tracked, Ordering::SeqCst);
         self.engine.set_observing(is_tracked || self.notifications.are_on());
@@ -25,7 +25,7 @@ impl Shared {
     }
 
     /// Called while the key's lane is held.
-    pub(super) fn note_change(&self, changed: &KeyChange<'_>) {
+    pub(super) fn on_key_change(&self, changed: &KeyChange<'_>) {
         let namespace = changed.db.bucket();
         if self.tracking.is_active() && !matches!(changed.event, KeyEvent::New | KeyEvent::Miss) {
             self.invalidate_everywhere(namespace, changed);
@@ -33,7 +33,7 @@ impl Shared {
                 BUCKET_DATABASES.for_each(|bucket| self.invalidate_everywhere(Some(bucket), changed));
             }
         }
-        self.notifications.tell(changed, |channel, payload| {
+        self.notifications.notify(changed, |channel, payload| {
             // Until the cut-over, subscribers get the notifications of the source.
             if self.is_following() {
                 return;

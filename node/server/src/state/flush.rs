@@ -20,18 +20,18 @@ use super::registry::Client;
 
 /// The other shards' answer: `None` while pending, then whether the flush succeeded.
 #[derive(Debug, Default)]
-pub(crate) struct Flushing(Mutex<Option<bool>>);
+pub(crate) struct PendingFlush(Mutex<Option<bool>>);
 
-impl Flushing {
+impl PendingFlush {
     /// Creates a pending flush, and the callback that stores its outcome and pokes the client.
     fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, OnFlushed) {
         let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
         let answered = Arc::clone(&flushing);
-        let note = move |is_done| {
+        let on_flushed = move |is_done| {
             *answered.0.lock() = Some(is_done);
             client.poke();
         };
-        (flushing, Box::new(note))
+        (flushing, Box::new(on_flushed))
     }
 
     pub(crate) fn outcome(&self) -> Option<bool> {
@@ -42,8 +42,8 @@ impl Flushing {
 impl Shared {
     /// Flushes a tag in all shards, and pokes the client with the outcome. `None` if this server cannot reach any
     /// shard.
-    pub(crate) fn flush_tag(&self, db: Database, tag: Tag, client: &Arc<Client>) -> Option<Arc<Flushing>> {
-        let (flushing, flushed) = Flushing::awaited_by(client);
+    pub(crate) fn flush_tag(&self, db: Database, tag: Tag, client: &Arc<Client>) -> Option<Arc<PendingFlush>> {
+        let (flushing, flushed) = PendingFlush::awaited_by(client);
         self.control().flush_tag(db, tag, flushed).then_some(flushing)
     }
 
@@ -53,8 +53,8 @@ impl Shared {
         &self,
         databases: Vec<Option<Database>>,
         client: &Arc<Client>,
-    ) -> Option<Arc<Flushing>> {
-        let (flushing, flushed) = Flushing::awaited_by(client);
+    ) -> Option<Arc<PendingFlush>> {
+        let (flushing, flushed) = PendingFlush::awaited_by(client);
         self.control().flush_moved_slots(databases, flushed).then_some(flushing)
     }
 }

@@ -16,40 +16,40 @@ use super::thread::Thread;
 
 /// How long subscribers have to reconnect and get redirected. A client that neither follows redirects nor tries another
 /// member receives no messages during this time.
-const LASTS: Duration = Duration::from_secs(2);
+const DURATION: Duration = Duration::from_secs(2);
 
 /// These libraries forget their configured address, and learn of other members only from redirects. Others query the
 /// Service again or refresh the topology periodically, and are left alone: node-redis (6.3) loses its subscriptions if
 /// it is redirected.
-const FORGETFUL: [&str; 3] = ["redis-py", "valkey-py", "redis-rb"];
+const LIBRARIES_NEEDING_REDIRECT: [&str; 3] = ["redis-py", "valkey-py", "redis-rb"];
 
 #[derive(Debug, Default)]
 pub(crate) struct LastCall(AtomicBool);
 
 /// Whether a client must now subscribe at another member. Clients that see a single server know only the Service, so
 /// they are exempt.
-pub(crate) fn sends_on(thread: &Thread, client: &Client) -> bool {
+pub(crate) fn must_redirect(thread: &Thread, client: &Client) -> bool {
     thread.shared.last_call.0.load(Ordering::Acquire)
         && thread.config.cluster_mode
         && !client.at_proxy_port.load(Ordering::Relaxed)
-        && is_forgetful(client)
+        && needs_redirect(client)
         && thread.rings.newest().is_some_and(|topology| topology.is_retired())
 }
 
-fn is_forgetful(client: &Client) -> bool {
+fn needs_redirect(client: &Client) -> bool {
     let library = &client.names.lock().lib_name;
     // Older versions of these libraries do not send their name.
-    let is_old = library.is_empty() && client.shown.resp.load(Ordering::Relaxed) == 2;
-    is_old || FORGETFUL.iter().any(|name| library.starts_with(name))
+    let is_old = library.is_empty() && client.info.resp.load(Ordering::Relaxed) == 2;
+    is_old || LIBRARIES_NEEDING_REDIRECT.iter().any(|name| library.starts_with(name))
 }
 
 impl Shared {
     /// Starts redirecting subscribers to other members. Returns how long the process must keep running for that.
-    pub fn send_subscribers_on(&self) -> Duration {
+    pub fn redirect_subscribers(&self) -> Duration {
         self.last_call.0.store(true, Ordering::Release);
         let mut subscribers = self.registry.all();
-        subscribers.retain(|client| client.is_subscriber() && is_forgetful(client));
+        subscribers.retain(|client| client.is_subscriber() && needs_redirect(client));
         subscribers.iter().for_each(|client| client.poke());
-        if subscribers.is_empty() { Duration::ZERO } else { LASTS }
+        if subscribers.is_empty() { Duration::ZERO } else { DURATION }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct Series {
 pub(crate) struct LatencyMonitor(Mutex<BTreeMap<&'static str, Series>>);
 
 impl LatencyMonitor {
-    pub(crate) fn note(&self, event: &'static str, sample: Sample) {
+    pub(crate) fn record(&self, event: &'static str, sample: Sample) {
         let mut events = self.0.lock();
         let series = events.entry(event).or_default();
         series.max_ms = series.max_ms.max(sample.took_ms);
@@ -60,15 +60,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_has_one_sample_and_old_ones_go() {
+    fn each_second_keeps_one_sample_and_old_ones_are_dropped() {
         let monitor = LatencyMonitor::default();
         for (unix_s, took_ms) in [(1, 5), (1, 9), (1, 7), (2, 6)] {
-            monitor.note("command", Sample { unix_s, took_ms });
+            monitor.record("command", Sample { unix_s, took_ms });
         }
         let series = monitor.all().remove("command").unwrap();
         assert_eq!(series.max_ms, 9);
         assert_eq!(series.samples, [Sample { unix_s: 1, took_ms: 9 }, Sample { unix_s: 2, took_ms: 6 }]);
-        (10..10 + SAMPLES_MAX as u64).for_each(|unix_s| monitor.note("command", Sample { unix_s, took_ms: 1 }));
+        (10..10 + SAMPLES_MAX as u64).for_each(|unix_s| monitor.record("command", Sample { unix_s, took_ms: 1 }));
         assert_eq!(monitor.all().remove("command").unwrap().samples.front().unwrap().unix_s, 10);
         assert_eq!((monitor.reset(&[b"other"]), monitor.reset(&[b"COMMAND"]), monitor.reset(&[])), (0, 1, 0));
     }

@@ -19,7 +19,7 @@ const ONE_CLIENT_DIVISOR: usize = 2;
 const TRACKED_KEY_BYTES: usize = 256;
 
 /// The minimum size that a queued request counts for against the query buffer limit.
-const WAITING_BYTES: usize = 512;
+const QUEUED_REQUEST_BYTES: usize = 512;
 
 /// The longest keepalive time that the kernel accepts.
 const KEEPALIVE_S_MAX: u64 = 32_767;
@@ -80,12 +80,12 @@ impl ClientLimits {
     /// part of one client's limit, as long as all clients (`together_bytes`) have memory to spare. Each request counts
     /// for at least [`QUEUED_REQUEST_BYTES`], so a client that sends short requests and never reads costs little
     /// memory.
-    pub(crate) fn may_wait(&self, requests: u64, bytes: usize, together_bytes: usize) -> bool {
+    pub(crate) fn can_queue(&self, requests: u64, bytes: usize, together_bytes: usize) -> bool {
         let most_of = |bytes: usize| bytes / 4 * 3;
-        let is_to_spare = self.memory_bytes_max == 0 || together_bytes <= most_of(self.memory_bytes_max);
-        is_to_spare
+        let has_spare_memory = self.memory_bytes_max == 0 || together_bytes <= most_of(self.memory_bytes_max);
+        has_spare_memory
             && bytes <= most_of(self.query_bytes_max)
-            && requests < (self.query_bytes_max / WAITING_BYTES) as u64
+            && requests < (self.query_bytes_max / QUEUED_REQUEST_BYTES) as u64
     }
 
     /// How many bytes one script may use.
@@ -103,7 +103,7 @@ impl ClientLimits {
     /// The default client memory of a member with `data_bytes_max` for data. Its container has room for at least this
     /// much, whichever operator version created it.
     #[must_use]
-    pub fn memory_beside(data_bytes_max: u64) -> u64 {
+    pub fn default_memory(data_bytes_max: u64) -> u64 {
         (data_bytes_max / 8).max(64 << 20)
     }
 }
@@ -137,22 +137,22 @@ impl OutputLimit {
 pub(crate) struct Limits {
     /// Incremented by every change, so that threads can detect changes without the lock.
     version: AtomicU64,
-    present: Mutex<ClientLimits>,
+    current: Mutex<ClientLimits>,
     /// Mirrors the value in `current`, for threads without a cached copy.
     memory_bytes_max: AtomicUsize,
 }
 
 impl Limits {
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClientLimits) -> T) -> T {
-        let mut present = self.present.lock();
-        let result = change(&mut present);
-        self.memory_bytes_max.store(present.memory_bytes_max, Ordering::Relaxed);
+        let mut current = self.current.lock();
+        let result = change(&mut current);
+        self.memory_bytes_max.store(current.memory_bytes_max, Ordering::Relaxed);
         self.version.fetch_add(1, Ordering::Release);
         result
     }
 
-    pub(crate) fn present(&self) -> ClientLimits {
-        *self.present.lock()
+    pub(crate) fn current(&self) -> ClientLimits {
+        *self.current.lock()
     }
 
     pub(crate) fn memory_bytes_max(&self) -> usize {
@@ -172,7 +172,7 @@ impl CachedLimits {
     pub(crate) fn of(&self, limits: &Limits) -> ClientLimits {
         let version = limits.version.load(Ordering::Acquire);
         if self.version.replace(version) != version {
-            self.limits.set(*limits.present.lock());
+            self.limits.set(*limits.current.lock());
         }
         self.limits.get()
     }
@@ -245,8 +245,8 @@ pub(crate) const SETTINGS: [Setting; 7] = [
     },
 ];
 
-fn put<T>(place: &mut T, value: Option<T>) -> Option<()> {
-    value.map(|value| *place = value)
+fn put<T>(target: &mut T, value: Option<T>) -> Option<()> {
+    value.map(|value| *target = value)
 }
 
 /// Sets a limit from its Redis name and value, such as `maxmemory-clients` and `64mb`.
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shown_of_a_limit_sets_it_to_the_same() {
+    fn every_limit_round_trips_through_its_text() {
         for limits in [ClientLimits::default(), ClientLimits::with_memory(64 << 20)] {
             for Setting { name, show, .. } in SETTINGS {
                 let mut again = limits;
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_written_as_in_the_field_and_what_is_wrong_changes_nothing() {
+    fn sizes_use_redis_units_and_an_invalid_value_changes_nothing() {
         let mut limits = ClientLimits::default();
         set_limit(&mut limits, "maxmemory-clients", "3mb").unwrap();
         set_limit(&mut limits, "client-output-buffer-limit", "pubsub 2k 1KB 5").unwrap();
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_sees_a_change_at_its_next_look() {
+    fn a_thread_sees_a_change_at_its_next_read() {
         let (limits, seen) = (Limits::default(), CachedLimits::default());
         limits.change(|limits| limits.connections_max = 7);
         assert_eq!(seen.of(&limits).connections_max, 7);

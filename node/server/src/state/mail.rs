@@ -13,7 +13,7 @@ use ringmaster_engine::{Protocol, ReplyBuf};
 use ringmaster_runtime::feed::Namespace;
 
 use super::registry::Client;
-use super::retirement::moving::Moving;
+use super::retirement::moving::MovingState;
 use super::tracking::Options;
 
 /// One message, encoded as a RESP3 push. RESP2 clients get an array with the same content.
@@ -30,7 +30,7 @@ pub(crate) struct Mail {
     /// For CLIENT LIST.
     pub(crate) tracking: Mutex<Option<Options>>,
     /// Set by `CLIENT MAINT_NOTIFICATIONS`.
-    pub(crate) moving: Moving,
+    pub(crate) moving: MovingState,
 }
 
 impl Mail {
@@ -44,7 +44,7 @@ impl Mail {
     }
 
     /// Removes all queued messages, and returns them with their total size.
-    fn empty(&self) -> (VecDeque<Message>, usize) {
+    fn drain(&self) -> (VecDeque<Message>, usize) {
         let messages = std::mem::take(&mut *self.queue.lock());
         let bytes = messages.iter().map(|message| message.len()).sum();
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
@@ -84,7 +84,7 @@ impl Client {
         if self.mail.bytes() == 0 {
             return VecDeque::new();
         }
-        let (messages, bytes) = self.mail.empty();
+        let (messages, bytes) = self.mail.drain();
         self.count_bytes(bytes.wrapping_neg());
         messages
     }
@@ -92,7 +92,7 @@ impl Client {
     /// Queues a message for this connection, or closes it if its unsent output would exceed `bytes_max`. Returns
     /// whether the message was queued.
     pub(crate) fn send(&self, message: &Message, bytes_max: usize) -> bool {
-        let unsent = self.shown.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes());
+        let unsent = self.info.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes());
         if unsent.saturating_add(message.len()) > bytes_max {
             self.ask_to_close();
             return false;

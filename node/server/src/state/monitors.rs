@@ -24,33 +24,33 @@ pub(crate) struct Monitors {
 
 /// Keeps a client registered as a monitor until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Monitoring {
+pub(crate) struct MonitorGuard {
     shared: Arc<Shared>,
     client: Arc<Client>,
 }
 
-impl Monitoring {
+impl MonitorGuard {
     pub(crate) fn begin(shared: &Arc<Shared>, client: &Arc<Client>) -> Self {
         let mut clients = shared.monitors.clients.lock();
         clients.push(Arc::clone(client));
         shared.monitors.count.store(clients.len(), Ordering::Relaxed);
-        client.shown.monitors.store(true, Ordering::Relaxed);
+        client.info.monitors.store(true, Ordering::Relaxed);
         Self { shared: Arc::clone(shared), client: Arc::clone(client) }
     }
 }
 
-impl Drop for Monitoring {
+impl Drop for MonitorGuard {
     fn drop(&mut self) {
         let mut clients = self.shared.monitors.clients.lock();
         clients.retain(|client| client.id != self.client.id);
         self.shared.monitors.count.store(clients.len(), Ordering::Relaxed);
-        self.client.shown.monitors.store(false, Ordering::Relaxed);
+        self.client.info.monitors.store(false, Ordering::Relaxed);
     }
 }
 
 impl Monitors {
     #[inline]
-    pub(crate) fn are_there(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.count.load(Ordering::Relaxed) > 0
     }
 
@@ -58,7 +58,7 @@ impl Monitors {
     /// script.
     #[cold]
     pub(crate) fn show(&self, spec: &CommandSpec, args: &[&[u8]], (db, from): (Database, &str), bytes_max: usize) {
-        if is_for_administrators(spec, args) {
+        if is_admin_command(spec, args) {
             return;
         }
         let line: Message = line(wall_now_us(), spec, args, (db, from)).into();
@@ -69,7 +69,7 @@ impl Monitors {
     }
 }
 
-fn is_for_administrators(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+fn is_admin_command(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     let is_admin = |subcommand: &&[u8]| {
         let subcommand = String::from_utf8_lossy(subcommand).to_ascii_lowercase();
         spec.subcommand_categories(&subcommand).any(|category| category == "admin")

@@ -77,7 +77,7 @@ impl Notifications {
     }
 
     /// Calls `publish` with the channel and payload of each notification of a change.
-    pub(crate) fn tell(&self, changed: &KeyChange<'_>, publish: impl Fn(&[u8], &[u8])) {
+    pub(crate) fn notify(&self, changed: &KeyChange<'_>, publish: impl Fn(&[u8], &[u8])) {
         let (classes, db) = (self.classes(changed.db.bucket()), changed.db.number());
         let Some(key) = changed.key.filter(|_| classes.has_channel()) else { return };
         for (_, event) in events(changed).into_iter().filter(|(class, _)| classes.has(*class)) {
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_setting_is_shown_as_it_was_meant() {
+    fn the_setting_is_shown_in_normalized_form() {
         for (given, shown) in [("", ""), ("KEA", "AKE"), ("Ex", "xE"), ("KEg$nmd", "g$dnKEm"), ("g", "g")] {
             assert_eq!(Classes::parse(given).unwrap().to_string(), shown, "{given}");
         }

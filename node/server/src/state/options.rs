@@ -11,7 +11,7 @@ pub struct ServeConfig {
     pub client_port: u16,
     /// The proxy port, at which the whole cluster looks like one server, whether or not the client port uses cluster
     /// mode.
-    pub outside_port: OutsidePort,
+    pub proxy_port: ProxyPort,
     /// The port for clients that connected through a stable address that is assigned to no member: see `redirect_loop`.
     pub guest_port: Option<u16>,
     /// The ports for memcached and HTTP clients.
@@ -19,8 +19,8 @@ pub struct ServeConfig {
     pub http_api_port: ProtocolPort,
     /// How long their requests wait for a reply before they get an error. memcached clients usually time out after a
     /// second, and then avoid the server for a long time.
-    pub memcached_patience_ms: u64,
-    pub http_patience_ms: u64,
+    pub memcached_timeout_ms: u64,
+    pub http_timeout_ms: u64,
     pub sentinel: Option<SentinelConfig>,
     pub threads: usize,
     /// Whether clients see Redis Cluster.
@@ -44,12 +44,12 @@ impl Default for ServeConfig {
         Self {
             bind: "127.0.0.1".into(),
             client_port: 6379,
-            outside_port: OutsidePort::None,
+            proxy_port: ProxyPort::None,
             guest_port: None,
             memcached_port: ProtocolPort::None,
             http_api_port: ProtocolPort::None,
-            memcached_patience_ms: 800,
-            http_patience_ms: 3_000,
+            memcached_timeout_ms: 800,
+            http_timeout_ms: 3_000,
             sentinel: None,
             threads: 1,
             cluster_mode: true,
@@ -106,7 +106,7 @@ fn parse_address(text: &str) -> Result<(String, u16), &'static str> {
 
 /// Whether the proxy port is open, and its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OutsidePort {
+pub enum ProxyPort {
     None,
     /// The default, which was not explicitly requested: skipped if the port is already in use.
     IfFree(u16),

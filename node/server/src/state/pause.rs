@@ -17,10 +17,10 @@ pub(crate) struct Pause {
 impl Pause {
     /// Starts a pause. An active pause is never shortened or weakened.
     pub(crate) fn begin(&self, until_ms: u64, writes_only: bool, now_ms: u64) {
-        let under_way = self.until_ms.load(Ordering::Relaxed) > now_ms;
-        let writes_only = writes_only && (!under_way || self.writes_only.load(Ordering::Relaxed));
+        let is_active = self.until_ms.load(Ordering::Relaxed) > now_ms;
+        let writes_only = writes_only && (!is_active || self.writes_only.load(Ordering::Relaxed));
         self.writes_only.store(writes_only, Ordering::Relaxed);
-        if under_way {
+        if is_active {
             self.until_ms.fetch_max(until_ms, Ordering::Release);
         } else {
             self.until_ms.store(until_ms, Ordering::Release);

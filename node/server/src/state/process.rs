@@ -3,7 +3,7 @@
 use std::fs::read_to_string;
 
 /// `USER_HZ`: the ticks per second in which the kernel reports CPU times.
-const TICKS_A_SECOND: f64 = 100.0;
+const TICKS_PER_S: f64 = 100.0;
 
 /// The processor time that the process has used.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -38,7 +38,7 @@ fn parse_stat(stat: &str) -> Option<CpuTimes> {
     // The program's name may contain any character, and ends at the last parenthesis.
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11).map(|field| field.parse::<f64>().ok());
-    let mut seconds = || Some(fields.next()?? / TICKS_A_SECOND);
+    let mut seconds = || Some(fields.next()?? / TICKS_PER_S);
     Some(CpuTimes { user_s: seconds()?, system_s: seconds()? })
 }
 

@@ -17,7 +17,7 @@ use ringmaster_ring::Buckets;
 use ringmaster_runtime::bus::{Message, Scope};
 pub(crate) use ringmaster_runtime::feed::Kind;
 use ringmaster_runtime::feed::{Announcer, Followers, Namespace, Topic};
-pub(crate) use subscriptions::{Subscriptions, is_about_keys};
+pub(crate) use subscriptions::{Subscriptions, is_keyspace_channel};
 
 use super::mail::encode;
 use super::registry::Client;
@@ -71,7 +71,7 @@ impl PubSub {
         self.backlog_bytes_max.store(backlog_bytes_max, Ordering::Relaxed);
     }
 
-    pub(crate) fn take_buckets(&self, buckets: &Buckets) {
+    pub(crate) fn set_buckets(&self, buckets: &Buckets) {
         let sharing = buckets.buckets.iter().filter(|(name, _)| has_shared_channels(name));
         *self.buckets.write() = sharing.map(|(name, bucket)| (name.clone().into_bytes(), bucket.db)).collect();
     }

@@ -30,7 +30,7 @@ pub(crate) struct Registry {
     last_id: AtomicU64,
     /// How many connections count against `maxclients`, and how many forwarded ones do not.
     count: AtomicUsize,
-    introduced: AtomicUsize,
+    forwarded: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
     memory: Arc<Memory>,
     /// When a TLS connection was last closed.
@@ -48,7 +48,7 @@ struct Memory {
 
 impl Registry {
     /// Makes this member's client ids distinct from other members', and small enough to be exact as JavaScript numbers.
-    pub(crate) fn number_as(&self, member: ringmaster_ring::MemberId) {
+    pub(crate) fn seed_ids(&self, member: ringmaster_ring::MemberId) {
         self.last_id.store(u64::from(member.0 % 9_000) * 1_000_000_000_000, Ordering::Relaxed);
     }
 
@@ -71,16 +71,16 @@ impl Registry {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed).saturating_add(self.introduced.load(Ordering::Relaxed))
+        self.count.load(Ordering::Relaxed).saturating_add(self.forwarded.load(Ordering::Relaxed))
     }
 
     /// Records the client whose requests another member forwards on this connection. That client counts against
     /// `maxclients` on the other member, so it is exempt here, for up to `forwarded_max` connections.
-    pub(crate) fn introduce(&self, client: &Client, origin: SocketAddr, introduced_max: usize) {
-        client.addr.speaks_for(origin);
-        let is_possible = self.introduced.load(Ordering::Relaxed) < introduced_max;
-        if is_possible && !client.is_introduced.swap(true, Ordering::Relaxed) {
-            self.introduced.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn mark_forwarded(&self, client: &Client, origin: SocketAddr, forwarded_max: usize) {
+        client.addr.set_origin(origin);
+        let is_possible = self.forwarded.load(Ordering::Relaxed) < forwarded_max;
+        if is_possible && !client.is_limit_exempt.swap(true, Ordering::Relaxed) {
+            self.forwarded.fetch_add(1, Ordering::Relaxed);
             self.count.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -97,10 +97,10 @@ impl Registry {
 
     /// Closes the clients that hold the most memory until the rest hold at most `bytes_max`. 0 means no limit.
     #[inline]
-    pub(crate) fn keep_within(&self, bytes_max: usize) {
-        let stays = || self.memory_bytes().saturating_sub(self.memory.leaving_bytes.load(Ordering::Relaxed));
-        if bytes_max > 0 && stays() > bytes_max {
-            self.evict_until(|| stays() <= bytes_max);
+    pub(crate) fn enforce_memory_limit(&self, bytes_max: usize) {
+        let remaining_bytes = || self.memory_bytes().saturating_sub(self.memory.leaving_bytes.load(Ordering::Relaxed));
+        if bytes_max > 0 && remaining_bytes() > bytes_max {
+            self.evict_until(|| remaining_bytes() <= bytes_max);
         }
     }
 
@@ -110,14 +110,14 @@ impl Registry {
         let clients = self.clients.lock();
         let mut largest: Vec<(usize, &Arc<Client>)> = clients
             .values()
-            .filter(|client| client.may_be_evicted())
+            .filter(|client| client.can_be_evicted())
             .map(|client| (client.held_bytes(), client))
             .collect();
         largest.sort_unstable_by_key(|(bytes, client)| (*bytes, client.id));
         while let Some((bytes, client)) = largest.pop()
             && !is_enough()
         {
-            client.leaves_with.store(bytes, Ordering::Relaxed);
+            client.evicted_bytes.store(bytes, Ordering::Relaxed);
             self.memory.leaving_bytes.fetch_add(bytes, Ordering::Relaxed);
             self.memory.evicted.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(id = client.id, addr = %client.addr, bytes, "closed: clients hold too much memory together");
@@ -148,7 +148,7 @@ impl Registry {
     }
 
     /// Like [`Self::over_tls`], but at least 1 if a TLS connection was closed in the last `within_ms`.
-    pub(crate) fn lately_over_tls(&self, within_ms: u64) -> usize {
+    pub(crate) fn recent_over_tls(&self, within_ms: u64) -> usize {
         let open = self.over_tls();
         let has_ended = self.tls_ended.lock().is_some_and(|ended| boot_now().ms_since(ended) < within_ms);
         open.max(has_ended.into())
@@ -173,12 +173,12 @@ impl Drop for Registration {
             *self.registry.tls_ended.lock() = Some(boot_now());
         }
         self.registry.clients.lock().remove(&self.client.id);
-        let Registry { count, introduced, .. } = &*self.registry;
-        let counted = if self.client.is_introduced.load(Ordering::Relaxed) { introduced } else { count };
+        let Registry { count, forwarded, .. } = &*self.registry;
+        let counted = if self.client.is_limit_exempt.load(Ordering::Relaxed) { forwarded } else { count };
         counted.fetch_sub(1, Ordering::Relaxed);
         let memory = &self.client.memory;
-        self.client.hold(0);
-        memory.leaving_bytes.fetch_sub(self.client.leaves_with.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.client.set_own_bytes(0);
+        memory.leaving_bytes.fetch_sub(self.client.evicted_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 }
 
@@ -212,9 +212,9 @@ pub(crate) struct Client {
     /// The memory that the client's script uses.
     script_bytes: AtomicUsize,
     /// The bytes that the client held when it was evicted. 0 if it was not.
-    leaves_with: AtomicUsize,
+    evicted_bytes: AtomicUsize,
     /// Set by CLIENT NO-EVICT.
-    stays: AtomicBool,
+    no_evict: AtomicBool,
     /// Wakes the connection's task.
     waker: AtomicWaker,
     pub(crate) over_tls: AtomicBool,
@@ -223,11 +223,11 @@ pub(crate) struct Client {
     /// The client connected to the proxy port while cluster mode is on.
     pub(crate) at_proxy_port: AtomicBool,
     /// Another member forwards this client's requests, so it does not count against `maxclients`.
-    is_introduced: AtomicBool,
-    pub(crate) shown: Shown,
+    is_limit_exempt: AtomicBool,
+    pub(crate) info: ClientInfo,
     pub(crate) names: Mutex<Names>,
     /// The client has been idle for long, so its buffers should be freed.
-    is_to_shrink: AtomicBool,
+    should_shrink: AtomicBool,
     /// Whether the first queued request is waiting for the member's role, for acknowledgements or for data.
     pub(crate) blocked: AtomicBool,
     pub(crate) block: Block,
@@ -247,7 +247,7 @@ pub(crate) struct ClientAddr {
 
 impl ClientAddr {
     /// Records that the peer is a member which forwards requests for the client at `origin`.
-    fn speaks_for(&self, origin: SocketAddr) {
+    fn set_origin(&self, origin: SocketAddr) {
         let _first_wins = self.origin.set(origin);
     }
 
@@ -256,24 +256,24 @@ impl ClientAddr {
         self.origin.get().is_some()
     }
 
-    pub(crate) fn shown(&self) -> SocketAddr {
+    pub(crate) fn effective(&self) -> SocketAddr {
         self.origin.get().copied().unwrap_or(self.peer)
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
-        self.shown().ip()
+        self.effective().ip()
     }
 }
 
 impl fmt::Display for ClientAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.shown())
+        write!(f, "{}", self.effective())
     }
 }
 
 /// The state that CLIENT LIST shows. The connection's task keeps it up to date.
 #[derive(Debug)]
-pub(crate) struct Shown {
+pub(crate) struct ClientInfo {
     pub(crate) db: AtomicU8,
     pub(crate) resp: AtomicU8,
     pub(crate) readonly: AtomicBool,
@@ -299,7 +299,7 @@ pub(crate) struct Shown {
 
 /// The memory that a connection's task holds, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Holdings {
+pub(crate) struct MemoryUsage {
     pub(crate) query: usize,
     pub(crate) query_free: usize,
     pub(crate) multi: usize,
@@ -334,14 +334,14 @@ impl Client {
             memory,
             own_bytes: AtomicUsize::new(0),
             script_bytes: AtomicUsize::new(0),
-            leaves_with: AtomicUsize::new(0),
-            stays: AtomicBool::new(false),
+            evicted_bytes: AtomicUsize::new(0),
+            no_evict: AtomicBool::new(false),
             waker: AtomicWaker::new(),
             over_tls: AtomicBool::new(false),
             certified_names: OnceLock::new(),
             at_proxy_port: AtomicBool::new(false),
-            is_introduced: AtomicBool::new(false),
-            shown: Shown {
+            is_limit_exempt: AtomicBool::new(false),
+            info: ClientInfo {
                 db: AtomicU8::new(0),
                 resp: AtomicU8::new(2),
                 readonly: AtomicBool::new(false),
@@ -359,7 +359,7 @@ impl Client {
                 reply_bytes: AtomicUsize::new(0),
             },
             names: Mutex::new(Names { user: DEFAULT.to_vec(), ..Names::default() }),
-            is_to_shrink: AtomicBool::new(false),
+            should_shrink: AtomicBool::new(false),
             blocked: AtomicBool::new(false),
             block: Block::default(),
             mail: Mail::default(),
@@ -374,7 +374,7 @@ impl Client {
         self.waker.wake();
     }
 
-    pub(crate) fn is_to_close(&self) -> bool {
+    pub(crate) fn should_close(&self) -> bool {
         self.close.load(Ordering::SeqCst)
     }
 
@@ -399,8 +399,8 @@ impl Client {
 
     /// Whether the connection is blocked and its read-ahead buffer is full. It is then not read, so a disconnect goes
     /// unnoticed.
-    pub(crate) fn is_deaf(&self) -> bool {
-        self.blocked.load(Ordering::Relaxed) && self.shown.query_bytes.load(Ordering::Relaxed) >= READ_AHEAD_BYTES_MAX
+    pub(crate) fn is_read_suspended(&self) -> bool {
+        self.blocked.load(Ordering::Relaxed) && self.info.query_bytes.load(Ordering::Relaxed) >= READ_AHEAD_BYTES_MAX
     }
 
     /// Clears the poke flag, and returns whether it was set. Call this before checking for the cause.
@@ -410,14 +410,14 @@ impl Client {
 
     /// Asks the connection to free its empty buffers, if it has any.
     pub(crate) fn ask_to_shrink(&self) {
-        if self.shown.query_free_bytes.load(Ordering::Relaxed) > 0 {
-            self.is_to_shrink.store(true, Ordering::SeqCst);
+        if self.info.query_free_bytes.load(Ordering::Relaxed) > 0 {
+            self.should_shrink.store(true, Ordering::SeqCst);
             self.poke();
         }
     }
 
-    pub(crate) fn take_wish_to_shrink(&self) -> bool {
-        self.is_to_shrink.swap(false, Ordering::SeqCst)
+    pub(crate) fn take_shrink_request(&self) -> bool {
+        self.should_shrink.swap(false, Ordering::SeqCst)
     }
 
     /// Has the connection poked whenever the member's role changes. Call this before reading the role.
@@ -426,23 +426,23 @@ impl Client {
         fence(Ordering::SeqCst);
     }
 
-    pub(crate) fn note_command(&self, command: impl Into<CommandId>, now_ms: u64) {
+    pub(crate) fn record_command(&self, command: impl Into<CommandId>, now_ms: u64) {
         let idle_ms = self.idle_ms(now_ms);
         if idle_ms >= SHORTEST_PAUSE_MS {
             self.last_pause_ms.store(idle_ms, Ordering::Relaxed);
         }
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
         self.commands.add(1);
-        self.note_name(command);
+        self.set_last_command(command);
     }
 
     /// Records the command that `CLIENT LIST` and `ACL LOG` show.
-    pub(crate) fn note_name(&self, command: impl Into<CommandId>) {
+    pub(crate) fn set_last_command(&self, command: impl Into<CommandId>) {
         self.last_command.store(command.into().0.saturating_add(1), Ordering::Relaxed);
     }
 
     /// Records the end of a wait, which counts as activity.
-    pub(crate) fn note_end_of_wait(&self, now_ms: u64) {
+    pub(crate) fn record_end_of_wait(&self, now_ms: u64) {
         self.last_command_ms.store(now_ms, Ordering::Relaxed);
     }
 
@@ -451,14 +451,14 @@ impl Client {
     }
 
     /// Records that the peer is not reading its pending output.
-    pub(crate) fn note_stall(&self, now_ms: u64) {
+    pub(crate) fn record_stall(&self, now_ms: u64) {
         if self.stalled_ms.load(Ordering::Relaxed) == 0 {
             self.stalled_ms.store(now_ms.saturating_add(1), Ordering::Relaxed);
         }
     }
 
     /// Records that the peer has read or sent some bytes.
-    pub(crate) fn note_progress(&self) {
+    pub(crate) fn record_progress(&self) {
         if self.stalled_ms.load(Ordering::Relaxed) != 0 {
             self.stalled_ms.store(0, Ordering::Relaxed);
         }
@@ -473,15 +473,15 @@ impl Client {
     }
 
     /// Records the memory that the connection's task holds, for CLIENT LIST and for the total of all clients.
-    pub(crate) fn note_holdings(&self, Holdings { query, query_free, multi, replies, total }: Holdings) {
-        self.shown.query_bytes.store(query, Ordering::Relaxed);
-        self.shown.query_free_bytes.store(query_free, Ordering::Relaxed);
-        self.shown.multi_bytes.store(multi, Ordering::Relaxed);
-        self.shown.reply_bytes.store(replies, Ordering::Relaxed);
-        self.hold(total);
+    pub(crate) fn record_memory(&self, MemoryUsage { query, query_free, multi, replies, total }: MemoryUsage) {
+        self.info.query_bytes.store(query, Ordering::Relaxed);
+        self.info.query_free_bytes.store(query_free, Ordering::Relaxed);
+        self.info.multi_bytes.store(multi, Ordering::Relaxed);
+        self.info.reply_bytes.store(replies, Ordering::Relaxed);
+        self.set_own_bytes(total);
     }
 
-    fn hold(&self, bytes: usize) {
+    fn set_own_bytes(&self, bytes: usize) {
         // Only the connection's task writes `own_bytes`. All threads share the sum, so it is written only after a
         // change: buffers rarely grow or shrink.
         let before = self.own_bytes.load(Ordering::Relaxed);
@@ -492,7 +492,7 @@ impl Client {
     }
 
     /// Records the memory that the client's script uses. Pass 0 once the script has ended.
-    pub(crate) fn note_script(&self, bytes: usize) {
+    pub(crate) fn record_script_bytes(&self, bytes: usize) {
         let before = self.script_bytes.swap(bytes, Ordering::Relaxed);
         self.count_bytes(bytes.wrapping_sub(before));
     }
@@ -515,19 +515,19 @@ impl Client {
 
     /// Whether the client was closed because of the memory that it held.
     pub(crate) fn is_evicted(&self) -> bool {
-        self.leaves_with.load(Ordering::Relaxed) > 0
+        self.evicted_bytes.load(Ordering::Relaxed) > 0
     }
 
-    pub(crate) fn set_stays(&self, stays: bool) {
-        self.stays.store(stays, Ordering::Relaxed);
+    pub(crate) fn set_no_evict(&self, no_evict: bool) {
+        self.no_evict.store(no_evict, Ordering::Relaxed);
     }
 
-    pub(crate) fn stays(&self) -> bool {
-        self.stays.load(Ordering::Relaxed)
+    pub(crate) fn is_no_evict(&self) -> bool {
+        self.no_evict.load(Ordering::Relaxed)
     }
 
-    fn may_be_evicted(&self) -> bool {
-        !self.stays.load(Ordering::Relaxed) && !self.is_to_close()
+    fn can_be_evicted(&self) -> bool {
+        !self.no_evict.load(Ordering::Relaxed) && !self.should_close()
     }
 
     pub(crate) fn idle_ms(&self, now_ms: u64) -> u64 {
@@ -537,7 +537,7 @@ impl Client {
     pub(crate) fn pauses(&self, now_ms: u64) -> ClientPauses {
         let last_ms = self.last_pause_ms.load(Ordering::Relaxed);
         ClientPauses {
-            present: Duration::from_millis(self.idle_ms(now_ms)),
+            current: Duration::from_millis(self.idle_ms(now_ms)),
             last: (last_ms > 0).then(|| Duration::from_millis(last_ms)),
         }
     }
@@ -547,31 +547,31 @@ impl Client {
     }
 
     pub(crate) fn is_subscriber(&self) -> bool {
-        let Shown { channels, patterns, shard_channels, .. } = &self.shown;
+        let ClientInfo { channels, patterns, shard_channels, .. } = &self.info;
         [channels, patterns, shard_channels].iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
     /// The letters of `capa` in CLIENT LIST.
     pub(crate) fn capabilities(&self) -> &'static str {
-        if self.shown.follows_redirects.load(Ordering::Relaxed) { "r" } else { "" }
+        if self.info.follows_redirects.load(Ordering::Relaxed) { "r" } else { "" }
     }
 
     /// The letters of `flags` in CLIENT LIST.
     pub(crate) fn flags(&self) -> String {
-        let shown = &self.shown;
-        let readonly = shown.readonly.load(Ordering::Relaxed);
-        let multi = shown.multi.load(Ordering::Relaxed);
+        let info = &self.info;
+        let readonly = info.readonly.load(Ordering::Relaxed);
+        let multi = info.multi.load(Ordering::Relaxed);
         let tracking = *self.mail.tracking.lock();
         let states = [
-            ('O', shown.monitors.load(Ordering::Relaxed)),
+            ('O', info.monitors.load(Ordering::Relaxed)),
             ('P', self.is_subscriber()),
             ('x', multi >= 0),
             ('b', self.block.is_waiting()),
             ('t', tracking.is_some()),
             ('B', tracking.is_some_and(|options| options.broadcast)),
             ('r', readonly),
-            ('e', self.stays.load(Ordering::Relaxed)),
-            ('T', !shown.touches.load(Ordering::Relaxed)),
+            ('e', self.no_evict.load(Ordering::Relaxed)),
+            ('T', !info.touches.load(Ordering::Relaxed)),
         ];
         let mut flags: String = states.into_iter().filter(|(_, holds)| *holds).map(|(flag, _)| flag).collect();
         if flags.is_empty() {
@@ -582,8 +582,8 @@ impl Client {
 
     /// One line of CLIENT LIST, without its line break.
     pub(crate) fn describe(&self, now_ms: u64) -> String {
-        let (names, shown) = (self.names.lock().clone(), &self.shown);
-        let (flags, capa, multi) = (self.flags(), self.capabilities(), shown.multi.load(Ordering::Relaxed));
+        let (names, info) = (self.names.lock().clone(), &self.info);
+        let (flags, capa, multi) = (self.flags(), self.capabilities(), info.multi.load(Ordering::Relaxed));
         let redirect = self.mail.tracking.lock().map_or(-1, |options| i128::from(options.redirect.unwrap_or(0)));
         let command = self.last_command().map_or("NULL", CommandId::name);
         let mut line = String::with_capacity(320);
@@ -599,18 +599,18 @@ impl Client {
             names.name,
             self.age_ms(now_ms) / 1_000,
             self.idle_ms(now_ms) / 1_000,
-            shown.db.load(Ordering::Relaxed),
-            shown.channels.load(Ordering::Relaxed),
-            shown.patterns.load(Ordering::Relaxed),
-            shown.shard_channels.load(Ordering::Relaxed),
-            shown.watched.load(Ordering::Relaxed),
-            shown.query_bytes.load(Ordering::Relaxed),
-            shown.query_free_bytes.load(Ordering::Relaxed),
-            shown.multi_bytes.load(Ordering::Relaxed),
-            shown.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes()),
+            info.db.load(Ordering::Relaxed),
+            info.channels.load(Ordering::Relaxed),
+            info.patterns.load(Ordering::Relaxed),
+            info.shard_channels.load(Ordering::Relaxed),
+            info.watched.load(Ordering::Relaxed),
+            info.query_bytes.load(Ordering::Relaxed),
+            info.query_free_bytes.load(Ordering::Relaxed),
+            info.multi_bytes.load(Ordering::Relaxed),
+            info.reply_bytes.load(Ordering::Relaxed).saturating_add(self.mail.bytes()),
             self.held_bytes(),
             String::from_utf8_lossy(&names.user),
-            shown.resp.load(Ordering::Relaxed),
+            info.resp.load(Ordering::Relaxed),
             names.lib_name,
             names.lib_ver,
             self.commands.read(),

@@ -24,7 +24,7 @@ use crate::net::input::Input;
 /// A client that has sent no request for this long is pausing. Everything that it sent has arrived by then.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A forwarded connection may be closed in a pause of at least the remaining closing time divided by this.
-const FIRST_PAUSE_PART: u32 = 4;
+const PAUSE_DIVISOR: u32 = 4;
 /// A shorter gap between two requests is not a pause: the second request is a reaction to the first one's reply.
 pub(crate) const SHORTEST_PAUSE_MS: u64 = 20;
 /// redis-py sends a long pipeline in chunks of more than this, so further requests may follow them.
@@ -36,7 +36,7 @@ const ONLY_REDIRECTS_AFTER: Duration = Duration::from_secs(17);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientPauses {
     /// How long the client has been silent so far.
-    pub(crate) present: Duration,
+    pub(crate) current: Duration,
     /// The length of the last pause that has ended.
     pub(crate) last: Option<Duration>,
 }
@@ -70,11 +70,11 @@ impl Schedule {
 pub(crate) struct Retirement {
     since: OnceLock<Mono>,
     /// `None` unless this member is retired and may exit before `linger_s` has passed.
-    quick: Mutex<Option<Quick>>,
+    quick: Mutex<Option<QuickLinger>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Quick {
+struct QuickLinger {
     linger_ms: u64,
     cluster_mode: bool,
     is_address_kept: bool,
@@ -82,13 +82,13 @@ struct Quick {
 
 impl Retirement {
     /// Records when the ring first showed this member as retired, and the ring's current linger settings.
-    pub(crate) fn note(&self, thread: &Thread, topology: &Topology, now: Mono) {
+    pub(crate) fn update(&self, thread: &Thread, topology: &Topology, now: Mono) {
         if !topology.is_retired() {
             return;
         }
         self.since.get_or_init(|| now);
         let settings = &topology.ring.settings;
-        *self.quick.lock() = settings.quick_linger.then(|| Quick {
+        *self.quick.lock() = settings.quick_linger.then(|| QuickLinger {
             linger_ms: u64::from(settings.linger_s).saturating_mul(1_000),
             cluster_mode: thread.config.cluster_mode,
             is_address_kept: is_address_kept(thread, topology),
@@ -103,7 +103,7 @@ impl Retirement {
 
     /// Whether a cluster client is disconnected at its next redirect. By default, Lettuce never refreshes the topology,
     /// so it would keep this member alive for ten minutes. It reconnects to the same address without an error.
-    pub(crate) fn ends_at_redirect(&self, client: &Client) -> bool {
+    pub(crate) fn closes_at_redirect(&self, client: &Client) -> bool {
         self.since.get().is_some_and(|since| boot_now().since(*since) >= ONLY_REDIRECTS_AFTER)
             && self.quick.lock().is_some_and(|quick| quick.is_address_kept)
             && !client.at_proxy_port.load(Ordering::Relaxed)
@@ -119,7 +119,7 @@ fn is_address_kept(thread: &Thread, topology: &Topology) -> bool {
         || place.is_some_and(|(shard, place)| {
             ring.shards.contains_key(&shard)
                 && usize::from(place.0) < ring.places.of_shard(shard).len()
-                && thread.shared.tls.get().is_none_or(|tls| tls.is_named(&ring.places.name(shard, place)))
+                && thread.shared.tls.get().is_none_or(|tls| tls.covers(&ring.places.name(shard, place)))
         })
 }
 
@@ -142,8 +142,8 @@ fn fails_if_closed(client: &Client, cluster_mode: bool, now_ms: u64) -> bool {
     let sees_one_server = !cluster_mode || client.at_proxy_port.load(Ordering::Relaxed);
     let misses_a_close = if sees_one_server { checks_by_ping } else { gives_up_at_redirect };
     client.blocked.load(Ordering::Relaxed)
-        || client.shown.multi.load(Ordering::Relaxed) >= 0
-        || client.shown.watched.load(Ordering::Relaxed) > 0
+        || client.info.multi.load(Ordering::Relaxed) >= 0
+        || client.info.watched.load(Ordering::Relaxed) > 0
         || client.stalled_ms(now_ms) > 0
         || misses_a_close(client.names.lock().lib_name.as_bytes())
 }
@@ -161,17 +161,17 @@ fn checks_by_ping(library: &[u8]) -> bool {
 
 /// How much longer a forwarded connection stays open if its client is between requests and remains silent. `None` if
 /// the member is not retired.
-pub(crate) fn kept_now(thread: &Thread, client: &Client) -> Option<Duration> {
+pub(crate) fn time_until_close(thread: &Thread, client: &Client) -> Option<Duration> {
     let topology = thread.rings.newest().filter(|topology| topology.is_retired())?;
     let (shared, now) = (&thread.shared, boot_now());
     let schedule = Schedule::of(&topology.ring.settings, client.names.lock().lib_name.as_bytes());
-    Some(kept_for(shared.retirement.elapsed(now).unwrap_or_default(), schedule, client.pauses(shared.ms_of(now))))
+    Some(close_delay(shared.retirement.elapsed(now).unwrap_or_default(), schedule, client.pauses(shared.ms_of(now))))
 }
 
 /// Whether a retired member answers a PING by closing the connection, with cluster mode off. Jedis pools check
 /// connections with PING, and replace those that fail. Otherwise Jedis notices a lost connection only when a request
 /// fails.
-pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
+pub(crate) fn closes_at_ping(topology: &Topology, library: &[u8]) -> bool {
     topology.is_retired() && checks_by_ping(library)
 }
 
@@ -179,7 +179,7 @@ pub(crate) fn ends_at_ping(topology: &Topology, library: &[u8]) -> bool {
 ///
 /// redis-py's pools check a socket before they use it, so a close that arrives with a reply races with no request. In
 /// such a race, Celery would lose the job that it has just taken.
-pub(crate) fn ends_with_reply(thread: &Thread, client: &Client, input: &mut Input) -> bool {
+pub(crate) fn closes_with_reply(thread: &Thread, client: &Client, input: &mut Input) -> bool {
     let Some(retired) = thread.shared.retirement.since.get() else { return false };
     let is_whole = input.take_arrived_bytes() < PIPELINE_CHUNK_BYTES && input.unparsed() == 0;
     let library = client.names.lock().lib_name.clone().into_bytes();
@@ -187,7 +187,7 @@ pub(crate) fn ends_with_reply(thread: &Thread, client: &Client, input: &mut Inpu
     is_whole
         && schedule.is_some_and(|schedule| boot_now().since(*retired) >= schedule.open)
         && is_redis_py(&library)
-        && !ends_with_reset(client)
+        && !closes_with_reset(client)
 }
 
 /// Whether a retired member closes an idle connection with a TCP reset.
@@ -195,7 +195,7 @@ pub(crate) fn ends_with_reply(thread: &Thread, client: &Client, input: &mut Inpu
 /// redis-py does not wait for the confirmation of a `SUBSCRIBE`, and the first write after an orderly close succeeds.
 /// Celery would send its task, and then miss the result while it reconnects. After a reset that write fails, so Celery
 /// reconnects first.
-pub(crate) fn ends_with_reset(client: &Client) -> bool {
+pub(crate) fn closes_with_reset(client: &Client) -> bool {
     client.last_command().is_some_and(|command| command.name().ends_with("subscribe"))
         && is_redis_py(client.names.lock().lib_name.as_bytes())
 }
@@ -217,7 +217,7 @@ pub(crate) fn pause_left(silent: Duration) -> Duration {
 /// Many clients send requests at regular intervals. A shrinking threshold would first be met just before their next
 /// request, the worst moment. So a connection is closed in the middle of a pause as long as its last one, once that is
 /// nearly long enough or half of the closing time is over.
-fn kept_for(retired: Duration, Schedule { open, closing }: Schedule, pauses: ClientPauses) -> Duration {
+fn close_delay(retired: Duration, Schedule { open, closing }: Schedule, pauses: ClientPauses) -> Duration {
     if retired < open {
         return open.saturating_sub(retired);
     }
@@ -225,9 +225,9 @@ fn kept_for(retired: Duration, Schedule { open, closing }: Schedule, pauses: Cli
     if left.is_zero() {
         return left;
     }
-    let long = (left / FIRST_PAUSE_PART).max(PAUSE);
+    let long = (left / PAUSE_DIVISOR).max(PAUSE);
     let usual = pauses.last.filter(|last| *last >= long / 2 || left <= closing / 2);
-    usual.map_or(long, |usual| long.min(usual / 2)).saturating_sub(pauses.present)
+    usual.map_or(long, |usual| long.min(usual / 2)).saturating_sub(pauses.current)
 }
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_client_is_let_go_in_a_pause_and_one_without_pauses_at_last() {
+    fn a_busy_client_is_closed_in_a_pause_and_one_without_pauses_at_the_deadline() {
         let ms = Duration::from_millis;
         for (retired, silent, kept) in [
             (ms(0), ms(5_000), ms(1_000)),
@@ -246,7 +246,7 @@ mod tests {
             (ms(2_000), ms(0), ms(0)),
         ] {
             assert_eq!(
-                kept_for(retired, Schedule::fixed(ms(1_000)), ClientPauses { present: silent, last: None }),
+                close_delay(retired, Schedule::fixed(ms(1_000)), ClientPauses { current: silent, last: None }),
                 kept,
                 "{retired:?} after its retirement, silent for {silent:?}"
             );
@@ -256,7 +256,7 @@ mod tests {
     /// For example, Django behind a forwarded port, with 50 ms between pages, must not be closed in the middle of a
     /// page.
     #[test]
-    fn a_client_with_a_rhythm_is_let_go_far_from_its_next_request() {
+    fn a_periodic_client_is_closed_well_before_its_next_request() {
         let ms = Duration::from_millis;
         for (linger, pause) in [10_000, 15_000, 60_000]
             .into_iter()
@@ -264,8 +264,8 @@ mod tests {
         {
             // The client sends a burst of requests that takes 5 ms, and then pauses.
             let ended_after = (linger..).step_by(pause as usize + 5).find_map(|retired| {
-                let pauses = ClientPauses { present: Duration::ZERO, last: Some(ms(pause)) };
-                Some(kept_for(ms(retired), Schedule::fixed(ms(linger)), pauses)).filter(|kept| *kept < ms(pause))
+                let pauses = ClientPauses { current: Duration::ZERO, last: Some(ms(pause)) };
+                Some(close_delay(ms(retired), Schedule::fixed(ms(linger)), pauses)).filter(|kept| *kept < ms(pause))
             });
             let ended_after = ended_after.unwrap();
             assert!(

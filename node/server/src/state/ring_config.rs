@@ -14,14 +14,14 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-pub(crate) use owed::hand_over_settings;
+pub(crate) use owed::propose_pending_settings;
 use parking_lot::Mutex;
 use ringmaster_ring::{
     Author, Command, Config, ConfigChange, Feature, Generation, Rejection, Ring, RingEpoch, Users, Version,
 };
 use ringmaster_runtime::control_plane::ProposalOutcome;
 use tokio::sync::Notify;
-pub(crate) use users::hand_over_users;
+pub(crate) use users::propose_local_users;
 
 use super::Shared;
 use super::config::{self, Change};
@@ -30,16 +30,16 @@ use super::registry::Client;
 use super::thread::Thread;
 
 /// The delay before retrying a proposal that found no leader.
-const WITHOUT_LEADER: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct RingConfig {
-    in_force: Mutex<InForce>,
-    owes_more: Notify,
+    applied: Mutex<AppliedState>,
+    has_pending: Notify,
 }
 
 #[derive(Default)]
-struct InForce {
+struct AppliedState {
     /// The newest ring that was applied.
     ring: Option<(Generation, RingEpoch)>,
     level: Option<ringmaster_ring::FeatureLevel>,
@@ -49,7 +49,7 @@ struct InForce {
     /// The local values that settings had before the ring set them.
     defaults: BTreeMap<&'static str, String>,
     /// Settings that are applied here but not yet stored in the ring.
-    owed: BTreeMap<String, String>,
+    pending: BTreeMap<String, String>,
     /// Clients whose changes are committed, but not yet in any ring that this member has received.
     waiting: Vec<Arc<Client>>,
     /// Clients that are deleting users. A client that deletes its own user gets the reply before it is disconnected.
@@ -65,23 +65,23 @@ pub(crate) struct Proposal {
 
 /// The status of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum ChangeStatus {
     /// The change applies to all members.
-    Holds,
+    Applied,
     /// The client is poked when the status may have changed.
-    UnderWay,
+    InProgress,
     Refused(String),
 }
 
-impl InForce {
+impl AppliedState {
     /// The status of a request's proposal. `None` if the change must be evaluated, for the first time or again.
-    fn standing(&mut self, client: &Arc<Client>, under_way: &mut Option<Arc<Proposal>>) -> Option<Standing> {
-        let proposal = under_way.take()?;
+    fn status(&mut self, client: &Arc<Client>, in_flight: &mut Option<Arc<Proposal>>) -> Option<ChangeStatus> {
+        let proposal = in_flight.take()?;
         let outcome = proposal.outcome.lock();
         let waits_for_ring = match &*outcome {
             None => false,
             Some(ProposalOutcome::Applied(epoch)) if self.ring.is_some_and(|(_, seen)| seen >= *epoch) => {
-                return Some(Standing::Holds);
+                return Some(ChangeStatus::Applied);
             }
             Some(ProposalOutcome::Applied(_)) => true,
             // A concurrent change won. Evaluate this one again once the ring with that change has arrived.
@@ -91,18 +91,18 @@ impl InForce {
                 true
             }
             Some(ProposalOutcome::Rejected(Rejection::StaleVersion { .. })) => return None,
-            Some(ProposalOutcome::Rejected(rejection)) => return Some(Standing::Refused(rejection.to_string())),
-            Some(ProposalOutcome::Unknown) if self.holds(&proposal.command) => return Some(Standing::Holds),
+            Some(ProposalOutcome::Rejected(rejection)) => return Some(ChangeStatus::Refused(rejection.to_string())),
+            Some(ProposalOutcome::Unknown) if self.holds(&proposal.command) => return Some(ChangeStatus::Applied),
             Some(ProposalOutcome::Unknown) => {
-                return Some(Standing::Refused("the ring has no leader at present: try again".to_owned()));
+                return Some(ChangeStatus::Refused("the ring has no leader at present: try again".to_owned()));
             }
         };
         if waits_for_ring {
             self.waiting.push(Arc::clone(client));
         }
         drop(outcome);
-        *under_way = Some(proposal);
-        Some(Standing::UnderWay)
+        *in_flight = Some(proposal);
+        Some(ChangeStatus::InProgress)
     }
 
     /// The current version of the state that a command changes.
@@ -119,7 +119,7 @@ impl InForce {
     }
 
     /// The changes that the ring does not have yet, or why it would reject them.
-    fn news(
+    fn diff(
         &self,
         shared: &Shared,
         config: &ServeConfig,
@@ -127,11 +127,11 @@ impl InForce {
     ) -> Result<BTreeMap<String, String>, Rejection> {
         // Applications set the same values at each start, and the resource may spell a value differently.
         let holds = |change: &Change| {
-            let set = self.config.settings.get(change.name).filter(|_| !self.owed.contains_key(change.name));
+            let set = self.config.settings.get(change.name).filter(|_| !self.pending.contains_key(change.name));
             set.is_some_and(|set| Change::parse(shared, config, change.name, &set.value).as_ref() == Ok(change))
         };
         // A change without effect already matches on every member.
-        let settings = changes.iter().filter(|change| change.is_made(shared) && !holds(change));
+        let settings = changes.iter().filter(|change| change.has_effect(shared) && !holds(change));
         let settings: BTreeMap<String, String> =
             settings.map(|change| (change.name.to_owned(), change.value.clone())).collect();
         match settings.keys().find(|name| self.config.is_of_resource(name)) {
@@ -141,24 +141,24 @@ impl InForce {
     }
 
     /// Applies a change, and saves the setting's value from before its first change.
-    fn make(&mut self, shared: &Shared, config: &ServeConfig, change: &Change) {
+    fn apply(&mut self, shared: &Shared, config: &ServeConfig, change: &Change) {
         if !self.defaults.contains_key(change.name)
             && let Some(value) = config::all(shared, config).remove(change.name)
         {
             self.defaults.insert(change.name, value);
         }
-        change.make(shared);
+        change.apply(shared);
     }
 
     /// Gives a setting the ring's value, or its default where the ring has none.
     fn follow_ring(&mut self, shared: &Shared, config: &ServeConfig, name: &str) {
         match self.config.settings.get(name).map(|set| Change::parse(shared, config, name, &set.value)) {
-            Some(Ok(change)) => self.make(shared, config, &change),
+            Some(Ok(change)) => self.apply(shared, config, &change),
             // The setting or value comes from a later version.
             Some(Err(refusal)) => tracing::warn!(%name, ?refusal, "a setting of the ring does not hold here"),
             None => {
                 if let Some((name, value)) = self.defaults.remove_entry(name) {
-                    Change { name, value }.make(shared);
+                    Change { name, value }.apply(shared);
                 }
             }
         }
@@ -174,51 +174,51 @@ impl RingConfig {
         config: &ServeConfig,
         changes: &[Change],
         client: &Arc<Client>,
-        under_way: &mut Option<Arc<Proposal>>,
-    ) -> Standing {
-        let mut in_force = self.in_force.lock();
-        if let Some(standing) = in_force.standing(client, under_way) {
-            return standing;
+        in_flight: &mut Option<Arc<Proposal>>,
+    ) -> ChangeStatus {
+        let mut applied = self.applied.lock();
+        if let Some(status) = applied.status(client, in_flight) {
+            return status;
         }
-        let settings = match in_force.news(shared, config, changes) {
-            Ok(settings) if settings.is_empty() => return Standing::Holds,
+        let settings = match applied.diff(shared, config, changes) {
+            Ok(settings) if settings.is_empty() => return ChangeStatus::Applied,
             Ok(settings) => settings,
-            Err(rejection) => return Standing::Refused(rejection.to_string()),
+            Err(rejection) => return ChangeStatus::Refused(rejection.to_string()),
         };
-        let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
-        drop(in_force);
-        *under_way = Some(shared.propose(Command::Config(change), client));
-        Standing::UnderWay
+        let change = ConfigChange { if_version: applied.config.version, author: Author::Client, settings };
+        drop(applied);
+        *in_flight = Some(shared.propose(Command::Config(change), client));
+        ChangeStatus::InProgress
     }
 
     /// Applies a ring, unless a newer one was already applied.
-    pub(crate) fn take(&self, shared: &Shared, config: &ServeConfig, ring: &Ring) {
-        let mut in_force = self.in_force.lock();
+    pub(crate) fn apply_ring(&self, shared: &Shared, config: &ServeConfig, ring: &Ring) {
+        let mut applied = self.applied.lock();
         let version = Some((ring.generation, ring.epoch));
-        if in_force.ring >= version {
+        if applied.ring >= version {
             return;
         }
-        let is_first = in_force.ring.is_none();
-        in_force.ring = version;
-        in_force.waiting.drain(..).for_each(|client| client.poke());
-        in_force.take_users(shared, &ring.users, is_first);
-        let is_new_level = in_force.level.replace(ring.feature_level) != Some(ring.feature_level);
-        let former_buckets = std::mem::replace(&mut in_force.buckets, Arc::clone(&ring.buckets));
-        super::buckets::take(shared, &former_buckets, ring, is_new_level);
-        bucket_events::take(shared, ring);
-        if in_force.config == ring.config {
+        let is_first = applied.ring.is_none();
+        applied.ring = version;
+        applied.waiting.drain(..).for_each(|client| client.poke());
+        applied.apply_users(shared, &ring.users, is_first);
+        let is_new_level = applied.level.replace(ring.feature_level) != Some(ring.feature_level);
+        let former_buckets = std::mem::replace(&mut applied.buckets, Arc::clone(&ring.buckets));
+        super::buckets::apply_ring(shared, &former_buckets, ring, is_new_level);
+        bucket_events::apply_ring(shared, ring);
+        if applied.config == ring.config {
             return;
         }
-        let former = std::mem::replace(&mut in_force.config, ring.config.clone());
+        let former = std::mem::replace(&mut applied.config, ring.config.clone());
         let differs = |name: &&String| {
             let [before, now] = [&former, &ring.config].map(|it| it.settings.get(*name).map(|set| &set.value));
             before != now
         };
         let mut due: BTreeSet<String> =
             former.settings.keys().chain(ring.config.settings.keys()).filter(differs).cloned().collect();
-        due.extend(in_force.settle());
-        due.retain(|name| !in_force.owed.contains_key(name) && !name.starts_with(bucket_events::PREFIX));
-        due.iter().for_each(|name| in_force.follow_ring(shared, config, name));
+        due.extend(applied.settle());
+        due.retain(|name| !applied.pending.contains_key(name) && !name.starts_with(bucket_events::PREFIX));
+        due.iter().for_each(|name| applied.follow_ring(shared, config, name));
     }
 }
 
@@ -226,7 +226,7 @@ impl RingConfig {
 pub(crate) async fn follow(thread: Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     loop {
-        take_newest(&thread);
+        apply_newest(&thread);
         if rings.changed().await.is_err() {
             return;
         }
@@ -234,9 +234,9 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
 }
 
 /// Applies the newest ring. Called before the first client is served, and after each change.
-pub(crate) fn take_newest(thread: &Thread) {
+pub(crate) fn apply_newest(thread: &Thread) {
     if let Some(topology) = thread.rings.newest() {
-        thread.shared.ring_config.take(&thread.shared, &thread.config, &topology.ring);
+        thread.shared.ring_config.apply_ring(&thread.shared, &thread.config, &topology.ring);
     }
 }
 

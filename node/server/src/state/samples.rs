@@ -24,7 +24,7 @@ impl ClientStats for Shared {
     }
 
     fn recent_clients_over_tls(&self, within_ms: u64) -> u64 {
-        self.tls.get().map_or(0, |_| self.registry.lately_over_tls(within_ms) as u64)
+        self.tls.get().map_or(0, |_| self.registry.recent_over_tls(within_ms) as u64)
     }
 
     fn last_use_ms(&self) -> Option<u64> {

@@ -36,24 +36,24 @@ pub(crate) const BUSY: &str = "BUSY Redis is busy running a script. You can only
 const OUT_OF_TIME: &str = "the script exceeded bucket-script-time-limit";
 const KILLED: &str = "Script killed by user with SCRIPT KILL.";
 const EVICTED: &str = "The script uses too much memory.";
-const IN_THE_WAY: &str = "The script takes too long for a member that has to follow its primary.";
+const BLOCKS_REPLICATION: &str = "The script takes too long for a member that has to follow its primary.";
 const ROLE_LOST: &str = "The script takes too long: another member serves its keys now.";
 /// How long a script runs before it yields to other connections.
 const SLICE: Duration = Duration::from_micros(500);
 /// The memory limit of a bucket's interpreter. A script's writes may take as much again.
 const BUCKET_MEMORY_BYTES_MAX: usize = 32 << 20;
 /// How many scripts may be in progress on one thread.
-const AT_ONCE_MAX: usize = 4;
+const CONCURRENT_MAX: usize = 4;
 /// How long a script that has not written may block a replica from applying its primary's records.
-const IN_THE_WAY_MAX: Duration = Duration::from_millis(100);
+const BLOCKING_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a script that has not written and cannot be restarted may continue while another member serves its keys, or
 /// is about to.
-const WITHOUT_ROLE_MAX: Duration = Duration::from_secs(5);
+const ROLE_LOST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The scripts that run on this member.
 #[derive(Debug)]
 pub(crate) struct Scripts {
-    running: Mutex<Vec<Arc<Running>>>,
+    running: Mutex<Vec<Arc<RunningScript>>>,
     /// How many of these scripts have taken longer than the threshold.
     busy: AtomicUsize,
     busy_reply_threshold_ms: AtomicU64,
@@ -78,7 +78,7 @@ impl Default for Scripts {
 
 /// A script that has been suspended at least once, and can be killed.
 #[derive(Debug)]
-struct Running {
+struct RunningScript {
     wrote: AtomicBool,
     kill: AtomicBool,
     began: Mono,
@@ -87,8 +87,8 @@ struct Running {
 }
 
 /// Why SCRIPT KILL stopped no script.
-pub(crate) enum NotKilled {
-    NoneRuns,
+pub(crate) enum KillError {
+    NotBusy,
     HasWritten,
 }
 
@@ -127,12 +127,12 @@ impl Scripts {
     }
 
     /// Stops the long-running scripts that have not written.
-    pub(crate) fn kill(&self) -> Result<(), NotKilled> {
+    pub(crate) fn kill(&self) -> Result<(), KillError> {
         let running = self.running.lock();
         if running.is_empty() {
-            return Err(NotKilled::NoneRuns);
+            return Err(KillError::NotBusy);
         }
-        let mut result = Err(NotKilled::HasWritten);
+        let mut result = Err(KillError::HasWritten);
         for script in running.iter().filter(|script| !script.wrote.load(Ordering::Acquire)) {
             script.kill.store(true, Ordering::Release);
             result = Ok(());
@@ -150,8 +150,8 @@ pub(crate) struct Fibers {
 
 impl Fibers {
     /// Whether all stacks are in use, so that new work has to wait.
-    pub(crate) fn are_taken(&self) -> bool {
-        self.in_use.get() >= AT_ONCE_MAX
+    pub(crate) fn are_exhausted(&self) -> bool {
+        self.in_use.get() >= CONCURRENT_MAX
     }
 
     /// Runs work that may be suspended. While it is suspended, this thread serves other connections and polls the
@@ -161,8 +161,8 @@ impl Fibers {
     /// There is no memory for a stack.
     pub(crate) async fn run<T: 'static>(&self, work: impl FnOnce() -> T + 'static) -> std::io::Result<T> {
         /// Counts a stack as in use until dropped.
-        struct Used<'a>(&'a Cell<usize>);
-        impl Drop for Used<'_> {
+        struct UseGuard<'a>(&'a Cell<usize>);
+        impl Drop for UseGuard<'_> {
             fn drop(&mut self) {
                 self.0.set(self.0.get().saturating_sub(1));
             }
@@ -170,7 +170,7 @@ impl Fibers {
         let idle = self.idle.borrow_mut().pop();
         let stack = idle.map_or_else(Stack::new, Ok)?;
         self.in_use.set(self.in_use.get().saturating_add(1));
-        let _used = Used(&self.in_use);
+        let _used = UseGuard(&self.in_use);
         let mut fiber = Fiber::new(stack, work);
         loop {
             match fiber.resume() {
@@ -187,17 +187,17 @@ impl Fibers {
 
 /// Time-slices an execution that holds lanes. When it finishes, the requests that waited for those lanes are woken.
 #[derive(Debug)]
-pub(crate) struct Slices<'a> {
+pub(crate) struct TimeSlices<'a> {
     shared: &'a Shared,
     /// When the current slice was first checked. Most executions are never checked, and so never read the clock.
     began: Option<Mono>,
-    has_rested: bool,
+    has_yielded: bool,
     budget: Option<Budget>,
 }
 
-impl<'a> Slices<'a> {
+impl<'a> TimeSlices<'a> {
     pub(crate) fn new(shared: &'a Shared) -> Self {
-        Self { shared, began: None, has_rested: false, budget: None }
+        Self { shared, began: None, has_yielded: false, budget: None }
     }
 
     /// Starts counting CPU time against a bucket's limit, unless that has already started.
@@ -221,8 +221,8 @@ impl<'a> Slices<'a> {
 
     /// Yields to other connections. The engine must be told first that the execution is suspended, so that no thread
     /// blocks on its lanes.
-    pub(crate) fn rest(&mut self) -> ResumeAction {
-        self.has_rested = true;
+    pub(crate) fn suspend(&mut self) -> ResumeAction {
+        self.has_yielded = true;
         let writer = tracking::suspend();
         self.charge();
         let next = suspend();
@@ -233,10 +233,10 @@ impl<'a> Slices<'a> {
     }
 }
 
-impl Drop for Slices<'_> {
+impl Drop for TimeSlices<'_> {
     fn drop(&mut self) {
         self.charge();
-        if self.has_rested {
+        if self.has_yielded {
             self.shared.hub.wake();
         }
     }
@@ -247,13 +247,13 @@ impl Drop for Slices<'_> {
 pub(crate) struct Runner {
     shared: Arc<Shared>,
     /// The most recently used interpreter is last.
-    idle: RefCell<Vec<Rc<Kept>>>,
+    idle: RefCell<Vec<Rc<PooledInterpreter>>>,
     /// The buckets whose interpreters are in use.
-    lent_to: RefCell<Vec<BucketId>>,
+    busy_buckets: RefCell<Vec<BucketId>>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct PooledInterpreter {
     interpreter: Interpreter,
     /// The only bucket that may use this interpreter. `None` for the cluster's users.
     bucket: Option<BucketId>,
@@ -265,42 +265,42 @@ struct Kept {
 
 /// Exclusive use of an interpreter. Dropping it returns the interpreter to the pool.
 #[derive(Debug)]
-pub(crate) struct Lent<'a> {
-    of: &'a Runner,
-    kept: Rc<Kept>,
+pub(crate) struct InterpreterGuard<'a> {
+    runner: &'a Runner,
+    pooled: Rc<PooledInterpreter>,
 }
 
 impl Runner {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, idle: RefCell::default(), lent_to: RefCell::default() }
+        Self { shared, idle: RefCell::default(), busy_buckets: RefCell::default() }
     }
 
     /// An idle interpreter, or a new one if all are in use.
-    pub(crate) fn interpreter(&self) -> Result<Lent<'_>, String> {
+    pub(crate) fn interpreter(&self) -> Result<InterpreterGuard<'_>, String> {
         self.interpreter_of(None)
     }
 
     /// Whether a script of the bucket is in progress on this thread.
     pub(crate) fn is_running(&self, bucket: BucketId) -> bool {
-        self.lent_to.borrow().contains(&bucket)
+        self.busy_buckets.borrow().contains(&bucket)
     }
 
     /// An interpreter for a bucket, or for the cluster's users. A bucket's interpreter may still hold scripts that have
     /// left the bucket's cache.
-    pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<Lent<'_>, String> {
-        let place = self.idle.borrow().iter().rposition(|kept| kept.bucket == bucket);
-        let idle = place.map(|place| self.idle.borrow_mut().remove(place));
+    pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<InterpreterGuard<'_>, String> {
+        let index = self.idle.borrow().iter().rposition(|pooled| pooled.bucket == bucket);
+        let idle = index.map(|index| self.idle.borrow_mut().remove(index));
         let generation = self.shared.engine.scripts_generation();
-        let kept = match idle {
-            Some(kept) => {
-                let missed = kept.generation.replace(generation);
+        let pooled = match idle {
+            Some(pooled) => {
+                let missed = pooled.generation.replace(generation);
                 if missed != generation && bucket.is_none() {
                     match self.shared.engine.scripts_removed_since(missed) {
-                        Some(gone) => gone.iter().for_each(|id| kept.interpreter.forget(id)),
-                        None => kept.interpreter.forget_compiled(),
+                        Some(gone) => gone.iter().for_each(|id| pooled.interpreter.forget(id)),
+                        None => pooled.interpreter.forget_compiled(),
                     }
                 }
-                kept
+                pooled
             }
             None => {
                 let (scripts, is_strict) = (&self.shared.scripts, bucket.is_some());
@@ -308,53 +308,58 @@ impl Runner {
                     if is_strict { scripts.bucket_memory_bytes_max() } else { scripts.memory_bytes_max() };
                 let interpreter =
                     Interpreter::new(Limits { memory_bytes_max, redis_version: REDIS_VERSION, is_strict })?;
-                Rc::new(Kept { interpreter, bucket, idle_bytes: Cell::new(0), generation: Cell::new(generation) })
+                Rc::new(PooledInterpreter {
+                    interpreter,
+                    bucket,
+                    idle_bytes: Cell::new(0),
+                    generation: Cell::new(generation),
+                })
             }
         };
-        self.lent_to.borrow_mut().extend(bucket);
-        Ok(Lent { of: self, kept })
+        self.busy_buckets.borrow_mut().extend(bucket);
+        Ok(InterpreterGuard { runner: self, pooled })
     }
 }
 
-impl Deref for Lent<'_> {
+impl Deref for InterpreterGuard<'_> {
     type Target = Interpreter;
     fn deref(&self) -> &Interpreter {
-        &self.kept.interpreter
+        &self.pooled.interpreter
     }
 }
 
-impl Drop for Lent<'_> {
+impl Drop for InterpreterGuard<'_> {
     fn drop(&mut self) {
-        self.kept.interpreter.shrink();
-        let mut idle = self.of.idle.borrow_mut();
-        if let Some(bucket) = self.kept.bucket {
-            let mut lent_to = self.of.lent_to.borrow_mut();
-            if let Some(place) = lent_to.iter().position(|other| *other == bucket) {
-                lent_to.swap_remove(place);
+        self.pooled.interpreter.shrink();
+        let mut idle = self.runner.idle.borrow_mut();
+        if let Some(bucket) = self.pooled.bucket {
+            let mut busy_buckets = self.runner.busy_buckets.borrow_mut();
+            if let Some(index) = busy_buckets.iter().position(|other| *other == bucket) {
+                busy_buckets.swap_remove(index);
             }
-            self.kept.idle_bytes.set(self.kept.interpreter.memory_bytes());
+            self.pooled.idle_bytes.set(self.pooled.interpreter.memory_bytes());
             // All other idle bucket interpreters together may keep as much memory as one may use.
-            let bytes_max = self.of.shared.scripts.bucket_memory_bytes_max();
-            let mut bytes: usize = idle.iter().map(|kept| kept.idle_bytes.get()).sum();
-            idle.retain(|kept| {
-                let stays = bytes <= bytes_max || kept.bucket.is_none();
-                bytes = bytes.saturating_sub(kept.idle_bytes.get());
+            let bytes_max = self.runner.shared.scripts.bucket_memory_bytes_max();
+            let mut bytes: usize = idle.iter().map(|pooled| pooled.idle_bytes.get()).sum();
+            idle.retain(|pooled| {
+                let stays = bytes <= bytes_max || pooled.bucket.is_none();
+                bytes = bytes.saturating_sub(pooled.idle_bytes.get());
                 stays
             });
         }
-        idle.push(Rc::clone(&self.kept));
+        idle.push(Rc::clone(&self.pooled));
     }
 }
 
 /// Supervises one execution of a script, and decides when it yields or is stopped.
 #[derive(Debug)]
-pub(crate) struct Watch<'a, 's> {
+pub(crate) struct Supervisor<'a, 's> {
     shared: &'s Shared,
     client: Arc<Client>,
-    slices: &'a mut Slices<'s>,
+    slices: &'a mut TimeSlices<'s>,
     /// The access that the script needs from the gate, and whether the script can be rerun instead of failing.
     access: Access,
-    may_be_abandoned: bool,
+    can_be_abandoned: bool,
     /// When the script was first checked.
     began: Option<Mono>,
     /// Since when another member has served the script's keys, or has been about to.
@@ -362,22 +367,22 @@ pub(crate) struct Watch<'a, 's> {
     wrote: bool,
     is_busy: bool,
     function: Option<&'a [&'a [u8]]>,
-    running: Option<Arc<Running>>,
+    running: Option<Arc<RunningScript>>,
 }
 
-impl<'a, 's> Watch<'a, 's> {
+impl<'a, 's> Supervisor<'a, 's> {
     pub(crate) fn new(
         client: &Arc<Client>,
-        slices: &'a mut Slices<'s>,
+        slices: &'a mut TimeSlices<'s>,
         access: Access,
-        may_be_abandoned: bool,
+        can_be_abandoned: bool,
     ) -> Self {
         Self {
             shared: slices.shared,
             client: Arc::clone(client),
             slices,
             access,
-            may_be_abandoned,
+            can_be_abandoned,
             began: None,
             without_role: None,
             wrote: false,
@@ -398,7 +403,7 @@ impl<'a, 's> Watch<'a, 's> {
     }
 
     /// Records that the script has changed data, so it can no longer be killed.
-    pub(crate) fn note_write(&mut self) {
+    pub(crate) fn record_write(&mut self) {
         self.wrote = true;
         if let Some(running) = &self.running {
             running.wrote.store(true, Ordering::Release);
@@ -416,14 +421,14 @@ impl<'a, 's> Watch<'a, 's> {
             return Tick::Continue;
         }
         let elapsed = now.since(began);
-        self.show(elapsed);
-        self.client.note_script(memory_bytes);
-        self.shared.registry.keep_within(self.shared.limits.memory_bytes_max());
-        if let Some(end) = self.ending(txn, now, elapsed) {
+        self.register(elapsed);
+        self.client.record_script_bytes(memory_bytes);
+        self.shared.registry.enforce_memory_limit(self.shared.limits.memory_bytes_max());
+        if let Some(end) = self.stop_reason(txn, now, elapsed) {
             return end;
         }
         txn.suspend();
-        match self.slices.rest() {
+        match self.slices.suspend() {
             ResumeAction::Continue => Tick::Continue,
             ResumeAction::Abort => Tick::Abort(ROLE_LOST),
         }
@@ -431,10 +436,10 @@ impl<'a, 's> Watch<'a, 's> {
 
     /// Registers the script, so that it can be killed. Once it has run long enough, requests that wait for it get the
     /// error BUSY.
-    fn show(&mut self, elapsed: Duration) {
+    fn register(&mut self, elapsed: Duration) {
         let scripts = &self.shared.scripts;
         if self.running.is_none() {
-            let running = Arc::new(Running {
+            let running = Arc::new(RunningScript {
                 wrote: AtomicBool::new(self.wrote),
                 kill: AtomicBool::new(false),
                 began: self.began.unwrap_or_else(boot_now),
@@ -458,7 +463,7 @@ impl<'a, 's> Watch<'a, 's> {
         }
     }
 
-    fn ending(&mut self, txn: &ScriptTxn<'_, '_>, now: Mono, elapsed: Duration) -> Option<Tick> {
+    fn stop_reason(&mut self, txn: &ScriptTxn<'_, '_>, now: Mono, elapsed: Duration) -> Option<Tick> {
         let is_killed = self.running.as_ref().is_some_and(|running| running.kill.load(Ordering::Acquire));
         if is_killed && !self.wrote {
             return Some(Tick::Abort(KILLED));
@@ -469,10 +474,10 @@ impl<'a, 's> Watch<'a, 's> {
         if is_permitted(&self.shared.gate, self.access, now) {
             self.without_role = None;
             let is_in_the_way =
-                self.access == Access::ReplicaRead && elapsed > IN_THE_WAY_MAX && txn.has_lane_waiters();
-            return is_in_the_way.then_some(Tick::Abort(IN_THE_WAY));
+                self.access == Access::ReplicaRead && elapsed > BLOCKING_TIMEOUT && txn.has_lane_waiters();
+            return is_in_the_way.then_some(Tick::Abort(BLOCKS_REPLICATION));
         }
-        if self.may_be_abandoned && !self.wrote {
+        if self.can_be_abandoned && !self.wrote {
             return Some(Tick::Abandon);
         }
         let since = *self.without_role.get_or_insert(now);
@@ -485,7 +490,7 @@ impl<'a, 's> Watch<'a, 's> {
 /// not at all. So a script that has written runs to completion, unless another member already serves the shard: that
 /// member never gets the record of a script that was still running.
 fn ends_without_role(has_written: bool, without_role: Duration, has_successor: bool) -> bool {
-    if has_written { has_successor } else { without_role > WITHOUT_ROLE_MAX }
+    if has_written { has_successor } else { without_role > ROLE_LOST_TIMEOUT }
 }
 
 /// Whether the gate would let the script start now. Having too few replicas for writes does not stop a script.
@@ -493,10 +498,10 @@ fn is_permitted(gate: &Gate, access: Access, now: Mono) -> bool {
     matches!(gate.may_execute(access, now), Admission::Yes | Admission::Refused)
 }
 
-impl Drop for Watch<'_, '_> {
+impl Drop for Supervisor<'_, '_> {
     fn drop(&mut self) {
         let Some(running) = self.running.take() else { return };
-        self.client.note_script(0);
+        self.client.record_script_bytes(0);
         let scripts = &self.shared.scripts;
         scripts.running.lock().retain(|other| !Arc::ptr_eq(other, &running));
         if self.is_busy {
@@ -510,8 +515,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_that_has_written_is_ended_only_where_nothing_of_it_is_kept() {
-        let long = WITHOUT_ROLE_MAX * 100;
+    fn a_script_that_has_written_is_stopped_only_if_all_its_writes_are_discarded() {
+        let long = ROLE_LOST_TIMEOUT * 100;
         assert!(!ends_without_role(true, long, false), "its record would be kept half done");
         assert!(ends_without_role(true, Duration::ZERO, true));
         assert!(ends_without_role(false, long, false));

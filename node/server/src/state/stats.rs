@@ -22,7 +22,7 @@ const ERROR_CODES_MAX: usize = 128;
 const ERROR_CODE_BYTES_MAX: usize = 32;
 
 /// Errors with which a healthy member asks clients to retry, elsewhere or later. Every handover causes some.
-const ASKS_AGAIN: [&[u8]; 7] =
+const RETRY_ERRORS: [&[u8]; 7] =
     [b"MOVED ", b"ASK ", b"TRYAGAIN ", b"CLUSTERDOWN ", b"READONLY ", b"NOSCRIPT ", b"THROTTLED "];
 
 /// The counters of all serving threads.
@@ -129,7 +129,7 @@ pub(crate) struct Rates {
 
 impl Rates {
     /// Updates the rates from two snapshots of the totals.
-    pub(crate) fn note(&self, before: &Totals, now: &Totals, elapsed_ms: u64) {
+    pub(crate) fn update(&self, before: &Totals, now: &Totals, elapsed_ms: u64) {
         let rate = |before: u64, now: u64| now.saturating_sub(before).saturating_mul(1_000) / elapsed_ms.max(1);
         self.commands.store(rate(before.commands, now.commands), Ordering::Relaxed);
         self.bytes_read.store(rate(before.bytes_read, now.bytes_read), Ordering::Relaxed);
@@ -140,7 +140,7 @@ impl Rates {
 }
 
 /// One in this many executions is timed.
-pub(crate) const SAMPLE_EVERY: u64 = 32;
+pub(crate) const SAMPLE_INTERVAL: u64 = 32;
 
 impl Stats {
     /// The counters for `threads` serving threads, created on the first call.
@@ -214,7 +214,7 @@ impl Stats {
         self.counters_of_bucket(bucket).flatten().for_each(|counter| counter.set(0));
     }
 
-    pub(crate) fn note_denial(&self, reason: &'static str) {
+    pub(crate) fn record_denial(&self, reason: &'static str) {
         *self.denials.lock().entry(reason).or_default() += 1;
     }
 
@@ -232,7 +232,7 @@ impl Stats {
             };
             let work = CommandWork {
                 succeeded: sum(|it| it.succeeded.read()),
-                failed: sum(|it| it.failed_for_good.read()),
+                failed: sum(|it| it.failed_permanently.read()),
                 timed: sum(|it| it.timed_successes.read()),
                 log_time: sum(|it| it.log_time.read()),
             };
@@ -252,7 +252,7 @@ impl Stats {
 
     /// Counts an error reply by its first word. A one-word error has no code, and counts as `ERR`.
     #[cold]
-    pub(crate) fn note_error(&self, reply: &[u8]) {
+    pub(crate) fn record_error(&self, reply: &[u8]) {
         let text = reply.strip_prefix(b"-").unwrap_or(reply);
         let end = text.iter().take(ERROR_CODE_BYTES_MAX + 1).position(u8::is_ascii_whitespace);
         let code = end.filter(|end| text.get(*end) == Some(&b' ')).and_then(|end| text.get(..end)).unwrap_or(b"ERR");
@@ -320,7 +320,7 @@ pub(crate) struct CommandCounters {
     succeeded: Counter,
     pub(crate) failed: Counter,
     /// Failed and rejected requests that clients do not retry.
-    failed_for_good: Counter,
+    failed_permanently: Counter,
     timed_successes: Counter,
     log_time: Counter,
     /// How many of `calls` the timed samples represent.
@@ -349,12 +349,12 @@ impl CommandCounters {
     #[cold]
     fn count_failure(&self, error: &[u8]) {
         self.failed.add(1);
-        self.failed_for_good.add(is_final(error).into());
+        self.failed_permanently.add(is_final(error).into());
     }
 
     pub(crate) fn reject(&self, error: &[u8]) {
         self.rejected.add(1);
-        self.failed_for_good.add(is_final(error).into());
+        self.failed_permanently.add(is_final(error).into());
     }
 
     /// Records a request that another member counts, so that a member that only forwards does not time every request.
@@ -368,18 +368,18 @@ impl CommandCounters {
 
     /// Whether the next execution is one of those that are timed.
     pub(crate) fn is_sampled(&self) -> bool {
-        self.calls.read().wrapping_add(self.skipped.read()).is_multiple_of(SAMPLE_EVERY)
+        self.calls.read().wrapping_add(self.skipped.read()).is_multiple_of(SAMPLE_INTERVAL)
     }
 
     /// Records the duration of the last execution. It is weighted by the calls since the previous sample, so that
     /// commands that are always timed weigh the same as others.
     pub(crate) fn sample(&self, nanos: u64) {
         let calls = self.calls.read();
-        let stands_for = calls.saturating_sub(self.timed_calls.read());
+        let weight = calls.saturating_sub(self.timed_calls.read());
         self.timed_calls.set(calls);
-        self.timed_ns.add(nanos.saturating_mul(stands_for));
+        self.timed_ns.add(nanos.saturating_mul(weight));
         if let Some(count) = self.times.get(TimeHistogram::bucket_of(nanos)) {
-            count.add(stands_for);
+            count.add(weight);
         }
     }
 
@@ -397,14 +397,14 @@ impl CommandCounters {
             rejected,
             succeeded,
             failed,
-            failed_for_good,
+            failed_permanently,
             timed_successes,
             log_time,
             timed_calls,
             timed_ns,
             times,
         } = self;
-        [skipped, nested, succeeded, failed_for_good, timed_successes, log_time]
+        [skipped, nested, succeeded, failed_permanently, timed_successes, log_time]
             .into_iter()
             .for_each(|counter| counter.set(0));
         [calls, rejected, failed, timed_calls, timed_ns].into_iter().chain(times).for_each(|counter| counter.set(0));
@@ -412,7 +412,7 @@ impl CommandCounters {
 }
 
 fn is_final(error: &[u8]) -> bool {
-    !ASKS_AGAIN.iter().any(|code| error.strip_prefix(b"-").unwrap_or(error).starts_with(code))
+    !RETRY_ERRORS.iter().any(|code| error.strip_prefix(b"-").unwrap_or(error).starts_with(code))
 }
 
 /// Formats a byte count as Redis does, for example `1.50G`.
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_told_by_powers_of_two_and_scaled_to_all_calls() {
+    fn times_are_bucketed_by_powers_of_two_and_scaled_to_all_calls() {
         let mut times = TimeHistogram::default();
         for us in [0, 1, 2, 3, 4, 5, 70_000_000, u64::MAX / 1_000] {
             times.0[TimeHistogram::bucket_of(us * 1_000)] += 1;
@@ -488,7 +488,7 @@ mod tests {
         let no_code = format!("-{}\r\n", "X".repeat(ERROR_CODE_BYTES_MAX + 1));
         ["-ERR no such key\r\n", "-WRONGTYPE x\r\n", "-ERR other\r\n", "-LONELY\r\n", &no_code]
             .iter()
-            .for_each(|reply| stats.note_error(reply.as_bytes()));
+            .for_each(|reply| stats.record_error(reply.as_bytes()));
         let expected = [("ERR", 4), ("WRONGTYPE", 1)].map(|(code, count)| (code.to_owned(), count));
         assert_eq!(stats.errors(), BTreeMap::from(expected));
         stats.reset();
@@ -499,13 +499,16 @@ mod tests {
     fn a_timed_execution_stands_for_those_since_the_last_one() {
         let counters = CommandCounters::default();
         for us in [2, 4] {
-            counters.calls.add(SAMPLE_EVERY);
+            counters.calls.add(SAMPLE_INTERVAL);
             counters.sample(us * 1_000);
         }
-        assert_eq!(counters.timed_ns.read(), 6_000 * SAMPLE_EVERY);
+        assert_eq!(counters.timed_ns.read(), 6_000 * SAMPLE_INTERVAL);
         // These calls are not timed, so only the estimate grows.
         counters.calls.add(2);
-        assert_eq!((counters.execution_us(), counters.timed_ns.read()), (6 * SAMPLE_EVERY + 6, 6_000 * SAMPLE_EVERY));
+        assert_eq!(
+            (counters.execution_us(), counters.timed_ns.read()),
+            (6 * SAMPLE_INTERVAL + 6, 6_000 * SAMPLE_INTERVAL)
+        );
     }
 
     #[test]

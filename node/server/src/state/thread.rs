@@ -21,7 +21,7 @@ use super::wake::Waiters;
 pub(crate) struct Thread {
     pub(crate) shared: Arc<Shared>,
     pub(crate) config: Arc<ServeConfig>,
-    pub(crate) limits_seen: CachedLimits,
+    pub(crate) cached_limits: CachedLimits,
     pub(crate) counters: Arc<Counters>,
     pub(crate) rings: Rings,
     pub(crate) waiters: Waiters,
@@ -29,18 +29,18 @@ pub(crate) struct Thread {
     pub(crate) fibers: Fibers,
     pub(crate) stopwatch: Stopwatch,
     /// The keys of single requests that were parsed and are about to be executed.
-    pub(crate) noted_keys: RefCell<Vec<KeyLocation>>,
+    pub(crate) keys_to_prefetch: RefCell<Vec<KeyLocation>>,
 }
 
 impl Thread {
     /// The current client limits.
     pub(crate) fn limits(&self) -> ClientLimits {
-        self.limits_seen.of(&self.shared.limits)
+        self.cached_limits.of(&self.shared.limits)
     }
 
     /// Prefetches the collected keys, so that their cache misses overlap.
-    pub(crate) fn prefetch_noted(&self) {
-        let mut keys = self.noted_keys.borrow_mut();
+    pub(crate) fn prefetch_keys(&self) {
+        let mut keys = self.keys_to_prefetch.borrow_mut();
         if keys.len() > 1 {
             keys.chunks(PREFETCH_MAX).for_each(|keys| self.shared.engine.prefetch(keys.iter().copied()));
         }

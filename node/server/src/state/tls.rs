@@ -23,9 +23,9 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{Error, ServerConfig, ServerConnection};
 
-const READ_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Rejected certificates are logged at most this often.
-const WARN_EVERY_MS: u64 = 1_000;
+const WARN_INTERVAL_MS: u64 = 1_000;
 /// The placeholder for a member's number in [`Tls::name_of`].
 const MEMBER: &str = "{member}";
 
@@ -36,7 +36,7 @@ pub struct Tls {
     /// The name under which clients reach a member, with [`MEMBER`] for its number.
     host: String,
     me: MemberId,
-    shown: Arc<Shown>,
+    current: Arc<CurrentCertificate>,
     /// The configuration that requests no client certificate.
     for_clients: Arc<ServerConfig>,
     verifier: Option<ClientVerifier>,
@@ -51,9 +51,9 @@ pub struct Tls {
 /// The certificate presented to clients. Without one their handshakes fail, but the member otherwise keeps working, so
 /// a wrong Secret does not cost its data or its vote.
 #[derive(Debug)]
-struct Shown(Mutex<Option<Certificate>>);
+struct CurrentCertificate(Mutex<Option<Certificate>>);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.0.lock().as_ref().map(|certificate| Arc::clone(&certificate.key))
     }
@@ -74,8 +74,8 @@ impl Tls {
         secrets: &Secrets,
     ) -> Result<Self, Error> {
         let provider = Arc::new(ring::default_provider());
-        let shown = Arc::new(Shown(Mutex::new(None)));
-        let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&shown) as _;
+        let current = Arc::new(CurrentCertificate(Mutex::new(None)));
+        let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&current) as _;
         let for_clients = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
@@ -87,7 +87,7 @@ impl Tls {
             files,
             host: host.to_owned(),
             me,
-            shown,
+            current,
             for_clients: Arc::new(for_clients),
             for_members,
             to_members,
@@ -97,8 +97,8 @@ impl Tls {
             failures: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
         };
-        let problem = match tls.read_again() {
-            Ok(_) => tls.shown.0.lock().as_ref().and_then(|certificate| tls.problem(certificate)),
+        let problem = match tls.reload() {
+            Ok(_) => tls.current.0.lock().as_ref().and_then(|certificate| tls.problem(certificate)),
             Err(problem) => Some(problem),
         };
         if let Some(problem) = problem {
@@ -131,11 +131,11 @@ impl Tls {
     }
 
     /// The client gets only a TLS alert, so the log has to say what is wrong with its certificate.
-    pub(crate) fn note_failure(&self, error: &io::Error, addr: SocketAddr) {
+    pub(crate) fn record_failure(&self, error: &io::Error, addr: SocketAddr) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         let now_ms = wall_now_ms();
         match error.get_ref().and_then(|cause| ringmaster_tls::explain(cause.downcast_ref()?)) {
-            Some(why) if now_ms.abs_diff(self.warned_ms.load(Ordering::Relaxed)) >= WARN_EVERY_MS => {
+            Some(why) if now_ms.abs_diff(self.warned_ms.load(Ordering::Relaxed)) >= WARN_INTERVAL_MS => {
                 self.warned_ms.store(now_ms, Ordering::Relaxed);
                 tracing::warn!(%addr, "rejected a client: {why}");
             }
@@ -154,15 +154,15 @@ impl Tls {
     }
 
     /// Whether the current certificate covers `host`.
-    pub(crate) fn is_named(&self, host: &str) -> bool {
-        self.shown.0.lock().as_ref().is_some_and(|shown| shown.matches_host(host))
+    pub(crate) fn covers(&self, host: &str) -> bool {
+        self.current.0.lock().as_ref().is_some_and(|current| current.matches_host(host))
     }
 
     /// Starts a thread that reloads the files until this is dropped.
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub fn keep(self: &Arc<Self>) -> io::Result<()> {
+    pub fn watch_files(self: &Arc<Self>) -> io::Result<()> {
         let tls = Arc::downgrade(self);
         std::thread::Builder::new().name("certificate".into()).spawn(move || follow_files(&tls))?;
         Ok(())
@@ -170,7 +170,7 @@ impl Tls {
 
     /// The current certificate's validity period, in seconds since 1970.
     pub(crate) fn validity_s(&self) -> Option<(u64, u64)> {
-        self.shown.0.lock().as_ref().map(|shown| (shown.not_before_s, shown.not_after_s))
+        self.current.0.lock().as_ref().map(|current| (current.not_before_s, current.not_after_s))
     }
 
     /// The name, help text and value of each TLS counter.
@@ -197,26 +197,26 @@ impl Tls {
     ///
     /// # Errors
     /// The problem with the files' content. The current certificate stays in use.
-    pub fn read_again(&self) -> Result<bool, CertificateProblem> {
+    pub fn reload(&self) -> Result<bool, CertificateProblem> {
         let (chain, key) = self.files.read()?;
         let next = Certificate::parse(&chain, &key)?;
-        let shown = self.shown.0.lock().clone();
-        if let Some(shown) = shown {
-            let problem = self.problem(&shown);
-            if next.key.cert == shown.key.cert {
+        let current = self.current.0.lock().clone();
+        if let Some(current) = current {
+            let problem = self.problem(&current);
+            if next.key.cert == current.key.cert {
                 return problem.map_or(Ok(false), Err);
             }
-            if let Some(worse) = self.problem(&next).filter(|next| harm(Some(next)) > harm(problem.as_ref())) {
+            if let Some(worse) = self.problem(&next).filter(|next| severity(Some(next)) > severity(problem.as_ref())) {
                 return Err(worse);
             }
         }
-        *self.shown.0.lock() = Some(next);
+        *self.current.0.lock() = Some(next);
         Ok(true)
     }
 }
 
 /// How many clients refuse a certificate with this problem: none, some or all.
-fn harm(problem: Option<&CertificateProblem>) -> u8 {
+fn severity(problem: Option<&CertificateProblem>) -> u8 {
     match problem {
         None => 0,
         Some(CertificateProblem::LacksName { .. }) => 1,
@@ -225,9 +225,9 @@ fn harm(problem: Option<&CertificateProblem>) -> u8 {
 }
 
 fn follow_files(tls: &Weak<Tls>) {
-    let (mut told, mut last_reload) = (None, Ok(false));
+    let (mut logged, mut last_reload) = (None, Ok(false));
     loop {
-        std::thread::sleep(READ_EVERY);
+        std::thread::sleep(RELOAD_INTERVAL);
         let Some(tls) = tls.upgrade() else { return };
         let reload = tls.reload_client_ca();
         match &reload {
@@ -236,7 +236,7 @@ fn follow_files(tls: &Weak<Tls>) {
             Ok(false) | Err(_) => {}
         }
         last_reload = reload;
-        let problem = match tls.read_again() {
+        let problem = match tls.reload() {
             Ok(true) => {
                 tracing::info!("clients are shown another certificate from now on");
                 None
@@ -246,9 +246,9 @@ fn follow_files(tls: &Weak<Tls>) {
         };
         // Compare only the reason: the message changes as the time since expiry grows.
         let reason = problem.as_ref().map(CertificateProblem::reason);
-        if let Some(problem) = problem.filter(|_| told != reason) {
+        if let Some(problem) = problem.filter(|_| logged != reason) {
             tracing::warn!(reason = problem.reason(), "the certificate is to be renewed: {problem}");
         }
-        told = reason;
+        logged = reason;
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Owner {
 
 /// An address that is advertised to clients.
 #[derive(Debug)]
-pub(crate) struct Told<'a> {
+pub(crate) struct AdvertisedAddress<'a> {
     /// The member at this address. `None` for an unassigned stable address, which leads to the primary.
     pub(crate) member: Option<MemberId>,
     pub(crate) id: String,
@@ -50,7 +50,7 @@ pub(crate) struct Told<'a> {
     pub(crate) peer_port: u16,
 }
 
-impl Told<'_> {
+impl AdvertisedAddress<'_> {
     /// The host that a client should connect to.
     pub(crate) fn host(&self) -> &str {
         self.name.as_deref().unwrap_or(self.ip)
@@ -63,10 +63,10 @@ fn bits_of(ranges: &[SlotRange]) -> Vec<u64> {
     let mut words = vec![0; usize::from(SLOT_COUNT) / 64];
     for range in ranges {
         let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
-        for (place, word) in words.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
-            let begun = if place == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
-            let unended = if place == last / 64 { u64::MAX >> (63 - last % 64) } else { u64::MAX };
-            *word |= begun & unended;
+        for (index, word) in words.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
+            let from_first = if index == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
+            let up_to_last = if index == last / 64 { u64::MAX >> (63 - last % 64) } else { u64::MAX };
+            *word |= from_first & up_to_last;
         }
     }
     words
@@ -80,10 +80,10 @@ impl Topology {
         for (&id, shard) in &ring.shards {
             let endpoint = address(&ring, shard.primary.member).map(|(host, port)| format!("{host}:{port}"));
             owners.push(Owner { mine: my_shard == Some(id), primary: shard.primary, endpoint });
-            let place = u16::try_from(owners.len()).unwrap_or(0);
+            let number = u16::try_from(owners.len()).unwrap_or(0);
             for range in &shard.slots {
                 let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
-                owner_of_slot.get_mut(first..=last).unwrap_or_default().fill(place);
+                owner_of_slot.get_mut(first..=last).unwrap_or_default().fill(number);
             }
         }
         let my_primary = owners.iter().find(|owner| owner.mine).map(|owner| owner.primary);
@@ -110,8 +110,8 @@ impl Topology {
     }
 
     pub(crate) fn owner_of(&self, slot: Slot) -> Option<&Owner> {
-        let place = self.owner_of_slot.get(usize::from(slot.number())).copied().unwrap_or(0);
-        self.owners.get(usize::from(place).checked_sub(1)?)
+        let number = self.owner_of_slot.get(usize::from(slot.number())).copied().unwrap_or(0);
+        self.owners.get(usize::from(number).checked_sub(1)?)
     }
 
     /// The shard that this member holds a copy of.
@@ -131,14 +131,16 @@ impl Topology {
 
     /// The address to advertise for a member. For a TLS client (`tls` is set), it includes a name that the certificate
     /// covers.
-    pub(crate) fn told_of(&self, member: MemberId, tls: Option<&Tls>) -> Option<Told<'_>> {
+    pub(crate) fn advertised_address(&self, member: MemberId, tls: Option<&Tls>) -> Option<AdvertisedAddress<'_>> {
         let own = &self.ring.members.get(&member)?.present.as_ref()?.address;
         let id = self.node_id(member);
-        let at_place =
-            self.ring.stable_address_of(member).and_then(|(shard, place, _)| self.told_at(shard, place, tls));
-        Some(match at_place {
-            Some(told) => Told { member: Some(member), id, peer_port: own.peer_port, ..told },
-            None => Told {
+        let stable = self
+            .ring
+            .stable_address_of(member)
+            .and_then(|(shard, place, _)| self.advertised_stable_address(shard, place, tls));
+        Some(match stable {
+            Some(address) => AdvertisedAddress { member: Some(member), id, peer_port: own.peer_port, ..address },
+            None => AdvertisedAddress {
                 member: Some(member),
                 id,
                 ip: &own.host,
@@ -150,31 +152,37 @@ impl Topology {
     }
 
     /// A stable address, if it can be advertised to this client.
-    fn told_at(&self, shard: ShardId, place: StableAddress, tls: Option<&Tls>) -> Option<Told<'_>> {
+    fn advertised_stable_address(
+        &self,
+        shard: ShardId,
+        place: StableAddress,
+        tls: Option<&Tls>,
+    ) -> Option<AdvertisedAddress<'_>> {
         let places = &self.ring.places;
         let ip = places.of_shard(shard).get(usize::from(place.0))?;
         let name = tls.map(|_| places.name(shard, place));
-        if !tls.zip(name.as_ref()).is_none_or(|(tls, name)| tls.is_named(name)) {
+        if !tls.zip(name.as_ref()).is_none_or(|(tls, name)| tls.covers(name)) {
             return None;
         }
-        let id = format!("{:04x}{:04x}{}", PLACE_IDS | place.0, shard.0, self.ring.cluster);
-        Some(Told { member: None, id, ip, name, port: places.addresses.port, peer_port: 0 })
+        let id = format!("{:04x}{:04x}{}", STABLE_ID_PREFIX | place.0, shard.0, self.ring.cluster);
+        Some(AdvertisedAddress { member: None, id, ip, name, port: places.addresses.port, peer_port: 0 })
     }
 
     /// All advertised addresses of a shard: those of [`Topology::listed_members`], then the unassigned stable
     /// addresses. Lettuce does not follow a redirect to an address that was not advertised before.
-    pub(crate) fn told(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<Told<'_>> {
+    pub(crate) fn advertised_addresses(&self, shard: ShardId, tls: Option<&Tls>) -> Vec<AdvertisedAddress<'_>> {
         let members: Vec<(MemberId, Option<StableAddress>)> =
             self.listed_members(shard).map(|(id, member)| (id, member.place)).collect();
         let places = (0..).map(StableAddress).take(self.ring.places.of_shard(shard).len());
         let free = places.filter(|place| !members.iter().any(|(_, taken)| *taken == Some(*place)));
-        let free: Vec<Told<'_>> = free.filter_map(|place| self.told_at(shard, place, tls)).collect();
-        members.iter().filter_map(|(id, _)| self.told_of(*id, tls)).chain(free).collect()
+        let free: Vec<AdvertisedAddress<'_>> =
+            free.filter_map(|place| self.advertised_stable_address(shard, place, tls)).collect();
+        members.iter().filter_map(|(id, _)| self.advertised_address(*id, tls)).chain(free).collect()
     }
 
     /// The `host:port` at which a TLS client should reach a member, if the ring knows it.
     pub(crate) fn endpoint_over(&self, tls: &Tls, member: MemberId) -> Option<String> {
-        self.told_of(member, Some(tls)).map(|told| format!("{}:{}", told.host(), told.port))
+        self.advertised_address(member, Some(tls)).map(|address| format!("{}:{}", address.host(), address.port))
     }
 
     pub(crate) fn is_sharded(&self) -> bool {
@@ -212,13 +220,13 @@ impl Topology {
 
 /// The node ids of unassigned stable addresses start with this, where members' ids have their number. No member number
 /// gets this high.
-const PLACE_IDS: u16 = 0xf000;
+const STABLE_ID_PREFIX: u16 = 0xf000;
 
 /// Where clients without TLS reach a member, if the ring knows it.
 fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
     let own = &ring.members.get(&member)?.present.as_ref()?.address;
-    let at_place = ring.stable_address_of(member).map(|(_, _, host)| (host, ring.places.addresses.port));
-    Some(at_place.unwrap_or((&own.host, own.client_port)))
+    let stable = ring.stable_address_of(member).map(|(_, _, host)| (host, ring.places.addresses.port));
+    Some(stable.unwrap_or((&own.host, own.client_port)))
 }
 
 /// One thread's handle to the newest ring. A lookup costs one atomic load while the ring is unchanged.
@@ -228,13 +236,13 @@ fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
 #[derive(Debug)]
 pub(crate) struct Rings {
     me: Holder,
-    followed: RefCell<Followed>,
+    cache: RefCell<RingCache>,
     /// The last result of `is_restoring`. Once false, it stays false.
     restoring: Cell<Option<bool>>,
 }
 
 #[derive(Debug)]
-struct Followed {
+struct RingCache {
     rings: watch::Receiver<Option<Arc<Ring>>>,
     is_current: bool,
     newest: Option<Rc<Topology>>,
@@ -245,26 +253,26 @@ impl Rings {
         rings.mark_changed();
         Self {
             me,
-            followed: RefCell::new(Followed { rings, is_current: false, newest: None }),
+            cache: RefCell::new(RingCache { rings, is_current: false, newest: None }),
             restoring: Cell::new(None),
         }
     }
 
     /// The latest published ring. `None` until a ring names this process.
     pub(crate) fn newest(&self) -> Option<Rc<Topology>> {
-        self.followed.borrow_mut().newest(self.me).cloned()
+        self.cache.borrow_mut().newest(self.me).cloned()
     }
 
     /// Whether this member holds a copy of a slot's shard, according to the newest ring.
     pub(crate) fn is_mine(&self, slot: Slot) -> bool {
-        self.followed.borrow_mut().newest(self.me).is_some_and(|topology| topology.is_mine(slot))
+        self.cache.borrow_mut().newest(self.me).is_some_and(|topology| topology.is_mine(slot))
     }
 
     /// Whether the cluster is waiting for data from a backup. Call this after checking the gate, which is never ahead
     /// of the ring.
     #[inline]
     pub(crate) fn is_restoring(&self) -> bool {
-        self.restoring.get() != Some(false) && self.ask_if_restoring()
+        self.restoring.get() != Some(false) && self.refresh_restoring()
     }
 
     /// The last answer of [`Self::is_restoring`].
@@ -273,7 +281,7 @@ impl Rings {
     }
 
     #[cold]
-    fn ask_if_restoring(&self) -> bool {
+    fn refresh_restoring(&self) -> bool {
         self.restoring.set(self.newest().map(|topology| topology.ring.settings.restoring.is_some()));
         self.was_restoring()
     }
@@ -286,7 +294,7 @@ impl Rings {
     }
 }
 
-impl Followed {
+impl RingCache {
     fn newest(&mut self, me: Holder) -> Option<&Rc<Topology>> {
         let Self { rings, is_current, newest } = self;
         // An error means that the publisher is gone, so its last ring stays valid.

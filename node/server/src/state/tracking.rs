@@ -133,7 +133,7 @@ impl Tracking {
     }
 
     /// Records that a connection is about to read a key.
-    pub(crate) fn note(&self, audience: Audience, client: u64, key: &[u8]) {
+    pub(crate) fn record_read(&self, audience: Audience, client: u64, key: &[u8]) {
         let mut tables = self.tables.lock();
         let table = tables.entry(audience).or_default();
         let ids = table.keys.entry(key.into()).or_default();
@@ -147,7 +147,7 @@ impl Tracking {
     }
 
     /// Invalidates a key for one connection, whether or not it was recorded as a reader.
-    pub(crate) fn tell_reader(&self, audience: Audience, client: u64, key: &[u8]) {
+    pub(crate) fn invalidate_for(&self, audience: Audience, client: u64, key: &[u8]) {
         if let Some(tracker) = self.tables.lock().get(&audience).and_then(|table| table.readers.get(&client)) {
             tracker.invalidate(key, None);
         }
@@ -207,7 +207,7 @@ impl Tracking {
     }
 
     /// If a slot has left this shard, direct BCAST clients get a flush, because the keys that they cache are unknown.
-    pub(crate) fn note_slots(&self, slots: &SlotStates) {
+    pub(crate) fn update_slots(&self, slots: &SlotStates) {
         if self.were_served.lock().follow(slots) {
             let tables = self.tables.lock();
             let direct = tables.iter().filter(|(audience, _)| !audience.is_proxied);
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn a_key_that_never_changes_forgets_readers_that_have_gone() {
         let (tracking, audience) = (Tracking::default(), Audience { namespace: None, is_proxied: false });
-        (1..10_000).for_each(|client| tracking.note(audience, client, b"k"));
+        (1..10_000).for_each(|client| tracking.record_read(audience, client, b"k"));
         let readers = tracking.tables.lock()[&audience].keys[&b"k"[..]].clone();
         assert!(readers.len() <= 16 && readers.contains(&9_999), "{} readers", readers.len());
         assert_eq!(tracking.totals().items, readers.len());

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 pub(crate) struct Block(AtomicU8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum UnblockMode {
     Timeout,
     Error,
 }
@@ -32,15 +32,15 @@ impl Block {
     }
 
     /// Requests the end of the wait. Returns whether the client was blocked and had no earlier request.
-    pub(crate) fn unblock(&self, wish: Wish) -> bool {
-        let wish = if wish == Wish::Timeout { Self::TIMEOUT } else { Self::ERROR };
-        self.0.compare_exchange(Self::WAITS, wish, Ordering::AcqRel, Ordering::Relaxed).is_ok()
+    pub(crate) fn unblock(&self, mode: UnblockMode) -> bool {
+        let state = if mode == UnblockMode::Timeout { Self::TIMEOUT } else { Self::ERROR };
+        self.0.compare_exchange(Self::WAITS, state, Ordering::AcqRel, Ordering::Relaxed).is_ok()
     }
 
-    pub(crate) fn wish(&self) -> Option<Wish> {
+    pub(crate) fn requested(&self) -> Option<UnblockMode> {
         match self.0.load(Ordering::Acquire) {
-            Self::TIMEOUT => Some(Wish::Timeout),
-            Self::ERROR => Some(Wish::Error),
+            Self::TIMEOUT => Some(UnblockMode::Timeout),
+            Self::ERROR => Some(UnblockMode::Error),
             _ => None,
         }
     }

@@ -21,19 +21,19 @@ use super::registry::Client;
 #[derive(Debug, Default)]
 pub(crate) struct WakeHub {
     /// Unset until the serving threads start.
-    threads: OnceLock<Vec<Arc<ThreadBell>>>,
+    threads: OnceLock<Vec<Arc<ThreadSignal>>>,
 }
 
 /// The wakeup signal of one serving thread.
 #[derive(Debug, Default)]
-pub(crate) struct ThreadBell {
+pub(crate) struct ThreadSignal {
     has_waiters: AtomicBool,
-    rung: Notify,
+    notify: Notify,
 }
 
 impl WakeHub {
     /// The signals for `threads` serving threads, created on the first call.
-    pub(crate) fn bells(&self, threads: usize) -> &[Arc<ThreadBell>] {
+    pub(crate) fn signals(&self, threads: usize) -> &[Arc<ThreadSignal>] {
         self.threads.get_or_init(|| (0..threads).map(|_| Arc::default()).collect())
     }
 
@@ -42,7 +42,7 @@ impl WakeHub {
         fence(Ordering::SeqCst);
         for thread in self.threads.get().into_iter().flatten() {
             if thread.has_waiters.load(Ordering::Relaxed) {
-                thread.rung.notify_one();
+                thread.notify.notify_one();
             }
         }
     }
@@ -51,7 +51,7 @@ impl WakeHub {
 /// The connections of one thread that wait for the gate.
 #[derive(Debug)]
 pub(crate) struct Waiters {
-    bell: Arc<ThreadBell>,
+    signal: Arc<ThreadSignal>,
     waiting: RefCell<Vec<Rc<Waiter>>>,
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct Waiters {
 #[derive(Debug)]
 pub(crate) struct Waiter {
     client: Arc<Client>,
-    until: Cell<Until>,
+    until: Cell<WaitCondition>,
     /// When the connection's oldest write began waiting, if it waits for a write.
     write_since: Cell<Option<Mono>>,
     listed: Cell<bool>,
@@ -67,7 +67,7 @@ pub(crate) struct Waiter {
 
 /// What a connection waits for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Until {
+pub(crate) enum WaitCondition {
     /// Nothing: the connection is running, or waits only for its socket.
     Awake,
     /// The gate's answer for its oldest held reply becomes anything but `Wait`.
@@ -79,32 +79,32 @@ pub(crate) enum Until {
 impl Waiter {
     pub(crate) fn new(client: Arc<Client>) -> Rc<Self> {
         let (write_since, listed) = Default::default();
-        Rc::new(Self { client, until: Cell::new(Until::Awake), write_since, listed })
+        Rc::new(Self { client, until: Cell::new(WaitCondition::Awake), write_since, listed })
     }
 
     pub(crate) fn is_waiting(&self) -> bool {
-        !matches!(self.until.get(), Until::Awake)
+        !matches!(self.until.get(), WaitCondition::Awake)
     }
 
     /// Ends the wait.
     pub(crate) fn stop(&self) {
-        self.until.set(Until::Awake);
+        self.until.set(WaitCondition::Awake);
     }
 }
 
 impl Waiters {
-    pub(crate) fn new(bell: Arc<ThreadBell>) -> Self {
-        Self { bell, waiting: RefCell::new(Vec::new()) }
+    pub(crate) fn new(signal: Arc<ThreadSignal>) -> Self {
+        Self { signal, waiting: RefCell::new(Vec::new()) }
     }
 
     /// Registers a connection as waiting. It must recheck the gate before it sleeps.
-    pub(crate) fn wait(&self, waiter: &Rc<Waiter>, until: Until, write_since: Option<Mono>) {
+    pub(crate) fn wait(&self, waiter: &Rc<Waiter>, until: WaitCondition, write_since: Option<Mono>) {
         waiter.until.set(until);
         waiter.write_since.set(write_since);
         if !waiter.listed.replace(true) {
             self.waiting.borrow_mut().push(Rc::clone(waiter));
         }
-        self.bell.has_waiters.store(true, Ordering::Relaxed);
+        self.signal.has_waiters.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
@@ -117,23 +117,23 @@ impl Waiters {
     /// Passes this thread's wakeups on to its connections, for as long as the thread lives.
     pub(crate) async fn listen(&self, gate: &Gate, now: impl Fn() -> Mono) {
         loop {
-            self.bell.rung.notified().await;
-            self.look(gate, now());
+            self.signal.notify.notified().await;
+            self.wake_ready(gate, now());
         }
     }
 
     /// Wakes the connections whose wait is over, and removes those that are no longer waiting.
-    fn look(&self, gate: &Gate, now: Mono) {
+    fn wake_ready(&self, gate: &Gate, now: Mono) {
         let mut waiting = self.waiting.borrow_mut();
-        let look = gate.snapshot(now);
+        let snapshot = gate.snapshot(now);
         waiting.retain(|waiter| {
             let over = match waiter.until.get() {
-                Until::Awake => {
+                WaitCondition::Awake => {
                     waiter.listed.set(false);
                     return false;
                 }
-                Until::Changed => true,
-                Until::Answered(ticket, after) => !matches!(look.answer(&ticket, after), Answer::Wait),
+                WaitCondition::Changed => true,
+                WaitCondition::Answered(ticket, after) => !matches!(snapshot.answer(&ticket, after), Answer::Wait),
             };
             if over {
                 waiter.stop();
@@ -143,7 +143,7 @@ impl Waiters {
             !over
         });
         if waiting.is_empty() {
-            self.bell.has_waiters.store(false, Ordering::Relaxed);
+            self.signal.has_waiters.store(false, Ordering::Relaxed);
         }
     }
 }

@@ -11,25 +11,25 @@ use super::Shared;
 pub struct Watchdog {
     /// For each thread, its heartbeat at the last poll, and for how many polls it has been unchanged.
     seen: Vec<(u64, u32)>,
-    looks_max: u32,
+    polls_max: u32,
 }
 
 impl Watchdog {
     /// A thread is stuck if its heartbeat is unchanged for more than `polls_max` polls. Polls are counted instead of
     /// time, so a pause of the whole process does not count. The heartbeat advances every second.
     #[must_use]
-    pub fn new(looks_max: u32) -> Self {
-        Self { seen: Vec::new(), looks_max }
+    pub fn new(polls_max: u32) -> Self {
+        Self { seen: Vec::new(), polls_max }
     }
 
     /// Polls once. Returns whether any thread is stuck.
     pub fn is_any_stuck(&mut self, shared: &Shared) -> bool {
         let now: Vec<u64> = shared.stats.pulses().collect();
         self.seen.resize(now.len(), (0, 0));
-        for ((pulse, looks), now) in self.seen.iter_mut().zip(now) {
-            *looks = if *pulse == now { looks.saturating_add(1) } else { 0 };
+        for ((pulse, polls), now) in self.seen.iter_mut().zip(now) {
+            *polls = if *pulse == now { polls.saturating_add(1) } else { 0 };
             *pulse = now;
         }
-        self.seen.iter().any(|(_, looks)| *looks > self.looks_max)
+        self.seen.iter().any(|(_, polls)| *polls > self.polls_max)
     }
 }

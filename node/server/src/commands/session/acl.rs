@@ -6,18 +6,18 @@ use ringmaster_engine::{ACL_CATEGORIES, ReplyBuf, SubcommandError, commands_of_c
 use ringmaster_ring::{Author, Rejection, UserRules, Users, UsersChange};
 use ringmaster_runtime::env::wall_now_ms;
 
-use super::permission::fully;
+use super::permission::detailed_error;
 use super::{Call, RequestOutcome, parse};
-use crate::state::acl::{AclFileAction, Asked, DEFAULT, User, merge_parentheses};
-use crate::state::ring_config::Standing;
+use crate::state::acl::{AccessRequest, AclFileAction, DEFAULT, User, merge_parentheses};
+use crate::state::ring_config::ChangeStatus;
 
 const NO_FILE: &str = "ERR This instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command \
                        and then issue a CONFIG REWRITE (assuming you have a configuration file set) in order to store users in the \
                        configuration.";
-const OF_PASSWORD_FILE: &str = "the passwords of 'default' stand in a file that each member reads, which is the Secret of \
+const PASSWORD_FROM_FILE: &str = "the passwords of 'default' stand in a file that each member reads, which is the Secret of \
                                auth.passwordSecret in Kubernetes: change them there";
-const WITHOUT_RING: &str = "ERR this member does not know yet who the users of its cluster are: try again";
-const SHOWN_BY_DEFAULT: usize = 10;
+const USERS_NOT_LOADED: &str = "ERR this member does not know yet who the users of its cluster are: try again";
+const LOG_COUNT_DEFAULT: usize = 10;
 
 pub(super) fn acl(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     match call.subcommand().as_str() {
@@ -34,8 +34,8 @@ pub(super) fn acl(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             let names: Vec<_> = call.shared().acl.all().iter().map(|user| user.name().to_vec()).collect();
             write_all(&names, reply);
         }
-        "LOAD" => return file(call, AclFileAction::Load, reply),
-        "SAVE" => return file(call, AclFileAction::Save, reply),
+        "LOAD" => return load_or_save(call, AclFileAction::Load, reply),
+        "SAVE" => return load_or_save(call, AclFileAction::Save, reply),
         "LOG" => log(call, reply),
         "SETUSER" => return set_user(call, reply),
         "WHOAMI" => reply.bulk(call.session.user().name()),
@@ -91,10 +91,10 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let shared = call.shared();
     if call.thread.rings.newest().is_none() && shared.control().accepts_proposals() && !shared.acl.has_file() {
         // A client that connects this early has not had to authenticate, and must not create a user that persists.
-        reply.error(WITHOUT_RING);
+        reply.error(USERS_NOT_LOADED);
         return RequestOutcome::Replied;
     }
-    let rules = match rules(call) {
+    let rules = match parse_rules(call) {
         Ok(rules) => rules,
         Err(error) => {
             reply.error(&error);
@@ -108,7 +108,7 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         })
     };
     let acl = &call.thread.shared.acl;
-    if !is_shared(call) {
+    if !are_users_in_ring(call) {
         match acl.change_user(name, apply) {
             Ok(()) => {
                 call.shared().users_changed(&[]);
@@ -118,21 +118,21 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         }
         return RequestOutcome::Replied;
     }
-    change_shared(call, reply, |users| {
-        let (present, wanted) = (acl.user(name), acl.user_after(name, apply)?);
+    propose_change(call, reply, |users| {
+        let (current, updated) = (acl.user(name), acl.preview_change(name, apply)?);
         // Applications often repeat the same SETUSER at every start, which needs no proposal.
-        if present.as_deref() == Some(&wanted) && acl.is_everywhere(name) {
+        if current.as_deref() == Some(&updated) && acl.is_on_all_members(name) {
             return Ok(None);
         }
-        refuse_if_of_resource(users, name)?;
+        refuse_if_managed(users, name)?;
         if name == DEFAULT
             && acl.has_password_file()
-            && !present.is_some_and(|present| present.has_passwords_of(&wanted))
+            && !current.is_some_and(|current| current.has_passwords_of(&updated))
         {
-            return Err(OF_PASSWORD_FILE.to_owned());
+            return Err(PASSWORD_FROM_FILE.to_owned());
         }
-        let (name, rules) = acl.as_shared(&wanted).ok_or("names and rules have to be UTF-8")?;
-        Ok(Some(by_client(users, BTreeMap::from([(name, rules)]), BTreeSet::new())))
+        let (name, rules) = acl.to_ring_user(&updated).ok_or("names and rules have to be UTF-8")?;
+        Ok(Some(client_change(users, BTreeMap::from([(name, rules)]), BTreeSet::new())))
     })
     .unwrap_or_else(|| {
         reply.ok();
@@ -141,7 +141,7 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
 }
 
 /// Parses the rules of ACL SETUSER.
-fn rules(call: &Call<'_>) -> Result<Vec<Vec<u8>>, String> {
+fn parse_rules(call: &Call<'_>) -> Result<Vec<Vec<u8>>, String> {
     if call.arg(2).iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0) {
         return Err("ERR Usernames can't contain spaces or null characters".to_owned());
     }
@@ -160,9 +160,9 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     }
     let shared = &call.thread.shared;
     let mut removed = call.session.proposal.as_ref().map_or(0, |proposal| proposal.deletes());
-    if is_shared(call) {
-        let outcome = change_shared(call, reply, |users| {
-            names.iter().try_for_each(|name| refuse_if_of_resource(users, name))?;
+    if are_users_in_ring(call) {
+        let outcome = propose_change(call, reply, |users| {
+            names.iter().try_for_each(|name| refuse_if_managed(users, name))?;
             let known = names.iter().filter(|name| shared.acl.user(name).is_some());
             let known: BTreeSet<String> = known.map(|name| String::from_utf8_lossy(name).into_owned()).collect();
             // On a retry, the users that the first attempt removed locally are no longer found.
@@ -171,7 +171,7 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             for name in names {
                 shared.acl.remove_user(name);
             }
-            Ok((!known.is_empty()).then(|| by_client(users, BTreeMap::new(), known)))
+            Ok((!known.is_empty()).then(|| client_change(users, BTreeMap::new(), known)))
         });
         if let Some(outcome) = outcome {
             return outcome;
@@ -182,17 +182,17 @@ fn delete_users(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     reply.count(removed);
     let is_gone = shared.acl.user(call.session.user().name()).is_none();
     shared.users_changed(&[call.session.client.id]);
-    if is_gone { RequestOutcome::Last } else { RequestOutcome::Replied }
+    if is_gone { RequestOutcome::Close } else { RequestOutcome::Replied }
 }
 
 /// Whether the ring stores the users for all members.
-fn is_shared(call: &Call<'_>) -> bool {
+fn are_users_in_ring(call: &Call<'_>) -> bool {
     let shared = call.shared();
     call.thread.rings.newest().is_some_and(|topology| shared.shares_users(&topology.ring))
 }
 
 /// Proposes a change of users to the ring. Returns `None` once the change has been applied for all members.
-fn change_shared(
+fn propose_change(
     call: &mut Call<'_>,
     reply: &mut ReplyBuf,
     decide: impl FnOnce(&Users) -> Result<Option<UsersChange>, String>,
@@ -204,16 +204,16 @@ fn change_shared(
         format!("Command 'acl|{subcommand}' not allowed inside a transaction")
     } else {
         match shared.ring_config.change_users(&call.thread.shared, &session.client, &mut session.proposal, decide) {
-            Standing::Holds => return None,
-            Standing::UnderWay => return Some(RequestOutcome::Parked),
-            Standing::Refused(why) => why,
+            ChangeStatus::Applied => return None,
+            ChangeStatus::InProgress => return Some(RequestOutcome::Parked),
+            ChangeStatus::Refused(why) => why,
         }
     };
     reply.error(&format!("ERR {why}"));
     Some(RequestOutcome::Replied)
 }
 
-fn refuse_if_of_resource(users: &Users, name: &[u8]) -> Result<(), String> {
+fn refuse_if_managed(users: &Users, name: &[u8]) -> Result<(), String> {
     let name = String::from_utf8_lossy(name);
     match users.is_of_resource(&name) {
         true => Err(Rejection::SetByResource { name: format!("the user {name}") }.to_string()),
@@ -221,21 +221,21 @@ fn refuse_if_of_resource(users: &Users, name: &[u8]) -> Result<(), String> {
     }
 }
 
-fn by_client(users: &Users, changed: BTreeMap<String, UserRules>, deleted: BTreeSet<String>) -> UsersChange {
+fn client_change(users: &Users, changed: BTreeMap<String, UserRules>, deleted: BTreeSet<String>) -> UsersChange {
     UsersChange { if_version: users.version, author: Author::Client, users: changed, deleted }
 }
 
 /// `ACL GETUSER name`.
 fn write_user(user: &User, reply: &mut ReplyBuf) {
-    let shown = user.shown();
+    let info = user.info();
     reply.map(7);
     reply.bulk(b"flags");
-    reply.set(shown.flags.len());
-    shown.flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
+    reply.set(info.flags.len());
+    info.flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
     reply.bulk(b"passwords");
-    reply.array(shown.passwords.len());
-    shown.passwords.iter().for_each(|password| reply.bulk(password.as_bytes()));
-    let mut selectors = shown.selectors.iter();
+    reply.array(info.passwords.len());
+    info.passwords.iter().for_each(|password| reply.bulk(password.as_bytes()));
+    let mut selectors = info.selectors.iter();
     if let Some(root) = selectors.next() {
         root.iter().for_each(|(field, value)| {
             reply.bulk(field.as_bytes());
@@ -269,9 +269,9 @@ fn dry_run(call: &Call<'_>, reply: &mut ReplyBuf) {
         Err(SubcommandError::Unknown { .. }) => return reply.error(&not_found()),
         Err(error) => return reply.error(&error.to_string()),
     }
-    match user.check(&Asked { spec, args, db: call.session.db }) {
+    match user.check(&AccessRequest { spec, args, db: call.session.db }) {
         Ok(()) => reply.ok(),
-        Err(denied) => reply.bulk(fully(&denied, &user).as_bytes()),
+        Err(denied) => reply.bulk(detailed_error(&denied, &user).as_bytes()),
     }
 }
 
@@ -302,7 +302,7 @@ fn generate_password(call: &Call<'_>, reply: &mut ReplyBuf) {
 /// `ACL LOG [count|RESET]`.
 fn log(call: &Call<'_>, reply: &mut ReplyBuf) {
     let count = match call.args_from(2) {
-        [] => SHOWN_BY_DEFAULT,
+        [] => LOG_COUNT_DEFAULT,
         [reset] if reset.eq_ignore_ascii_case(b"reset") => {
             call.shared().acl.reset_log();
             return reply.ok();
@@ -342,7 +342,7 @@ fn log(call: &Call<'_>, reply: &mut ReplyBuf) {
 }
 
 /// `ACL LOAD`, `ACL SAVE`: the request is parked while a background thread reads or writes the file.
-fn file(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) -> RequestOutcome {
+fn load_or_save(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) -> RequestOutcome {
     if call.session.in_transaction {
         reply.error(&format!(
             "ERR Command 'acl|{}' not allowed inside a transaction",
@@ -350,19 +350,19 @@ fn file(call: &mut Call<'_>, kind: AclFileAction, reply: &mut ReplyBuf) -> Reque
         ));
         return RequestOutcome::Replied;
     }
-    let errand = match call.session.errand.take() {
-        Some(errand) => errand,
-        None => match call.shared().acl.run_errand(kind) {
-            Some(errand) => errand,
+    let request = match call.session.acl_file_request.take() {
+        Some(request) => request,
+        None => match call.shared().acl.request_file_action(kind) {
+            Some(request) => request,
             None => {
                 reply.error(NO_FILE);
                 return RequestOutcome::Replied;
             }
         },
     };
-    match errand.take_outcome() {
+    match request.take_outcome() {
         None => {
-            call.session.errand = Some(errand);
+            call.session.acl_file_request = Some(request);
             return RequestOutcome::Parked;
         }
         Some(Ok(())) => reply.ok(),

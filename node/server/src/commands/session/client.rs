@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_ring::Feature;
 
-use super::{Call, RequestOutcome, client_filter, is_plain, parse, set_name, tracking};
-use crate::commands::dispatch::{NEEDS_AUTH, moved_on};
+use super::{Call, RequestOutcome, client_filter, is_valid_name, parse, set_name, tracking};
+use crate::commands::dispatch::{NEEDS_AUTH, reply_not_primary};
 use crate::proxy::agreed::ReplyMode;
 use crate::proxy::introduction::Introduction;
 use crate::routing::is_primary;
 use crate::state::registry::Client;
 use crate::state::retirement::moving::Notifications;
-use crate::state::unblock::Wish;
+use crate::state::unblock::UnblockMode;
 
 pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     match call.subcommand().as_str() {
@@ -38,14 +38,14 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         // words are accepted.
         "CAPA" => {
             let follows = call.args_from(2).iter().any(|word| word.eq_ignore_ascii_case(b"redirect"));
-            call.session.client.shown.follows_redirects.fetch_or(follows, Ordering::Relaxed);
+            call.session.client.info.follows_redirects.fetch_or(follows, Ordering::Relaxed);
             reply.ok();
         }
         "MAINT_NOTIFICATIONS" => maint_notifications(call, reply),
         "REPLY" => reply_mode(call, reply),
         "NO-EVICT" => match on_or_off(call.arg(2)) {
             Some(on) => {
-                call.session.client.set_stays(on);
+                call.session.client.set_no_evict(on);
                 reply.ok();
             }
             None => reply.error("ERR syntax error"),
@@ -63,7 +63,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         },
         "TRACKINGINFO" => tracking::info(call, reply),
         "CACHING" => tracking::caching(call, reply),
-        "GETREDIR" => reply.integer(tracking::redirection(call.session)),
+        "GETREDIR" => reply.integer(tracking::redirect_id(call.session)),
         "PAUSE" => pause(call, reply),
         "UNPAUSE" => {
             call.shared().pause.end();
@@ -72,7 +72,7 @@ pub(super) fn client(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
         }
         "UNBLOCK" => unblock(call, reply),
         // Internal, sent only by members: see `proxy`.
-        "FORWARDED" if may_forward(call) => return forwarded(call, reply),
+        "FORWARDED" if is_forwarding_enabled(call) => return forwarded(call, reply),
         "HELP" => write_help("CLIENT", HELP, reply),
         _ => call.wrong_arguments(reply),
     }
@@ -122,7 +122,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             // itself.
             let spare_files =
                 ringmaster_runtime::env::open_files_limit().saturating_sub(call.thread.limits().connections_max) / 2;
-            shared.registry.introduce(&call.session.client, addr, spare_files);
+            shared.registry.mark_forwarded(&call.session.client, addr, spare_files);
         }
         None if !call.session.is_authenticated(&shared.acl) => return refuse_forwarded(call, reply),
         None => {}
@@ -133,7 +133,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     }
     call.session.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
     call.session.client.mail.is_proxied.store(call.session.is_proxied, Ordering::Relaxed);
-    call.session.is_impatient |= call.arg(2).eq_ignore_ascii_case(b"impatient");
+    call.session.rejects_when_throttled |= call.arg(2).eq_ignore_ascii_case(b"impatient");
     if call.arg(2).eq_ignore_ascii_case(b"marked") {
         call.session.marks_replies = true;
         reply.mark_pushes();
@@ -148,14 +148,14 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
 fn refuse_forwarded(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let has_proof = !call.args_from(3).is_empty();
     if has_proof && !call.topology().is_some_and(|topology| is_primary(call.thread, &topology)) {
-        return moved_on(reply);
+        return reply_not_primary(reply);
     }
     reply.error(NEEDS_AUTH);
     RequestOutcome::Replied
 }
 
 /// Whether members of this ring forward requests at all. Assumed true until this member has received the ring.
-fn may_forward(call: &Call<'_>) -> bool {
+fn is_forwarding_enabled(call: &Call<'_>) -> bool {
     !call.thread.config.cluster_mode
         || call.topology().is_none_or(|topology| topology.ring.has(Feature::HandoverForwarding))
 }
@@ -170,15 +170,15 @@ pub(super) fn write_help(container: &str, subcommands: &[&str], reply: &mut Repl
 
 /// `CLIENT UNBLOCK id [TIMEOUT|ERROR]`.
 fn unblock(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let wish = match call.arg(3).to_ascii_uppercase().as_slice() {
-        b"" | b"TIMEOUT" => Wish::Timeout,
-        b"ERROR" => Wish::Error,
+    let mode = match call.arg(3).to_ascii_uppercase().as_slice() {
+        b"" | b"TIMEOUT" => UnblockMode::Timeout,
+        b"ERROR" => UnblockMode::Error,
         _ => return reply.error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
     };
     let Some(id) = parse::<u64>(call.arg(2)) else {
         return reply.error("ERR value is not an integer or out of range");
     };
-    let unblocked = call.shared().registry.find(id).filter(|client| client.block.unblock(wish));
+    let unblocked = call.shared().registry.find(id).filter(|client| client.block.unblock(mode));
     if let Some(client) = &unblocked {
         client.poke();
     }
@@ -200,11 +200,11 @@ fn on_or_off(arg: &[u8]) -> Option<bool> {
 fn maint_notifications(call: &Call<'_>, reply: &mut ReplyBuf) {
     match Notifications::parse(call.args_from(2)) {
         Err(error) => reply.error(error),
-        Ok(wanted) if wanted != Notifications::Off && reply.protocol() == Protocol::Resp2 => {
+        Ok(mode) if mode != Notifications::Off && reply.protocol() == Protocol::Resp2 => {
             reply.error("ERR maintenance notifications need RESP3: send HELLO 3 first");
         }
-        Ok(wanted) => {
-            call.session.client.mail.moving.set(wanted);
+        Ok(mode) => {
+            call.session.client.mail.moving.set(mode);
             reply.ok();
         }
     }
@@ -212,7 +212,7 @@ fn maint_notifications(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 fn set_info(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     let (attribute, value) = (call.arg(2), call.arg(3));
-    if !is_plain(value) {
+    if !is_valid_name(value) {
         let attribute = text_of(attribute);
         return reply.error(&format!("ERR {attribute} cannot contain spaces, newlines or special characters."));
     }
@@ -279,24 +279,24 @@ fn kill(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             return RequestOutcome::Replied;
         };
         reply.ok();
-        return end(found, me);
+        return close(found, me);
     }
-    let Ok(mut doomed) = client_filter::select(call, true).map_err(|error| reply.error(&error)) else {
+    let Ok(mut victims) = client_filter::select(call, true).map_err(|error| reply.error(&error)) else {
         return RequestOutcome::Replied;
     };
     // Do not count clients that are already being closed.
-    doomed.retain(|client| !client.is_to_close());
-    reply.count(doomed.len());
-    doomed.iter().fold(RequestOutcome::Replied, |outcome, client| match end(client, me) {
+    victims.retain(|client| !client.should_close());
+    reply.count(victims.len());
+    victims.iter().fold(RequestOutcome::Replied, |outcome, client| match close(client, me) {
         RequestOutcome::Replied => outcome,
         last => last,
     })
 }
 
 /// Closes a client's connection. The caller's own connection is closed after its reply.
-fn end(client: &Arc<Client>, me: &Arc<Client>) -> RequestOutcome {
+fn close(client: &Arc<Client>, me: &Arc<Client>) -> RequestOutcome {
     if client.id == me.id {
-        return RequestOutcome::Last;
+        return RequestOutcome::Close;
     }
     client.ask_to_close();
     RequestOutcome::Replied

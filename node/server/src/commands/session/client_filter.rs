@@ -97,7 +97,7 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
         "DB" => {
             let db = u8::try_from(number(option)?).ok().filter(|db| *db < DATABASES);
             let db = db.ok_or_else(|| format!("ERR {option} number should be between 0 and {}", DATABASES - 1))?;
-            Box::new(move |client| client.shown.db.load(Ordering::Relaxed) == db)
+            Box::new(move |client| client.info.db.load(Ordering::Relaxed) == db)
         }
         "FLAGS" if has_all(FLAGS, &text) => Box::new(move |client| has_all(&client.flags(), &text)),
         "CAPA" if has_all("r", &text) => Box::new(move |client| has_all(client.capabilities(), &text)),
@@ -110,6 +110,6 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
     Ok(Box::new(move |client| filter(client) != is_negated))
 }
 
-fn has_all(letters: &str, wanted: &str) -> bool {
-    wanted.chars().all(|letter| letters.contains(letter))
+fn has_all(letters: &str, required: &str) -> bool {
+    required.chars().all(|letter| letters.contains(letter))
 }

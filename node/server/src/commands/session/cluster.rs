@@ -17,7 +17,7 @@ pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
     let tls = call.thread.tls_of(&call.session.client);
     match call.subcommand().as_str() {
         "KEYSLOT" => reply.integer(call.session.db.slot_of(call.arg(2)).number().into()),
-        _ if !call.sees_cluster() => reply.error(CLUSTER_MODE_OFF),
+        _ if !call.is_cluster_client() => reply.error(CLUSTER_MODE_OFF),
         "COUNTKEYSINSLOT" => match slot(call.arg(2)) {
             Some(slot) => match call.shared().engine.count_keys_in_slot(call.session.db, slot) {
                 Ok(keys) => reply.integer(i64::try_from(keys).unwrap_or(i64::MAX)),
@@ -103,16 +103,17 @@ fn keys_in_slot(call: &Call<'_>, reply: &mut ReplyBuf) {
 }
 
 /// `CLUSTER REPLICAS node-id`: the lines of CLUSTER NODES for the other members of that primary's shard.
-fn replicas(topology: &Topology, tls: Option<&Tls>, asked: &[u8], reply: &mut ReplyBuf) {
+fn replicas(topology: &Topology, tls: Option<&Tls>, node_id: &[u8], reply: &mut ReplyBuf) {
     let primary_of = |id: &MemberId| topology.ring.shards.iter().find(|(_, shard)| shard.primary.member == *id);
-    let Some(id) = topology.ring.members.keys().find(|id| topology.node_id(**id).as_bytes() == asked) else {
-        return reply.error(&format!("ERR Unknown node {}", text_of(asked)));
+    let Some(id) = topology.ring.members.keys().find(|id| topology.node_id(**id).as_bytes() == node_id) else {
+        return reply.error(&format!("ERR Unknown node {}", text_of(node_id)));
     };
     let Some((shard_id, shard)) = primary_of(id) else {
         return reply.error("ERR The specified node is not a master");
     };
-    let others = topology.told(*shard_id, tls).into_iter().filter(|told| told.member != Some(*id));
-    let lines: Vec<String> = others.map(|told| shards::node_line(topology, shard, &told, topology.me)).collect();
+    let others =
+        topology.advertised_addresses(*shard_id, tls).into_iter().filter(|address| address.member != Some(*id));
+    let lines: Vec<String> = others.map(|address| shards::node_line(topology, shard, &address, topology.me)).collect();
     reply.array(lines.len());
     lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
 }

@@ -25,27 +25,27 @@ pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Request
         }
     };
     if let Some(slot) = slot
-        && !dispatch::is_mine(thread, slot)
+        && !dispatch::is_own_slot(thread, slot)
     {
-        return dispatch::send_to_primary(thread, call.session, slot, reply);
+        return dispatch::route_to_primary(thread, call.session, slot, reply);
     }
-    let last = slot.map_or(Slot::FIRST, |slot| last_from(call.topology().as_deref(), slot));
+    let last = slot.map_or(Slot::FIRST, |slot| range_end(call.topology().as_deref(), slot));
     let access = if slot.is_none() || call.session.readonly { Access::ReplicaRead } else { Access::Read };
     let (args, moment) = (call.args, Moment { now: call.now, wall: call.wall });
-    dispatch::gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
+    dispatch::run_gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
         thread.shared.engine.cluster_scan(args, last, ctx, reply).into()
     })
 }
 
 /// The last slot of this shard's contiguous range that contains `slot`. Beyond it, a scan continues on another shard.
-fn last_from(topology: Option<&Topology>, slot: Slot) -> Slot {
+fn range_end(topology: Option<&Topology>, slot: Slot) -> Slot {
     let shard = topology.and_then(Topology::my_shard);
     let range = shard.and_then(|(_, shard)| shard.slots.iter().find(|range| range.contains(slot)));
     range.map_or(slot, |range| range.last)
 }
 
 /// SCAN for a client that sees the cluster as one server. The slot in the cursor selects the shard that continues.
-pub(crate) fn scan_of_all(
+pub(crate) fn scan_all_shards(
     thread: &Thread,
     session: &mut Session,
     args: &[&[u8]],
@@ -54,12 +54,12 @@ pub(crate) fn scan_of_all(
 ) -> RequestOutcome {
     let slot = session.db.slot().or_else(|| slot_of_scan(args.get(1)?));
     if let Some(slot) = slot
-        && !dispatch::is_mine(thread, slot)
+        && !dispatch::is_own_slot(thread, slot)
     {
-        return dispatch::send_to_primary(thread, session, slot, reply);
+        return dispatch::route_to_primary(thread, session, slot, reply);
     }
-    let last = slot.map_or(Slot::LAST, |slot| last_from(thread.rings.newest().as_deref(), slot));
-    dispatch::gated(thread, session, Access::Read, slot, moment, reply, |ctx, reply| {
+    let last = slot.map_or(Slot::LAST, |slot| range_end(thread.rings.newest().as_deref(), slot));
+    dispatch::run_gated(thread, session, Access::Read, slot, moment, reply, |ctx, reply| {
         thread.shared.engine.scan_up_to(args, last, ctx, reply).into()
     })
 }

@@ -6,12 +6,12 @@ use super::{Call, parse};
 use crate::state::command_log::{CommandLog, Measure};
 
 /// How many entries SLOWLOG GET returns by default.
-const SHOWN: usize = 10;
+const COUNT_DEFAULT: usize = 10;
 
 pub(super) fn slowlog(call: &Call<'_>, reply: &mut ReplyBuf) {
     let log = call.shared().command_logs.of(Measure::Time);
     match call.subcommand().as_str() {
-        "GET" if call.args.len() <= 3 => show(log, call.args.get(2).copied(), reply),
+        "GET" if call.args.len() <= 3 => write_entries(log, call.args.get(2).copied(), reply),
         "LEN" => reply.count(log.len()),
         "RESET" => reset(log, reply),
         "HELP" => super::client::write_help("SLOWLOG", &["GET [<count>]", "LEN", "RESET"], reply),
@@ -26,7 +26,7 @@ pub(super) fn commandlog(call: &Call<'_>, reply: &mut ReplyBuf) {
         return super::client::write_help("COMMANDLOG", &["GET <count> <type>", "LEN <type>", "RESET <type>"], reply);
     }
     if subcommand == "GET"
-        && let Err(error) = count_of(Some(call.arg(2)))
+        && let Err(error) = parse_count(Some(call.arg(2)))
     {
         return reply.error(error);
     }
@@ -38,7 +38,7 @@ pub(super) fn commandlog(call: &Call<'_>, reply: &mut ReplyBuf) {
     };
     let log = call.shared().command_logs.of(measure);
     match subcommand.as_str() {
-        "GET" => show(log, Some(call.arg(2)), reply),
+        "GET" => write_entries(log, Some(call.arg(2)), reply),
         "LEN" => reply.count(log.len()),
         "RESET" => reset(log, reply),
         _ => call.wrong_arguments(reply),
@@ -51,17 +51,17 @@ fn reset(log: &CommandLog, reply: &mut ReplyBuf) {
 }
 
 /// Parses the `count` argument, where -1 means all entries.
-fn count_of(arg: Option<&[u8]>) -> Result<usize, &'static str> {
+fn parse_count(arg: Option<&[u8]>) -> Result<usize, &'static str> {
     match arg.map(parse::<i64>) {
-        None => Ok(SHOWN),
+        None => Ok(COUNT_DEFAULT),
         Some(Some(-1)) => Ok(usize::MAX),
         Some(Some(count)) if count >= 0 => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
         Some(_) => Err("ERR count should be greater than or equal to -1"),
     }
 }
 
-fn show(log: &CommandLog, count: Option<&[u8]>, reply: &mut ReplyBuf) {
-    let entries = match count_of(count) {
+fn write_entries(log: &CommandLog, count: Option<&[u8]>, reply: &mut ReplyBuf) {
+    let entries = match parse_count(count) {
         Ok(count) => log.newest(count),
         Err(error) => return reply.error(error),
     };

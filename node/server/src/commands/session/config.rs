@@ -6,7 +6,7 @@ use super::{Call, RequestOutcome, Session};
 use crate::state::Shared;
 use crate::state::config::{self, Change, Refusal};
 use crate::state::notifications::SETTING as EVENTS;
-use crate::state::ring_config::Standing;
+use crate::state::ring_config::ChangeStatus;
 
 pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     match call.subcommand().as_str() {
@@ -32,14 +32,14 @@ pub(super) fn config(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcom
 /// `CONFIG GET`: lists each setting whose name matches any of the patterns, once.
 fn get(call: &Call<'_>, reply: &mut ReplyBuf) {
     let patterns = call.args_from(2);
-    let asked = |name: &str| patterns.iter().any(|pattern| matches_glob_any_case(pattern, name.as_bytes()));
-    let mut found = match call.session.db.bucket() {
+    let is_match = |name: &str| patterns.iter().any(|pattern| matches_glob_any_case(pattern, name.as_bytes()));
+    let mut settings = match call.session.db.bucket() {
         None => config::all(call.shared(), &call.thread.config),
         bucket => [(EVENTS, call.shared().notifications.classes(bucket).to_string())].into(),
     };
-    found.retain(|name, _| asked(name));
-    reply.map(found.len());
-    for (name, value) in found {
+    settings.retain(|name, _| is_match(name));
+    reply.map(settings.len());
+    for (name, value) in settings {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
     }
@@ -48,7 +48,7 @@ fn get(call: &Call<'_>, reply: &mut ReplyBuf) {
 /// `CONFIG SET`: changes all of the named settings or none. The change applies to all members if the ring stores
 /// settings.
 fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    let changes = match changes(call) {
+    let changes = match parse_changes(call) {
         Ok(changes) => changes,
         Err(error) => {
             reply.error(&error);
@@ -57,37 +57,39 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     };
     let (shared, session) = (&call.thread.shared, &mut *call.session);
     let (ring_config, config) = (&shared.ring_config, &call.thread.config);
-    let standing = match call.thread.rings.newest().filter(|topology| shared.shares_config(&topology.ring)) {
+    let status = match call.thread.rings.newest().filter(|topology| shared.shares_config(&topology.ring)) {
         _ if session.db.bucket().is_some() => set_in_bucket(shared, session, &changes),
         None => {
-            changes.iter().for_each(|change| change.make(shared));
-            Standing::Holds
+            changes.iter().for_each(|change| change.apply(shared));
+            ChangeStatus::Applied
         }
         // EXEC cannot wait for the ring, and a later change must not overtake a transaction's pending one.
-        Some(topology) if session.in_transaction || session.proposal.is_none() && ring_config.owes_any(&changes) => {
-            ring_config.change_at_once(shared, config, &topology.ring, &changes)
+        Some(topology)
+            if session.in_transaction || session.proposal.is_none() && ring_config.is_any_pending(&changes) =>
+        {
+            ring_config.change_now(shared, config, &topology.ring, &changes)
         }
         Some(_) => ring_config.change(shared, config, &changes, &session.client, &mut session.proposal),
     };
-    match standing {
-        Standing::Holds => reply.ok(),
-        Standing::UnderWay => return RequestOutcome::Parked,
-        Standing::Refused(why) => reply.error(&format!("ERR CONFIG SET failed - {why}")),
+    match status {
+        ChangeStatus::Applied => reply.ok(),
+        ChangeStatus::InProgress => return RequestOutcome::Parked,
+        ChangeStatus::Refused(why) => reply.error(&format!("ERR CONFIG SET failed - {why}")),
     }
     RequestOutcome::Replied
 }
 
-fn set_in_bucket(shared: &Shared, session: &mut Session, changes: &[Change]) -> Standing {
+fn set_in_bucket(shared: &Shared, session: &mut Session, changes: &[Change]) -> ChangeStatus {
     match (session.db.bucket(), changes) {
         (Some(bucket), [Change { value, .. }]) if !session.in_transaction => {
             shared.ring_config.change_bucket_events(shared, (bucket, value), &session.client, &mut session.proposal)
         }
-        _ => Standing::Refused("a bucket cannot change settings inside a transaction".to_owned()),
+        _ => ChangeStatus::Refused("a bucket cannot change settings inside a transaction".to_owned()),
     }
 }
 
 /// Parses and validates the arguments of CONFIG SET.
-fn changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
+fn parse_changes(call: &Call<'_>) -> Result<Vec<Change>, String> {
     let (pairs, []) = call.args_from(2).as_chunks::<2>() else {
         return Err("ERR wrong number of arguments for 'config|set' command".to_owned());
     };

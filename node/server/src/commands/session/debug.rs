@@ -8,7 +8,7 @@ use ringmaster_replica::Access;
 use ringmaster_ring::Slot;
 
 use super::{Call, RequestOutcome, parse};
-use crate::commands::dispatch::{self, Gated, Moment};
+use crate::commands::dispatch::{self, GatedOutcome, Moment};
 use crate::state::options::DebugCommand;
 
 const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
@@ -46,19 +46,19 @@ pub(super) fn debug(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     }
     let engine = &call.thread.shared.engine;
     match (call.subcommand().as_str(), call.args_from(2)) {
-        ("DIGEST", []) => return on_data(call, &[], reply, |ctx, reply| engine.debug_digest(ctx, reply).into()),
+        ("DIGEST", []) => return read_gated(call, &[], reply, |ctx, reply| engine.debug_digest(ctx, reply).into()),
         ("DIGEST-VALUE", keys) => {
-            return on_data(call, keys, reply, |ctx, reply| engine.debug_digest_values(keys, ctx, reply).into());
+            return read_gated(call, keys, reply, |ctx, reply| engine.debug_digest_values(keys, ctx, reply).into());
         }
         ("OBJECT", [key, fast @ ..]) if fast.len() <= 1 => {
             let fast = fast.first().is_some_and(|word| word.eq_ignore_ascii_case(b"fast"));
-            return on_data(call, &[key], reply, |ctx, reply| engine.debug_object(key, fast, ctx, reply).into());
+            return read_gated(call, &[key], reply, |ctx, reply| engine.debug_object(key, fast, ctx, reply).into());
         }
         ("RELOAD", options) => {
             let known =
                 |option: &&[u8]| [&b"merge"[..], b"noflush", b"nosave"].iter().any(|o| option.eq_ignore_ascii_case(o));
             if options.iter().all(known) {
-                return on_data(call, &[], reply, |ctx, reply| engine.debug_reload(ctx, reply).into());
+                return read_gated(call, &[], reply, |ctx, reply| engine.debug_reload(ctx, reply).into());
             }
             reply.error("ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.");
         }
@@ -92,23 +92,23 @@ fn is_local(address: IpAddr) -> bool {
 }
 
 /// Reads data under the gate, like any read.
-fn on_data(
+fn read_gated(
     call: &mut Call<'_>,
     keys: &[&[u8]],
     reply: &mut ReplyBuf,
-    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> Gated,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> GatedOutcome,
 ) -> RequestOutcome {
     let moment = Moment { now: call.now, wall: call.wall };
     let thread = call.thread;
     if thread.config.cluster_mode
-        && let Some(slot) = keys.iter().map(|key| Slot::of_key(key)).find(|slot| !dispatch::is_mine(thread, *slot))
+        && let Some(slot) = keys.iter().map(|key| Slot::of_key(key)).find(|slot| !dispatch::is_own_slot(thread, *slot))
     {
         return dispatch::redirect(thread, &call.session.client, slot, reply);
     }
     let access = if thread.config.cluster_mode { Access::ReplicaRead } else { Access::Read };
-    match dispatch::gated(thread, call.session, access, None, moment, reply, execute) {
+    match dispatch::run_gated(thread, call.session, access, None, moment, reply, execute) {
         // Only data commands can be rerun. This one changed nothing, and its reply was true when it ran.
-        RequestOutcome::Gated { ticket, after, .. } => RequestOutcome::Gated { ticket, after, again: None },
+        RequestOutcome::Gated { ticket, after, .. } => RequestOutcome::Gated { ticket, after, rerun: None },
         outcome => outcome,
     }
 }

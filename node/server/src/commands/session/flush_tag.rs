@@ -6,42 +6,42 @@ use ringmaster_ring::Feature;
 use super::{Call, RequestOutcome};
 use crate::commands::dispatch::NO_RING;
 
-const TOO_NEW: &str =
+const NEEDS_UPGRADE: &str =
     "ERR tags can be flushed once all members run a version that supports them: an upgrade is under way";
-const NOT_EVERYWHERE: &str =
+const INCOMPLETE: &str =
     "TRYAGAIN The tag was not flushed in all shards: one is not served, or has no room for more flushes yet";
 
 impl super::Session {
     pub(crate) fn is_flushing_tag(&self) -> bool {
-        self.flushing_tag.is_some()
+        self.tag_flush.is_some()
     }
 
     /// Forgets the flush of an abandoned request, so that the next FLUSHTAG does not pick up its outcome.
-    pub(crate) fn give_up_flush_of_tag(&mut self) {
-        self.flushing_tag = None;
+    pub(crate) fn abandon_tag_flush(&mut self) {
+        self.tag_flush = None;
     }
 }
 
 /// `FLUSHTAG tag`. The request is parked until the shards have replied.
 pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    if let Some(flushing) = &call.session.flushing_tag {
+    if let Some(flushing) = &call.session.tag_flush {
         match flushing.outcome() {
             None => return RequestOutcome::Parked,
             Some(true) => reply.ok(),
-            Some(false) => reply.error(NOT_EVERYWHERE),
+            Some(false) => reply.error(INCOMPLETE),
         }
-        call.session.flushing_tag = None;
+        call.session.tag_flush = None;
         return RequestOutcome::Replied;
     }
     let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
-    shared.note_use(call.now);
+    shared.record_use(call.now);
     if call.topology().is_some_and(|topology| !topology.ring.has(Feature::Extensions)) {
-        reply.error(TOO_NEW);
+        reply.error(NEEDS_UPGRADE);
         return RequestOutcome::Replied;
     }
     let begin = |_| shared.flush_tag(call.session.db, tag, &call.session.client);
-    call.session.flushing_tag = call.topology().and_then(begin);
-    if call.session.flushing_tag.is_some() {
+    call.session.tag_flush = call.topology().and_then(begin);
+    if call.session.tag_flush.is_some() {
         return RequestOutcome::Parked;
     }
     reply.error(NO_RING);

@@ -10,18 +10,18 @@ pub(super) mod translate;
 use std::rc::Rc;
 use std::sync::Arc;
 
-pub(crate) use blocking::{SourceWait, Then};
+pub(crate) use blocking::{NextStep, SourceWait};
 use ringmaster_engine::{Flags, Handler, Protocol, ReplyBuf, TxnCommand};
 use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{FollowStage, Slot, SlotRange};
 use ringmaster_runtime::feed::Barrier;
-use translate::{Class, classify};
+use translate::{CommandClass, classify};
 
 use super::transaction::forwarded;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::dispatch;
-use crate::commands::proxying::terms_of;
-use crate::proxy::exchange::Exchange;
+use crate::commands::proxying::client_settings;
+use crate::proxy::exchange::ProxiedRequest;
 use crate::proxy::source::keyspace::{Action, KeyspaceCommand};
 use crate::proxy::source::relay::{Job, Operation, Relay};
 use crate::proxy::source::request::Request;
@@ -30,13 +30,13 @@ use crate::state::Shared;
 use crate::state::following::{Permit, follows};
 
 /// Why a request is not sent to the source.
-pub(super) enum NotSent {
+pub(super) enum SendError {
     Refused(&'static str),
     /// The request is parked, forwarded or redirected instead.
     Diverted(RequestOutcome),
 }
 
-impl From<&'static str> for NotSent {
+impl From<&'static str> for SendError {
     fn from(error: &'static str) -> Self {
         Self::Refused(error)
     }
@@ -49,68 +49,68 @@ pub(crate) fn request(mut call: Call<'_>, reply: &mut ReplyBuf) -> Option<Reques
     call.session.ignores_restore = false;
     if !follows(&call.topology()?.ring) {
         // Requests that need no lease may still be in flight after the cut-over, and must not be overtaken.
-        if call.session.relay.is_some() && call.session.shares.held_bytes() > 0 {
+        if call.session.relay.is_some() && call.session.proxy.held_bytes() > 0 {
             return Some(RequestOutcome::Parked);
         }
-        (call.session.may_follow, call.session.relay) = (false, None);
+        (call.session.may_be_following, call.session.relay) = (false, None);
         return None;
     }
-    if matches!(spec.handler, Handler::Session(_)) && dispatch::belongs_to_primary(thread, call.session, spec, args) {
-        return Some(dispatch::elsewhere(thread, call.session, None, Access::Write, reply));
+    if matches!(spec.handler, Handler::Session(_)) && dispatch::needs_primary(thread, call.session, spec, args) {
+        return Some(dispatch::route_elsewhere(thread, call.session, None, Access::Write, reply));
     }
     let sent = match classify(&call, TxnCommand { spec, args }) {
-        Class::Local => return None,
-        Class::LocalInEngine => {
+        CommandClass::Local => return None,
+        CommandClass::LocalInEngine => {
             call.session.ignores_restore = true;
             return None;
         }
-        Class::Refused(error) => Err(error.into()),
-        Class::Exec if !forwarded::is_executable(&call) => return None,
-        Class::Exec => forwarded::exec(&mut call, reply),
-        Class::Wait => blocking::wait(&mut call, reply.protocol()),
-        Class::Keyspace(action) => on_keyspace(&mut call, action, reply),
-        Class::Single => single(&mut call, reply),
+        CommandClass::Refused(error) => Err(error.into()),
+        CommandClass::Exec if !forwarded::is_executable(&call) => return None,
+        CommandClass::Exec => forwarded::exec(&mut call, reply),
+        CommandClass::Wait => blocking::wait(&mut call, reply.protocol()),
+        CommandClass::Keyspace(action) => send_keyspace(&mut call, action, reply),
+        CommandClass::Single => send_single(&mut call, reply),
     };
     Some(match sent {
-        Ok(outcome) | Err(NotSent::Diverted(outcome)) => outcome,
-        Err(NotSent::Refused(error)) => {
+        Ok(outcome) | Err(SendError::Diverted(outcome)) => outcome,
+        Err(SendError::Refused(error)) => {
             reply.error(error);
             RequestOutcome::Replied
         }
     })
 }
 
-fn single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+fn send_single(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, SendError> {
     let Call { thread, spec, args, now, .. } = *call;
     let slot = slot_of(call.session.db, spec, args, thread.config.cluster_mode).map_err(|_| CROSS_SLOT)?;
     // A script without keys is redirected to the primary using any slot of this shard.
     let slot = slot.or_else(|| dispatch::slot_of_primary(thread, now).filter(|_| spec.flags.has(Flags::SCRIPT)));
     let permit = match admit(call, slot, access_of(call, TxnCommand { spec, args }), reply) {
         // Keys have to be watched by the connection that executes the transaction.
-        Err(NotSent::Diverted(RequestOutcome::Forward(Some(slot)))) if spec.name == "watch" => {
+        Err(SendError::Diverted(RequestOutcome::Forward(Some(slot)))) if spec.name == "watch" => {
             return Ok(dispatch::redirect(thread, &call.session.client, slot, reply));
         }
         admitted => admitted?,
     };
-    if let Some(timeout) = blocking::timeout_in(call)? {
-        return blocking::slice(call, timeout, permit, reply.protocol());
+    if let Some(timeout) = blocking::parse_timeout(call)? {
+        return blocking::send_slice(call, timeout, permit, reply.protocol());
     }
     let mut request = Request { is_script: spec.flags.has(Flags::SCRIPT), ..Request::default() };
     request.edit = translate::append(call, TxnCommand { spec, args }, reply.protocol(), &mut request)?;
     if spec.name == "watch" {
         request.watch = call.session.watch_at_source(permit.epoch.unwrap_or_default());
     }
-    Ok(RequestOutcome::Asked(send(call, Operation::Request(request), Some(permit), reply.protocol())))
+    Ok(RequestOutcome::Proxied(send(call, Operation::Request(request), Some(permit), reply.protocol())))
 }
 
-fn on_keyspace(call: &mut Call<'_>, action: Action, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+fn send_keyspace(call: &mut Call<'_>, action: Action, reply: &mut ReplyBuf) -> Result<RequestOutcome, SendError> {
     let Call { spec, args, .. } = *call;
     let permit = admit(call, None, access_of(call, TxnCommand { spec, args }), reply)?;
     // The proxy port sends a SCAN to one shard, and the other commands to all.
     let slots =
         if action == Action::Scan && call.session.is_forwarded { vec![SlotRange::ALL] } else { own_slots(call) };
     let command = KeyspaceCommand { action, args: args.iter().map(|arg| arg.to_vec()).collect(), slots };
-    Ok(RequestOutcome::Asked(send(call, Operation::Keyspace(command), Some(permit), reply.protocol())))
+    Ok(RequestOutcome::Proxied(send(call, Operation::Keyspace(command), Some(permit), reply.protocol())))
 }
 
 fn own_slots(call: &Call<'_>) -> Vec<SlotRange> {
@@ -132,13 +132,13 @@ pub(super) fn admit(
     slot: Option<Slot>,
     access: Option<Access>,
     reply: &mut ReplyBuf,
-) -> Result<Permit, NotSent> {
+) -> Result<Permit, SendError> {
     let Call { thread, now, .. } = *call;
-    thread.shared.note_use(now);
-    if let Some(slot) = slot.filter(|slot| !dispatch::is_mine(thread, *slot)) {
-        return Err(NotSent::Diverted(match access {
+    thread.shared.record_use(now);
+    if let Some(slot) = slot.filter(|slot| !dispatch::is_own_slot(thread, *slot)) {
+        return Err(SendError::Diverted(match access {
             None if !call.session.is_forwarded => dispatch::redirect(thread, &call.session.client, slot, reply),
-            _ => dispatch::send_to_primary(thread, call.session, slot, reply),
+            _ => dispatch::route_to_primary(thread, call.session, slot, reply),
         }));
     }
     let permit = Permit::new(&thread.shared, now);
@@ -146,13 +146,13 @@ pub(super) fn admit(
         match thread.shared.gate.may_execute(access, now) {
             Admission::Yes if access == Access::ReplicaRead => {}
             Admission::Elsewhere => {
-                return Err(NotSent::Diverted(dispatch::elsewhere(thread, call.session, slot, access, reply)));
+                return Err(SendError::Diverted(dispatch::route_elsewhere(thread, call.session, slot, access, reply)));
             }
-            _ => return Err(NotSent::Diverted(RequestOutcome::Parked)),
+            _ => return Err(SendError::Diverted(RequestOutcome::Parked)),
         }
     }
     let is_forwarding = call.topology().is_some_and(|it| it.ring.settings.stage() == Some(&FollowStage::Forwarding));
-    if is_forwarding { Ok(permit) } else { Err(NotSent::Diverted(RequestOutcome::Parked)) }
+    if is_forwarding { Ok(permit) } else { Err(SendError::Diverted(RequestOutcome::Parked)) }
 }
 
 /// Hands an operation to the client's relay.
@@ -161,17 +161,17 @@ pub(super) fn send(
     operation: Operation,
     permit: Option<Permit>,
     protocol: Protocol,
-) -> Rc<Exchange> {
+) -> Rc<ProxiedRequest> {
     let (thread, session) = (call.thread, &mut *call.session);
     let bytes = match &operation {
         Operation::Request(request) => request.commands.wire().len(),
         _ => session.request_bytes,
     };
-    let terms = terms_of(session, protocol, false);
-    let exchange = Exchange::with_source(session.shares.caller_for(thread, &session.client), &terms, bytes);
-    let job = Job { operation, permit, exchange: Rc::clone(&exchange) };
+    let terms = client_settings(session, protocol, false);
+    let proxied = ProxiedRequest::with_source(session.proxy.caller_for(thread, &session.client), &terms, bytes);
+    let job = Job { operation, permit, proxied: Rc::clone(&proxied) };
     session.relay.get_or_insert_with(|| Relay::start(thread)).send(job);
-    exchange
+    proxied
 }
 
 impl Session {

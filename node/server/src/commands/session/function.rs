@@ -16,15 +16,15 @@ use crate::state::REDIS_VERSION;
 use crate::state::thread::Thread;
 
 /// How long a library's code may run while it is being loaded.
-const LOADING_MAX: Duration = Duration::from_millis(500);
+const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The script host for loading a library. It only allows logging.
 #[derive(Default)]
-struct Loading {
+struct LoadHost {
     began: Option<Mono>,
 }
 
-impl Host for Loading {
+impl Host for LoadHost {
     fn call(&mut self, _: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
         reply.error("ERR no command can be called while a library is loaded");
         HostReply::Replied
@@ -41,7 +41,7 @@ impl Host for Loading {
     fn tick(&mut self, _: usize) -> Tick {
         let now = boot_now();
         let took = now.since(*self.began.get_or_insert(now));
-        if took > LOADING_MAX { Tick::Abort("FUNCTION LOAD timeout") } else { Tick::Continue }
+        if took > LOAD_TIMEOUT { Tick::Abort("FUNCTION LOAD timeout") } else { Tick::Continue }
     }
 }
 
@@ -49,7 +49,7 @@ impl Host for Loading {
 pub(super) fn find(thread: &Thread, interpreter: &Interpreter, name: &[u8]) -> Result<Rc<Script>, String> {
     const NOT_FOUND: &str = "ERR Function not found";
     let library = thread.shared.engine.library_of(name).ok_or(NOT_FOUND)?;
-    let functions = interpreter.library(&library.id(), &library.code, &mut Loading::default())?;
+    let functions = interpreter.library(&library.id(), &library.code, &mut LoadHost::default())?;
     let exact = functions.iter().find(|function| function.name.as_bytes() == name);
     let found = exact.or_else(|| functions.iter().find(|function| function.name.as_bytes().eq_ignore_ascii_case(name)));
     Ok(Rc::clone(&found.ok_or(NOT_FOUND)?.script))
@@ -61,7 +61,7 @@ pub(super) fn function(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutc
         return RequestOutcome::Replied;
     };
     let engine = &call.thread.shared.engine;
-    script::change(call, reply, |ctx, reply| {
+    script::apply_change(call, reply, |ctx, reply| {
         let mark = reply.len();
         let executed = engine.change_libraries(&change, ctx, reply);
         answer.write(mark, reply);
@@ -152,7 +152,7 @@ fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChang
     if let Some(option) = options.iter().find(unknown) {
         return Err(format!("ERR Unknown option given: {}", ringmaster_engine::text_of(option)));
     }
-    let library = read_library(thread, code)?;
+    let library = compile_on_thread(thread, code)?;
     let name = library.name.clone();
     let change = LibraryChange::Put { libraries: vec![library], flush: false, replace: !options.is_empty() };
     Ok((change, ChangeReply::Name(name)))
@@ -168,7 +168,7 @@ pub fn compile_library(code: &[u8]) -> Result<Library, String> {
     run_library(&Interpreter::new(limits)?, code)
 }
 
-fn read_library(thread: &Thread, code: &[u8]) -> Result<Library, String> {
+fn compile_on_thread(thread: &Thread, code: &[u8]) -> Result<Library, String> {
     let interpreter = thread.scripts.interpreter()?;
     run_library(&interpreter, code)
 }
@@ -176,7 +176,7 @@ fn read_library(thread: &Thread, code: &[u8]) -> Result<Library, String> {
 /// Runs a library's code once, to find the functions that it registers.
 fn run_library(interpreter: &Interpreter, code: &[u8]) -> Result<Library, String> {
     let name = library_name(code)?;
-    let registered = interpreter.library(&script_id(code), code, &mut Loading::default())?;
+    let registered = interpreter.library(&script_id(code), code, &mut LoadHost::default())?;
     let functions = registered.iter().map(|function| Function {
         name: function.name.clone(),
         description: function.description.clone(),
@@ -194,19 +194,19 @@ fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(Library
         _ => return Err("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.".into()),
     };
     let codes = read_libraries(payload, thread.shared.scripts.memory_bytes_max())?;
-    let libraries = codes.iter().map(|code| read_library(thread, code)).collect::<Result<_, _>>()?;
+    let libraries = codes.iter().map(|code| compile_on_thread(thread, code)).collect::<Result<_, _>>()?;
     Ok((LibraryChange::Put { libraries, flush, replace }, ChangeReply::Done))
 }
 
 fn list(thread: &Thread, mut options: &[&[u8]], reply: &mut ReplyBuf) -> Result<(), String> {
     let (mut pattern, mut with_code) = (None, false);
-    while let [word, behind @ ..] = options {
-        options = behind;
+    while let [word, rest @ ..] = options {
+        options = rest;
         if word.eq_ignore_ascii_case(b"withcode") {
             with_code = true;
         } else if word.eq_ignore_ascii_case(b"libraryname") && pattern.is_none() {
-            let (name, behind) = behind.split_first().ok_or("ERR library name argument was not given")?;
-            (pattern, options) = (Some(*name), behind);
+            let (name, rest) = rest.split_first().ok_or("ERR library name argument was not given")?;
+            (pattern, options) = (Some(*name), rest);
         } else {
             return Err(format!("ERR Unknown argument {}", ringmaster_engine::text_of(word)));
         }

@@ -3,10 +3,10 @@
 use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_replica::Access;
 
-use super::permission::note_refusal;
+use super::permission::log_refusal;
 use super::{Call, RequestOutcome, parse, set_name};
 use crate::commands::dispatch;
-use crate::routing::scope::is_for_primary;
+use crate::routing::scope::forwards_to_primary;
 use crate::state::REDIS_VERSION;
 use crate::state::acl::{Context, DEFAULT};
 use crate::state::config::availability_zone;
@@ -23,8 +23,8 @@ const HELLO_NEEDS_AUTH: &str = "NOAUTH HELLO must be called with the client alre
 pub(super) fn auth(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     let error = match *call.args {
         [_, _] if !call.shared().acl.default_has_password() => Some(NO_PASSWORD),
-        [_, password] => admit(call, DEFAULT, password),
-        [_, user, password] => admit(call, user, password),
+        [_, password] => authenticate(call, DEFAULT, password),
+        [_, user, password] => authenticate(call, user, password),
         _ => Some("ERR syntax error"),
     };
     match error {
@@ -35,19 +35,19 @@ pub(super) fn auth(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`. On an error nothing has changed.
 pub(super) fn hello(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    match agree(call, reply) {
+    match negotiate(call, reply) {
         // The primary writes the reply, since it answers from now on. It receives the state negotiated here.
-        Some(_) if is_for_primary(call.thread) => {
-            return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
+        Some(_) if forwards_to_primary(call.thread) => {
+            return dispatch::route_elsewhere(call.thread, call.session, None, Access::Write, reply);
         }
-        Some(protocol) => introduce(call, protocol, reply),
+        Some(protocol) => write_server_info(call, protocol, reply),
         None => {}
     }
     RequestOutcome::Replied
 }
 
 /// Applies the arguments of HELLO. Returns `None` after writing an error reply.
-fn agree(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
+fn negotiate(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
     let protocol = match call.args.get(1) {
         None => reply.protocol(),
         Some(version) => match parse::<i64>(version) {
@@ -76,7 +76,7 @@ fn agree(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
         };
     }
     if let Some((user, password)) = credentials
-        && let Some(error) = admit(call, user, password)
+        && let Some(error) = authenticate(call, user, password)
     {
         return refuse(error, reply);
     }
@@ -98,7 +98,7 @@ fn refuse(error: &str, reply: &mut ReplyBuf) -> Option<Protocol> {
 }
 
 /// Writes the reply to HELLO, which describes the server.
-fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
+fn write_server_info(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
     let text = |reply: &mut ReplyBuf, name: &str, value: &str| {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
@@ -111,7 +111,7 @@ fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
     reply.integer(if protocol == Protocol::Resp3 { 3 } else { 2 });
     reply.bulk(b"id");
     reply.integer(i64::try_from(call.session.client.id).unwrap_or(i64::MAX));
-    text(reply, "mode", if call.sees_cluster() { "cluster" } else { "standalone" });
+    text(reply, "mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
     text(reply, "role", if call.is_master() || call.session.at_proxy_port { "master" } else { "replica" });
     reply.bulk(b"modules");
     reply.array(0);
@@ -121,21 +121,21 @@ fn introduce(call: &Call<'_>, protocol: Protocol, reply: &mut ReplyBuf) {
 }
 
 /// Authenticates the client, or returns the error. As in Valkey, a `nopass` user accepts any password.
-fn admit(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'static str> {
+fn authenticate(call: &mut Call<'_>, user: &[u8], password: &[u8]) -> Option<&'static str> {
     let acl = &call.shared().acl;
     // Read the version first, so that a concurrent change of users causes another lookup.
     let version = acl.version();
     if let Some(found) = acl.authenticate(user, password) {
         // Keep the credentials even if this member needs none: while a password is being rolled out, the member that
         // requests are forwarded to may already require it.
-        let is_kept = !call.thread.config.cluster_mode;
-        call.session.log_in((found, version), is_kept.then(|| (user.to_vec(), password.to_vec())));
+        let keeps_credentials = !call.thread.config.cluster_mode;
+        call.session.log_in((found, version), keeps_credentials.then(|| (user.to_vec(), password.to_vec())));
         return None;
     }
     let context = if call.session.in_transaction { Context::Multi } else { Context::TopLevel };
     let object = call.spec.name.as_bytes().to_vec();
-    call.session.client.note_name(call.spec);
-    note_refusal(call.shared(), &call.session.client, user, ("auth", object), context);
+    call.session.client.set_last_command(call.spec);
+    log_refusal(call.shared(), &call.session.client, user, ("auth", object), context);
     call.thread.counters.auth_failures().add(1);
     let Names { name, .. } = &*call.session.client.names.lock();
     tracing::debug!(client = %call.session.client.addr, %name, "a client gave a wrong password");

@@ -37,11 +37,11 @@ const SECTIONS: [(&str, &str, bool, Section); 14] = [
 ];
 
 /// The sections for a bucket's clients, which reveal nothing about the activity of other tenants.
-const OF_BUCKET: [(&str, &str, bool, Section); 8] = [
+const BUCKET_SECTIONS: [(&str, &str, bool, Section); 8] = [
     ("server", "Server", true, server),
-    ("memory", "Memory", true, memory_of_bucket),
+    ("memory", "Memory", true, bucket_memory),
     ("persistence", "Persistence", true, |call, lines| lines.add("loading", u8::from(call.topology().is_none()))),
-    ("stats", "Stats", true, stats_of_bucket),
+    ("stats", "Stats", true, bucket_stats),
     ("replication", "Replication", true, |call, lines| {
         lines.add("role", if call.is_master() { "master" } else { "slave" })
     }),
@@ -73,20 +73,20 @@ impl Lines {
 
 /// `INFO [section…]`, where `all`, `everything` and `default` each select several sections.
 pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let asked: Vec<String> =
+    let requested: Vec<String> =
         call.args_from(1).iter().map(|name| String::from_utf8_lossy(name).to_ascii_lowercase()).collect();
-    let wants = |name: &str, by_default: bool| {
-        (asked.is_empty() && by_default)
-            || asked.iter().any(|asked| match asked.as_str() {
+    let is_selected = |name: &str, by_default: bool| {
+        (requested.is_empty() && by_default)
+            || requested.iter().any(|requested| match requested.as_str() {
                 "all" | "everything" => true,
                 "default" => by_default,
-                asked => asked == name,
+                requested => requested == name,
             })
     };
     let mut lines = Lines(String::with_capacity(8 << 10));
-    let sections: &[_] = if call.session.bucket().is_some() { &OF_BUCKET } else { &SECTIONS };
+    let sections: &[_] = if call.session.bucket().is_some() { &BUCKET_SECTIONS } else { &SECTIONS };
     for &(name, title, by_default, section) in sections {
-        if wants(name, by_default) {
+        if is_selected(name, by_default) {
             if !lines.0.is_empty() {
                 lines.0.push_str("\r\n");
             }
@@ -94,7 +94,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
             section(call, &mut lines);
         }
     }
-    if asked.first().is_some_and(|name| name == "follow") && call.session.bucket().is_none() {
+    if requested.first().is_some_and(|name| name == "follow") && call.session.bucket().is_none() {
         follow(call, &mut lines);
     }
     reply.verbatim("txt", lines.0.as_bytes());
@@ -119,7 +119,7 @@ fn server(call: &Call<'_>, lines: &mut Lines) {
     lines.add("ringmaster_version", env!("CARGO_PKG_VERSION"));
     lines.add("redis_git_sha1", "00000000");
     lines.add_all(0, "redis_git_dirty redis_build_id");
-    lines.add("redis_mode", if call.sees_cluster() { "cluster" } else { "standalone" });
+    lines.add("redis_mode", if call.is_cluster_client() { "cluster" } else { "standalone" });
     lines.add("os", process::system());
     lines.add("arch_bits", usize::BITS);
     lines.add("multiplexing_api", "epoll");
@@ -166,21 +166,21 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn watched_keys(client: &std::sync::Arc<crate::state::registry::Client>) -> usize {
-    client.shown.watched.load(Ordering::Relaxed)
+    client.info.watched.load(Ordering::Relaxed)
 }
 
 /// The maximum of one counter over all clients.
 fn largest(
     clients: &[std::sync::Arc<crate::state::registry::Client>],
-    number: fn(&crate::state::registry::Shown) -> &std::sync::atomic::AtomicUsize,
+    number: fn(&crate::state::registry::ClientInfo) -> &std::sync::atomic::AtomicUsize,
 ) -> usize {
-    clients.iter().map(|client| number(&client.shown).load(Ordering::Relaxed)).max().unwrap_or(0)
+    clients.iter().map(|client| number(&client.info).load(Ordering::Relaxed)).max().unwrap_or(0)
 }
 
 fn memory(call: &Call<'_>, lines: &mut Lines) {
     let (shared, engine) = (call.shared(), &call.shared().engine);
     let (used, limit) = (engine.used_bytes(), engine.maxmemory_bytes());
-    let peak = shared.note_used_bytes();
+    let peak = shared.sample_peak_bytes();
     let resident = resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.script_cache_size();
     lines.add_bytes("used_memory", used);
@@ -207,7 +207,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add("number_of_cached_scripts", scripts);
     lines.add_bytes("maxmemory", limit);
     lines.add("maxmemory_policy", engine.eviction());
-    let beside = resident.saturating_sub(accounted);
+    let unaccounted = resident.saturating_sub(accounted);
     let fragmentation = percent(used.saturating_add(defrag.fragmented_bytes), used) / 100.0;
     lines.add("allocator_frag_ratio", format_args!("{fragmentation:.2}"));
     lines.add("allocator_frag_bytes", defrag.fragmented_bytes);
@@ -215,7 +215,7 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
         format_args!("{:.2}", percent(resident, accounted) / 100.0),
         "allocator_rss_ratio mem_fragmentation_ratio",
     );
-    lines.add_all(beside, "allocator_rss_bytes mem_fragmentation_bytes");
+    lines.add_all(unaccounted, "allocator_rss_bytes mem_fragmentation_bytes");
     lines.add("rss_overhead_ratio", "1.00");
     lines.add_all(0, "rss_overhead_bytes mem_not_counted_for_evict");
     lines.add_all(0, "mem_clients_slaves mem_cluster_links mem_aof_buffer");
@@ -325,7 +325,7 @@ fn latencystats(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn cluster(call: &Call<'_>, lines: &mut Lines) {
-    lines.add("cluster_enabled", u8::from(call.sees_cluster()));
+    lines.add("cluster_enabled", u8::from(call.is_cluster_client()));
 }
 
 fn keyspace(call: &Call<'_>, lines: &mut Lines) {
@@ -351,14 +351,14 @@ fn database(call: &Call<'_>, name: &str, (db, keys): (Database, u64), lines: &mu
     lines.add(name, format_args!("keys={keys},expires={expires},avg_ttl={mean_ms}"));
 }
 
-fn stats_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+fn bucket_stats(call: &Call<'_>, lines: &mut Lines) {
     let Some(bucket) = call.session.db.bucket() else { return };
     let lookups = call.shared().stats.lookups_of_bucket(bucket);
     lines.add("keyspace_hits", lookups.hits);
     lines.add("keyspace_misses", lookups.misses);
 }
 
-fn memory_of_bucket(call: &Call<'_>, lines: &mut Lines) {
+fn bucket_memory(call: &Call<'_>, lines: &mut Lines) {
     let (engine, db) = (&call.shared().engine, call.session.db);
     lines.add_bytes("used_memory", engine.bucket_use(db.account()).bytes);
     lines.add_bytes("maxmemory", engine.bucket_bytes_max(db) as u64);

@@ -61,11 +61,16 @@ fn latest(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 /// `LATENCY HISTOGRAM [command…]`: a cumulative histogram in µs for each command that has been called.
 fn histogram(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let asked = call.args_from(2).iter().filter_map(|name| CommandId::find(&text_of(name)));
-    let asked: Vec<&str> = asked.flat_map(CommandId::with_subcommands).map(CommandId::name).collect();
-    let wants = |command: &CommandTotals| call.args.len() == 2 || asked.contains(&command.name);
-    let commands: Vec<CommandTotals> =
-        call.shared().stats.by_subcommand().into_iter().filter(|command| command.calls > 0 && wants(command)).collect();
+    let requested = call.args_from(2).iter().filter_map(|name| CommandId::find(&text_of(name)));
+    let requested: Vec<&str> = requested.flat_map(CommandId::with_subcommands).map(CommandId::name).collect();
+    let is_selected = |command: &CommandTotals| call.args.len() == 2 || requested.contains(&command.name);
+    let commands: Vec<CommandTotals> = call
+        .shared()
+        .stats
+        .by_subcommand()
+        .into_iter()
+        .filter(|command| command.calls > 0 && is_selected(command))
+        .collect();
     reply.map(commands.len());
     for command in commands {
         reply.bulk(command.name.as_bytes());

@@ -11,7 +11,7 @@ use ringmaster_ring::Database;
 
 use super::Session;
 use crate::state::Shared;
-use crate::state::acl::{Acl, Asked, CommandId, Context, Denied, LogEntry, OwnBucket, User};
+use crate::state::acl::{AccessRequest, Acl, CommandId, Context, Denial, LogEntry, OwnBucket, User};
 use crate::state::pubsub::Kind;
 use crate::state::registry::Client;
 
@@ -20,7 +20,7 @@ use crate::state::registry::Client;
 pub(super) struct Identity {
     user: Arc<User>,
     /// The ACL version at which `user` was looked up.
-    looked_up: u64,
+    acl_version: u64,
     /// Equal to `acl_version` if the user is unrestricted. Otherwise 0, which is never a version.
     unrestricted_at: u64,
     /// The client has authenticated, or does not need to.
@@ -36,15 +36,15 @@ pub(super) struct Identity {
 impl Identity {
     /// The identity of a client that has just connected.
     pub(super) fn new(acl: &Acl) -> Self {
-        let looked_up = acl.version();
+        let acl_version = acl.version();
         let user = acl.default_user().unwrap_or_else(|| Arc::new(User::nobody()));
-        let unrestricted_at = if user.permits_everything() { looked_up } else { 0 };
+        let unrestricted_at = if user.permits_everything() { acl_version } else { 0 };
         let authenticated = !acl.is_authentication_required();
-        Self { user, looked_up, unrestricted_at, authenticated, awaits_own_change: false, credentials: None }
+        Self { user, acl_version, unrestricted_at, authenticated, awaits_own_change: false, credentials: None }
     }
 
-    fn become_user(&mut self, user: Arc<User>, version: u64) {
-        self.looked_up = version;
+    fn set_user(&mut self, user: Arc<User>, version: u64) {
+        self.acl_version = version;
         self.unrestricted_at = if user.permits_everything() { version } else { 0 };
         self.user = user;
     }
@@ -52,7 +52,7 @@ impl Identity {
     /// Looks the user up again, if the users have changed.
     fn refresh(&mut self, acl: &Acl) {
         let version = acl.version();
-        if self.looked_up != version {
+        if self.acl_version != version {
             // A deleted user's connections are being closed. Until then, those of a bucket's user have no permissions,
             // and never inherit those of a new user with the same name.
             let user = match acl.user(self.user.name()) {
@@ -60,7 +60,7 @@ impl Identity {
                 None if self.user.bucket().is_none() => Arc::clone(&self.user),
                 _ => Arc::new(User::nobody()),
             };
-            self.become_user(user, version);
+            self.set_user(user, version);
         }
     }
 }
@@ -74,21 +74,21 @@ pub(super) struct Rights {
 
 impl Rights {
     /// Returns the error for the script if it may not call a command, and logs the denial.
-    pub(super) fn refusal(&self, shared: &Shared, asked: &Asked<'_>) -> Option<String> {
-        let denied = self.user.check(asked).err()?;
-        let text = shortly(&denied, &self.user);
-        note(shared, &self.client, &self.user, denied, Context::Script);
+    pub(super) fn refusal(&self, shared: &Shared, request: &AccessRequest<'_>) -> Option<String> {
+        let denied = self.user.check(request).err()?;
+        let text = brief_error(&denied, &self.user);
+        record_denial(shared, &self.client, &self.user, denied, Context::Script);
         Some(text)
     }
 
-    pub(super) fn permits(&self, asked: &Asked<'_>) -> bool {
-        self.user.check(asked).is_ok()
+    pub(super) fn permits(&self, request: &AccessRequest<'_>) -> bool {
+        self.user.check(request).is_ok()
     }
 }
 
 impl Session {
     /// The session of a client that has just connected.
-    pub(crate) fn connected(client: Arc<Client>, acl: &Acl) -> Self {
+    pub(crate) fn for_new_client(client: Arc<Client>, acl: &Acl) -> Self {
         let mut session = Self::new(client, acl);
         session.log_in_by_certificate(acl);
         session
@@ -143,26 +143,26 @@ impl Session {
         if first != self.db.with_number(0) {
             self.set_db(first);
         }
-        self.identity.become_user(user, version);
+        self.identity.set_user(user, version);
         self.identity.authenticated = true;
         self.identity.awaits_own_change = false;
         self.identity.credentials = credentials;
-        self.show_user();
+        self.publish_user();
     }
 
     /// Sets the user of a temporary session that stands in for the client's real one.
     pub(super) fn act_as(&mut self, user: Arc<User>) {
-        self.identity.become_user(user, self.identity.looked_up);
+        self.identity.set_user(user, self.identity.acl_version);
     }
 
     /// Resets the identity to that of a new client without a certificate.
     pub(super) fn log_out(&mut self, acl: &Acl) {
         self.identity = Identity::new(acl);
-        self.show_user();
+        self.publish_user();
     }
 
     /// Resets the database and the login for an HTTP client, whose requests may each come from a different user.
-    pub(crate) fn start_anew(&mut self, shared: &Shared) {
+    pub(crate) fn reset_login(&mut self, shared: &Shared) {
         self.set_db(Database::ZERO);
         self.log_out(&shared.acl);
         self.log_in_by_certificate(&shared.acl);
@@ -175,7 +175,7 @@ impl Session {
         user.map(|user| self.log_in((user, version), None)).is_some()
     }
 
-    fn show_user(&self) {
+    fn publish_user(&self) {
         self.client.names.lock().user = self.identity.user.name().to_vec();
     }
 
@@ -184,31 +184,31 @@ impl Session {
     pub(crate) fn denial(&mut self, shared: &Shared, spec: &'static CommandSpec, args: &[&[u8]]) -> Option<String> {
         self.identity.refresh(&shared.acl);
         let was_permitted = std::mem::take(&mut self.identity.awaits_own_change) && spec.name == "acl";
-        if was_permitted || self.is_unrestricted(&shared.acl) || is_between_members(spec, args) {
+        if was_permitted || self.is_unrestricted(&shared.acl) || is_internal(spec, args) {
             return None;
         }
-        self.client.note_name(CommandId::of_request(spec, args));
-        let denied = self.identity.user.check(&Asked { spec, args, db: self.db_of(spec) }).err()?;
-        let text = shortly(&denied, &self.identity.user);
+        self.client.set_last_command(CommandId::of_request(spec, args));
+        let denied = self.identity.user.check(&AccessRequest { spec, args, db: self.db_of(spec) }).err()?;
+        let text = brief_error(&denied, &self.identity.user);
         let context = if self.is_queueing() { Context::Multi } else { Context::TopLevel };
-        note(shared, &self.client, &self.identity.user, denied, context);
+        record_denial(shared, &self.client, &self.identity.user, denied, context);
         Some(text)
     }
 
     /// At EXEC, returns the error for a queued command that is no longer permitted.
-    pub(super) fn late_denial(&mut self, shared: &Shared, asked: &Asked<'_>) -> Option<String> {
+    pub(super) fn denial_at_exec(&mut self, shared: &Shared, request: &AccessRequest<'_>) -> Option<String> {
         self.identity.refresh(&shared.acl);
         if self.is_unrestricted(&shared.acl) {
             return None;
         }
-        let denied = self.identity.user.check(asked).err()?;
+        let denied = self.identity.user.check(request).err()?;
         let why = match denied {
-            Denied::Command { .. } => "no permission to execute the command or subcommand",
-            Denied::Key { .. } => "no permission to touch the specified keys",
-            Denied::Channel { .. } => "no permission to access one of the channels used as arguments",
-            Denied::Database { .. } => "no permission",
+            Denial::Command { .. } => "no permission to execute the command or subcommand",
+            Denial::Key { .. } => "no permission to touch the specified keys",
+            Denial::Channel { .. } => "no permission to access one of the channels used as arguments",
+            Denial::Database { .. } => "no permission",
         };
-        note(shared, &self.client, &self.identity.user, denied, Context::Multi);
+        record_denial(shared, &self.client, &self.identity.user, denied, Context::Multi);
         Some(format!(
             "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
              This command is no longer allowed for the following reason: {why}"
@@ -217,17 +217,18 @@ impl Session {
 
     /// Returns a closure that any thread can call with a blocked request's arguments, to check that it is still
     /// permitted.
-    pub(crate) fn stays_permitted(
+    pub(crate) fn permission_check(
         &self,
         shared: &Arc<Shared>,
         spec: &'static CommandSpec,
     ) -> impl Fn(&[&[u8]]) -> bool + Send + Sync + use<> {
         let (shared, db) = (Arc::downgrade(shared), self.db);
-        let (user, version) = (Arc::clone(&self.identity.user), self.identity.looked_up);
+        let (user, version) = (Arc::clone(&self.identity.user), self.identity.acl_version);
         move |args| {
             let Some(shared) = shared.upgrade() else { return false };
-            let now = || shared.acl.user_by_full_name(user.full_name());
-            shared.acl.version() == version || now().is_some_and(|user| user.check(&Asked { spec, args, db }).is_ok())
+            let current_user = || shared.acl.user_by_full_name(user.full_name());
+            shared.acl.version() == version
+                || current_user().is_some_and(|user| user.check(&AccessRequest { spec, args, db }).is_ok())
         }
     }
 
@@ -243,63 +244,63 @@ impl Session {
 
     /// Whether the user is still permitted all of the client's subscriptions. Call this after the users have changed.
     pub(crate) fn may_keep_subscriptions(&mut self, acl: &Acl) -> bool {
-        if self.identity.looked_up == acl.version() {
+        if self.identity.acl_version == acl.version() {
             return true;
         }
         self.identity.refresh(acl);
         let user = &self.identity.user;
         let subscriptions = self.subscriptions.iter();
-        let mut heard =
+        let mut by_kind =
             subscriptions.flat_map(|subscriptions| Kind::ALL.into_iter().map(move |kind| (kind, subscriptions)));
-        heard.all(|(kind, subscriptions)| {
-            subscriptions.names(kind).iter().all(|name| user.may_hear(name, kind == Kind::Pattern))
+        by_kind.all(|(kind, subscriptions)| {
+            subscriptions.names(kind).iter().all(|name| user.can_subscribe(name, kind == Kind::Pattern))
         })
     }
 }
 
 /// Whether the request is CLIENT FORWARDED, which a member sends on behalf of a client. The client's user needs no
 /// permission for it.
-pub(crate) fn is_between_members(spec: &CommandSpec, args: &[&[u8]]) -> bool {
+pub(crate) fn is_internal(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     spec.name == "client" && args.get(1).is_some_and(|subcommand| subcommand.eq_ignore_ascii_case(b"forwarded"))
 }
 
 /// The error for the client. It reveals no more than necessary.
-fn shortly(denied: &Denied, user: &User) -> String {
+fn brief_error(denied: &Denial, user: &User) -> String {
     match denied {
-        Denied::Command { .. } => fully(denied, user),
-        Denied::Key { .. } => "No permissions to access a key".to_owned(),
-        Denied::Channel { .. } => "No permissions to access a channel".to_owned(),
-        Denied::Database { .. } => "No permissions to access database".to_owned(),
+        Denial::Command { .. } => detailed_error(denied, user),
+        Denial::Key { .. } => "No permissions to access a key".to_owned(),
+        Denial::Channel { .. } => "No permissions to access a channel".to_owned(),
+        Denial::Database { .. } => "No permissions to access database".to_owned(),
     }
 }
 
 /// The error for an administrator, which names the key, channel or database.
-pub(super) fn fully(denied: &Denied, user: &User) -> String {
+pub(super) fn detailed_error(denied: &Denial, user: &User) -> String {
     let user = String::from_utf8_lossy(user.name());
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     match denied {
-        Denied::Command { name } => format!("User {user} has no permissions to run the '{name}' command"),
-        Denied::Key { key, .. } => format!("User {user} has no permissions to access the '{}' key", text(key)),
-        Denied::Channel { channel, .. } => {
+        Denial::Command { name } => format!("User {user} has no permissions to run the '{name}' command"),
+        Denial::Key { key, .. } => format!("User {user} has no permissions to access the '{}' key", text(key)),
+        Denial::Channel { channel, .. } => {
             format!("User {user} has no permissions to access the '{}' channel", text(channel))
         }
-        Denied::Database { object } => format!("User {user} has no permissions to access database {object}"),
+        Denial::Database { object } => format!("User {user} has no permissions to access database {object}"),
     }
 }
 
-fn note(shared: &Shared, client: &Client, user: &User, denied: Denied, context: Context) {
+fn record_denial(shared: &Shared, client: &Client, user: &User, denied: Denial, context: Context) {
     let (reason, object) = match denied {
-        Denied::Command { name } => ("command", name.into_bytes()),
-        Denied::Key { key, .. } => ("key", key),
-        Denied::Channel { channel, .. } => ("channel", channel),
-        Denied::Database { object } => ("database", object.into_bytes()),
+        Denial::Command { name } => ("command", name.into_bytes()),
+        Denial::Key { key, .. } => ("key", key),
+        Denial::Channel { channel, .. } => ("channel", channel),
+        Denial::Database { object } => ("database", object.into_bytes()),
     };
-    shared.stats.note_denial(reason);
-    note_refusal(shared, client, user.name(), (reason, object), context);
+    shared.stats.record_denial(reason);
+    log_refusal(shared, client, user.name(), (reason, object), context);
 }
 
 /// Adds an entry to the ACL log.
-pub(super) fn note_refusal(
+pub(super) fn log_refusal(
     shared: &Shared,
     client: &Client,
     user: &[u8],
@@ -307,7 +308,7 @@ pub(super) fn note_refusal(
     context: Context,
 ) {
     let now_ms = ringmaster_runtime::env::wall_now_ms();
-    shared.acl.note_refusal(LogEntry {
+    shared.acl.log_refusal(LogEntry {
         count: 0,
         reason,
         context,

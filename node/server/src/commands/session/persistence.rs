@@ -84,7 +84,7 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     lines.add("aof_last_write_status", outcome(state == Some(StorageState::Stopped)));
     lines.add_all(0, "aof_last_cow_size module_fork_in_progress module_fork_last_cow_size");
     if let Some(status) = status {
-        of_disk(status, &facts, lines);
+        add_disk_fields(status, &facts, lines);
     }
     for Sample { name, value, .. } in storage.iter().flat_map(|storage| storage.tier_samples()) {
         match value {
@@ -94,7 +94,7 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     }
 }
 
-fn of_disk(status: StorageStatus, facts: &StorageFacts, lines: &mut Lines) {
+fn add_disk_fields(status: StorageStatus, facts: &StorageFacts, lines: &mut Lines) {
     if status.state == StorageState::Loading {
         lines.add("loading_loaded_bytes", facts.load_bytes.0);
         lines.add("loading_total_bytes", facts.load_bytes.1);

@@ -5,11 +5,11 @@ use ringmaster_engine::ReplyBuf;
 use super::persistence::NO_SNAPSHOTS;
 use super::{Call, RequestOutcome};
 
-const NOT_FOR_CLIENTS: &str = "ERR REPLICAOF is not allowed: the operator decides which member copies which. Change 'copies' of the CacheCluster to \
+const NO_REPLICAOF: &str = "ERR REPLICAOF is not allowed: the operator decides which member copies which. Change 'copies' of the CacheCluster to \
                                have more or fewer copies; cordon or drain a node to move its primaries elsewhere";
 
 pub(super) fn replicaof(reply: &mut ReplyBuf) {
-    reply.error(NOT_FOR_CLIENTS);
+    reply.error(NO_REPLICAOF);
 }
 
 /// `MODULE`: client libraries and desktop tools list the modules to detect features.
@@ -25,12 +25,12 @@ pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
 /// until then. The client waits, and is disconnected when the process exits. NOW and FORCE have no effect: they concern
 /// lagging replicas, which the ring decides about.
 pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    let (mut save, mut nosave, mut hurried, mut abort) = (false, false, false, false);
+    let (mut save, mut nosave, mut force, mut abort) = (false, false, false, false);
     for option in call.args_from(1) {
         match option.to_ascii_uppercase().as_slice() {
             b"SAVE" => save = true,
             b"NOSAVE" => nosave = true,
-            b"NOW" | b"FORCE" => hurried = true,
+            b"NOW" | b"FORCE" => force = true,
             b"ABORT" => abort = true,
             _ => {
                 reply.error("ERR syntax error");
@@ -40,7 +40,7 @@ pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     }
     let shared = call.shared();
     match (save, nosave) {
-        _ if abort && (save || nosave || hurried) => reply.error("ERR syntax error"),
+        _ if abort && (save || nosave || force) => reply.error("ERR syntax error"),
         _ if abort && shared.control().is_leaving() => {
             reply.error("ERR this member has asked to be replaced, which cannot be taken back: another one follows it");
         }

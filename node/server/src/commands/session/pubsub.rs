@@ -15,7 +15,7 @@ use crate::commands::dispatch;
 use crate::proxy::agreed::ReplyMode;
 use crate::routing;
 use crate::state::last_call;
-use crate::state::pubsub::{Kind, PubSub, Subscriptions, View, is_about_keys};
+use crate::state::pubsub::{Kind, PubSub, Subscriptions, View, is_keyspace_channel};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
 
@@ -30,7 +30,7 @@ impl Session {
 
     /// Call after the database has changed. Subscriptions and tracking cannot move into or out of a bucket, so a client
     /// that has any is disconnected, to make it notice that they have ended.
-    pub(super) fn follow_namespace(&mut self) {
+    pub(super) fn update_namespace(&mut self) {
         if self.client.mail.set_namespace(self.db.bucket()) {
             if self.is_subscribed() || self.is_tracked() {
                 self.client.ask_to_close();
@@ -41,7 +41,7 @@ impl Session {
 
     /// Whether the client is a RESP2 subscriber. It may use only a few commands, because it could not tell replies from
     /// messages.
-    pub(crate) fn is_confined(&self, protocol: Protocol) -> bool {
+    pub(crate) fn is_resp2_subscriber(&self, protocol: Protocol) -> bool {
         protocol == Protocol::Resp2 && self.is_subscribed()
     }
 
@@ -57,26 +57,26 @@ impl Session {
     ///
     /// A retired member still receives all messages, so it keeps its subscribers until just before it exits
     /// (`state/last_call.rs`).
-    pub(crate) fn review_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
+    pub(crate) fn recheck_subscriptions(&mut self, thread: &Thread, reply: &mut ReplyBuf) -> bool {
         if self.at_proxy_port && has_feed(thread) {
             // A client of the proxy port receives messages from all shards, whatever this member's role is.
             return false;
         }
-        let is_sent_on = last_call::sends_on(thread, &self.client);
+        let must_redirect = last_call::must_redirect(thread, &self.client);
         let Some(subscriptions) = &mut self.subscriptions else { return false };
         let topology = thread.rings.newest();
         let is_primary = topology.as_deref().is_some_and(|topology| routing::is_primary(thread, topology));
         // Keyspace notifications are emitted only by the primary that executes the write.
-        let silenced = subscriptions.began_at_primary && !is_primary && subscriptions.hear_of_keys();
-        let hears_ring = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
-        if silenced || is_sent_on && hears_ring {
+        let misses_events = subscriptions.began_at_primary && !is_primary && subscriptions.has_keyspace_subscription();
+        let has_global_channels = [Kind::Channel, Kind::Pattern].into_iter().any(|kind| subscriptions.count(kind) > 0);
+        if misses_events || must_redirect && has_global_channels {
             return true;
         }
         let has_no_slots = topology.as_deref().is_none_or(Topology::is_retired);
         if thread.config.cluster_mode && !has_no_slots && subscriptions.count(Kind::ShardChannel) > 0 {
             let (_, confirmation) = Kind::ShardChannel.confirmations();
             for name in subscriptions.names(Kind::ShardChannel) {
-                if !dispatch::is_mine(thread, self.db.slot_of(&name)) {
+                if !dispatch::is_own_slot(thread, self.db.slot_of(&name)) {
                     subscriptions.remove(Kind::ShardChannel, &name);
                     confirm(confirmation, Some(&name), subscriptions.count(Kind::ShardChannel), reply);
                 }
@@ -87,7 +87,7 @@ impl Session {
 
     /// If the current reply is for a transaction that subscribed, takes the barrier that the reply must wait for.
     #[inline]
-    pub(crate) fn take_unconfirmed(&mut self) -> Option<Barrier> {
+    pub(crate) fn take_subscribe_barrier(&mut self) -> Option<Barrier> {
         self.subscriptions.as_mut()?.unconfirmed.take()
     }
 
@@ -97,7 +97,7 @@ impl Session {
 
     /// Whether queued messages may be written along with the current reply. If the reply is suppressed or is part of
     /// EXEC's reply, they are delivered in the connection's next turn.
-    fn may_take_mail(&self) -> bool {
+    fn can_deliver_messages(&self) -> bool {
         !self.in_transaction && self.reply_mode == ReplyMode::On
     }
 }
@@ -110,22 +110,23 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     }
     if kind == Kind::ShardChannel
         && !call.session.at_proxy_port
-        && !hears_shard_of(call)
-        && let Some(refused) = elsewhere(call, reply)
+        && !is_retired_from_shard(call)
+        && let Some(refused) = check_shard_channels(call, reply)
     {
         return refused;
     }
     if kind != Kind::ShardChannel
-        && last_call::sends_on(call.thread, &call.session.client)
+        && last_call::must_redirect(call.thread, &call.session.client)
         && let Some(name) = call.args.get(1)
     {
         dispatch::redirect(call.thread, &call.session.client, Slot::of_key(name), reply);
         // A client that ignores the error would believe that it is subscribed, so close the connection.
-        return RequestOutcome::Last;
+        return RequestOutcome::Close;
     }
     let is_primary = call.is_master();
-    if !call.thread.config.cluster_mode && !is_primary && call.args.iter().skip(1).any(|name| is_about_keys(name)) {
-        return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
+    if !call.thread.config.cluster_mode && !is_primary && call.args.iter().skip(1).any(|name| is_keyspace_channel(name))
+    {
+        return dispatch::route_elsewhere(call.thread, call.session, None, Access::Write, reply);
     }
     let session = &mut *call.session;
     // Register for role changes before the next role check, so that no subscriber misses the loss of the role.
@@ -145,7 +146,7 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     // check again.
     client.poke();
     if session.at_proxy_port {
-        return confirmed(call);
+        return confirmation_outcome(call);
     }
     let client = Arc::clone(client);
     let barrier = pubsub.announcer.delivery_barrier(move || client.poke());
@@ -159,7 +160,7 @@ pub(super) fn has_feed(thread: &Thread) -> bool {
 }
 
 /// The outcome of a subscription change. At the proxy port, confirmations wait until the other members know of it.
-fn confirmed(call: &Call<'_>) -> RequestOutcome {
+fn confirmation_outcome(call: &Call<'_>) -> RequestOutcome {
     let client = call.session.at_proxy_port.then(|| Arc::clone(&call.session.client));
     RequestOutcome::Confirmed(client.and_then(|client| call.shared().pubsub.announcer.barrier(move || client.poke())))
 }
@@ -167,12 +168,12 @@ fn confirmed(call: &Call<'_>) -> RequestOutcome {
 /// `UNSUBSCRIBE [name…]`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`. Without names, ends all subscriptions of that kind.
 pub(super) fn unsubscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -> RequestOutcome {
     remove(call, kind, reply);
-    confirmed(call)
+    confirmation_outcome(call)
 }
 
 fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
     let session = &mut *call.session;
-    let may_take_mail = session.may_take_mail();
+    let can_deliver = session.can_deliver_messages();
     let (_, confirmation) = kind.confirmations();
     let Some(subscriptions) = &mut session.subscriptions else {
         let names: Vec<Option<&[u8]>> = match call.args {
@@ -191,7 +192,7 @@ fn remove(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) {
     }
     for name in names {
         subscriptions.remove(kind, &name);
-        if may_take_mail {
+        if can_deliver {
             // Messages that were published before the unsubscribe must precede its confirmation.
             session.client.take_mail(reply);
         }
@@ -206,7 +207,7 @@ pub(super) fn publish(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 
 /// `SPUBLISH channel message`: to the members of the shard that the channel's slot is in.
 pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    if let Some(refused) = elsewhere(call, reply) {
+    if let Some(refused) = check_shard_channels(call, reply) {
         return refused;
     }
     send(call, Scope::Shard, reply);
@@ -216,17 +217,17 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
 /// Publishes the request's message.
 fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
     // Publishing counts as use of this member, since some clients do nothing else.
-    call.shared().note_use(call.now);
+    call.shared().record_use(call.now);
     let (pubsub, view) = (&call.shared().pubsub, call.session.pubsub_view());
     let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
     if call.session.in_transaction {
         // The message is published once the transaction has been executed.
         reply.count(pubsub.receivers(view, &message));
-        call.session.unpublished.push(message);
+        call.session.pending_messages.push(message);
         return;
     }
     reply.count(pubsub.remote_receivers(view, &message) + call.shared().publish(message));
-    if call.session.may_take_mail() {
+    if call.session.can_deliver_messages() {
         call.session.client.take_mail(reply);
     }
 }
@@ -243,9 +244,9 @@ pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut Re
         names.iter().for_each(|name| reply.bulk(name));
     };
     let counts = |kind: Kind, reply: &mut ReplyBuf| {
-        let asked = args.get(2..).unwrap_or_default();
-        reply.array(asked.len().saturating_mul(2));
-        for name in asked {
+        let channels = args.get(2..).unwrap_or_default();
+        reply.array(channels.len().saturating_mul(2));
+        for name in channels {
             reply.bulk(name);
             reply.count(pubsub.subscribers(view, kind, name));
         }
@@ -274,20 +275,20 @@ pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut Re
 /// Whether this member is retired from the shard of the request's channels, whose messages it receives until it exits.
 /// Redisson may subscribe here before it has refreshed the topology, and does not follow a redirect in reply to
 /// SSUBSCRIBE.
-fn hears_shard_of(call: &Call<'_>) -> bool {
+fn is_retired_from_shard(call: &Call<'_>) -> bool {
     let Some(topology) = call.topology().filter(|topology| topology.is_retired()) else { return false };
     let Ok(Some(slot)) = routing::slot_of(call.session.db, call.spec, call.args, true) else { return false };
     topology.my_shard().is_some_and(|(_, shard)| shard.slots.iter().any(|range| range.contains(slot)))
 }
 
 /// Refuses or redirects a request whose shard channels are not served here. Unlike other channels, they have slots.
-fn elsewhere(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
+fn check_shard_channels(call: &Call<'_>, reply: &mut ReplyBuf) -> Option<RequestOutcome> {
     // SPUBLISH has one channel, and then the message.
     let Ok(slot) = routing::slot_of(call.session.db, call.spec, call.args, call.thread.config.cluster_mode) else {
         reply.error(routing::CROSS_SLOT);
         return Some(RequestOutcome::Replied);
     };
-    let slot = slot.filter(|slot| !dispatch::is_mine(call.thread, *slot))?;
+    let slot = slot.filter(|slot| !dispatch::is_own_slot(call.thread, *slot))?;
     Some(dispatch::redirect(call.thread, &call.session.client, slot, reply))
 }
 

@@ -45,7 +45,7 @@ pub(super) fn role(call: &Call<'_>, reply: &mut ReplyBuf) {
     let (topology, replication) = (call.topology(), call.shared().control().replication());
     let offset = i64::try_from(call.shared().engine.log().end().seq.0).unwrap_or(i64::MAX);
     if call.is_master() {
-        let copies = copies(call, topology.as_deref(), &replication);
+        let copies = in_sync_replicas(call, topology.as_deref(), &replication);
         reply.array(3);
         reply.bulk(b"master");
         reply.integer(offset);
@@ -78,16 +78,16 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         return RequestOutcome::Replied;
     };
     if !call.is_master()
-        && let Some(slot) = call.session.detoured.last.filter(|_| call.session.may_be_lent())
+        && let Some(slot) = call.session.forwarding.last.filter(|_| call.session.can_forward())
     {
         // The client's last writes were forwarded, so forward WAIT to the same primary.
         return RequestOutcome::Forward(Some(slot));
     }
     // A cluster client that wrote here gets the outcome of its writes, even if another member is the primary by now.
-    if !call.is_master() && (call.session.wrote.is_none() || !call.thread.config.cluster_mode) {
+    if !call.is_master() && (call.session.last_write.is_none() || !call.thread.config.cluster_mode) {
         if !call.thread.config.cluster_mode {
             // The client does not know that there are several members, so forward WAIT to the primary.
-            return dispatch::elsewhere(call.thread, call.session, None, Access::Write, reply);
+            return dispatch::route_elsewhere(call.thread, call.session, None, Access::Write, reply);
         }
         reply.error(
             "ERR WAIT cannot be used with replica instances. Please also note that writes to replicas are just \
@@ -95,17 +95,17 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         );
         return RequestOutcome::Replied;
     }
-    if call.session.is_proxied || call.session.is_forwarded && call.session.wrote.is_none() {
+    if call.session.is_proxied || call.session.is_forwarded && call.session.last_write.is_none() {
         // WAIT must also cover the client's writes at earlier primaries and over pooled connections. A serving primary
         // has all of them in its log, so wait for the end of the log.
         let (gate, log) = (&call.shared().gate, call.shared().engine.log());
         if gate.may_execute(Access::Write, call.now) == Admission::Park {
             return RequestOutcome::Parked;
         }
-        call.session.wrote = Some((gate.ticket(Access::Write), log.end().seq));
+        call.session.last_write = Some((gate.ticket(Access::Write), log.end().seq));
     }
     let until = (timeout_ms > 0).then(|| call.now.plus(std::time::Duration::from_millis(timeout_ms)));
-    RequestOutcome::Awaiting { copies, until }
+    RequestOutcome::WaitReplicas { copies, until }
 }
 
 /// The replication section of INFO, without its heading.
@@ -113,7 +113,7 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
     let (topology, replication) = (call.topology(), call.replication());
     let end = call.shared().engine.log().end();
     if call.is_master() {
-        let copies = copies(call, topology.as_deref(), &replication);
+        let copies = in_sync_replicas(call, topology.as_deref(), &replication);
         let _ = write!(out, "role:master\r\nconnected_slaves:{}\r\n", copies.len());
         for (number, copy) in copies.iter().enumerate() {
             let _ = write!(
@@ -161,13 +161,13 @@ pub(super) fn section(call: &Call<'_>, out: &mut String) {
 }
 
 /// How many replicas have a connection's last write and are still replicating.
-pub(crate) fn copies_holding(thread: &Thread, wrote: Option<(Ticket, Seq)>) -> usize {
-    let seq = wrote.map_or(Seq(0), |(_, seq)| seq);
+pub(crate) fn replicas_with_write(thread: &Thread, last_write: Option<(Ticket, Seq)>) -> usize {
+    let seq = last_write.map_or(Seq(0), |(_, seq)| seq);
     let copies = thread.shared.control().replication().copies;
     copies.iter().filter(|copy| copy.follows && copy.acknowledged.seq >= seq).count()
 }
 
-struct Copy {
+struct ReplicaInfo {
     host: String,
     port: u16,
     acknowledged: Seq,
@@ -175,19 +175,19 @@ struct Copy {
 
 /// The in-sync replicas, with their addresses if the ring has them. Others are omitted, because some clients read from
 /// every listed replica, and WAIT for as many replicas as are listed.
-fn copies(call: &Call<'_>, topology: Option<&Topology>, replication: &Replication) -> Vec<Copy> {
+fn in_sync_replicas(call: &Call<'_>, topology: Option<&Topology>, replication: &Replication) -> Vec<ReplicaInfo> {
     let copies = replication.copies.iter().filter(|status| status.in_sync).map(|status| {
         let address = topology.and_then(|topology| address_of(call, topology, status.copy.member));
         let (host, port) = address.unwrap_or_default();
-        Copy { host, port, acknowledged: status.acknowledged.seq }
+        ReplicaInfo { host, port, acknowledged: status.acknowledged.seq }
     });
     copies.collect()
 }
 
 /// A member's address. It must match the one in other replies, because clients compare them.
 fn address_of(call: &Call<'_>, topology: &Topology, member: MemberId) -> Option<(String, u16)> {
-    let told = topology.told_of(member, call.thread.tls_of(&call.session.client))?;
-    Some((told.ip.to_owned(), told.port))
+    let address = topology.advertised_address(member, call.thread.tls_of(&call.session.client))?;
+    Some((address.ip.to_owned(), address.port))
 }
 
 fn primary_address(call: &Call<'_>, topology: &Topology) -> Option<(String, u16)> {

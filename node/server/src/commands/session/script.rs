@@ -18,38 +18,38 @@ use ringmaster_runtime::env::wall_now_us;
 use ringmaster_script::{Host, HostReply, Script, Tick, is_on_fiber};
 
 use self::cache::{answer_or_change, bucket_of, compile};
-pub(super) use self::cache::{change, kill, parse_id, script};
+pub(super) use self::cache::{apply_change, kill, parse_id, script};
 use self::confinement::Confinement;
 use super::permission::Rights;
-use super::tracking::Reader;
+use super::tracking::TrackedReader;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::counting::ScriptCalls;
 use crate::commands::dispatch::{self, Moment};
 use crate::routing;
-use crate::state::acl::{Asked, User};
+use crate::state::acl::{AccessRequest, User};
 use crate::state::flush::{Flush, is_flush};
 use crate::state::pubsub::View;
-use crate::state::scripts::{BUSY, Lent, Slices, Watch};
+use crate::state::scripts::{BUSY, InterpreterGuard, Supervisor, TimeSlices};
 use crate::state::thread::Thread;
 
 pub(super) const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
 
 /// A validated request to run a script or a function.
-struct Wanted<'a> {
+struct ScriptRequest<'a> {
     script: Rc<Script>,
     /// The body that EVAL sent, if it is not in the script cache yet.
     new_body: Option<&'a [u8]>,
     read_only: bool,
     /// The script declares no key and runs on a replica. It may not access data there: if it tries to, the primary runs
     /// it instead.
-    gets_no_data: bool,
+    is_keyless_on_replica: bool,
     keys: &'a [&'a [u8]],
     args: &'a [&'a [u8]],
-    interpreter: Lent<'a>,
+    interpreter: InterpreterGuard<'a>,
     /// `None` if the user is unrestricted.
     rights: Option<Rights>,
     /// The client whose reads are tracked, if it uses CLIENT TRACKING.
-    reader: Option<Reader>,
+    reader: Option<TrackedReader>,
     /// The request's arguments, if it calls a library function.
     function: Option<&'a [&'a [u8]]>,
     bucket: Option<BucketId>,
@@ -59,14 +59,14 @@ struct Wanted<'a> {
     is_proxied: bool,
 }
 
-impl<'a> Wanted<'a> {
-    fn find(
+impl<'a> ScriptRequest<'a> {
+    fn parse(
         thread: &'a Thread,
         spec: &CommandSpec,
         request: &'a [&'a [u8]],
-        (rights, reader): (Option<Rights>, Option<Reader>),
+        (rights, reader): (Option<Rights>, Option<TrackedReader>),
         session: &Session,
-        slices: &mut Slices<'_>,
+        slices: &mut TimeSlices<'_>,
     ) -> Result<Self, String> {
         let bucket = bucket_of(thread, session)?;
         let Handler::Session(command) = spec.handler else { return Err(NO_SCRIPT.into()) };
@@ -112,7 +112,7 @@ impl<'a> Wanted<'a> {
             read_only: is_read_only(&script, spec.flags.has(Flags::READONLY))?,
             script,
             new_body,
-            gets_no_data: false,
+            is_keyless_on_replica: false,
             keys,
             args,
             interpreter,
@@ -125,7 +125,7 @@ impl<'a> Wanted<'a> {
         })
     }
 
-    fn call(&self) -> ScriptCall<'_> {
+    fn engine_call(&self) -> ScriptCall<'_> {
         ScriptCall {
             keys: self.keys,
             new_body: self.new_body,
@@ -140,60 +140,60 @@ impl<'a> Wanted<'a> {
     fn run(
         &self,
         thread: &Thread,
-        watch: Watch<'_, '_>,
+        watch: Supervisor<'_, '_>,
         txn: &mut ScriptTxn<'_, '_>,
-        published: &mut Published,
+        effects: &mut ScriptEffects,
         reply: &mut ReplyBuf,
     ) -> bool {
-        *published = Published::default();
-        let Self { read_only, gets_no_data, reader, .. } = *self;
+        *effects = ScriptEffects::default();
+        let Self { read_only, is_keyless_on_replica, reader, .. } = *self;
         let rights = self.rights.as_ref();
         let watch = watch.of_function(self.function);
         let start = reply.len();
         if self.script.declared().allows_oom {
             txn.allow_oom();
         }
-        let mut commands = Commands {
+        let mut host = ScriptHost {
             confinement: Confinement::begin(thread, self, txn),
             bucket_user: self.bucket_user.as_ref(),
             thread,
             watch,
             txn,
-            published,
+            effects,
             read_only,
-            gets_no_data,
+            is_keyless_on_replica,
             rights,
             reader,
             is_abandoned: false,
             time_us: None,
             calls: ScriptCalls::default(),
         };
-        self.interpreter.run(&self.script, (self.keys, self.args), &mut commands, reply);
-        if let Some(error) = commands.confinement.verdict(commands.txn, self.interpreter.abort_reason()) {
-            commands.txn.roll_back();
-            *commands.published = Published::default();
+        self.interpreter.run(&self.script, (self.keys, self.args), &mut host, reply);
+        if let Some(error) = host.confinement.rollback_error(host.txn, self.interpreter.abort_reason()) {
+            host.txn.roll_back();
+            *host.effects = ScriptEffects::default();
             reply.truncate(start);
             reply.error(&error);
         }
-        if !commands.is_abandoned {
-            commands.calls.count(thread, reply, start);
+        if !host.is_abandoned {
+            host.calls.count(thread, reply, start);
         }
-        !commands.is_abandoned
+        !host.is_abandoned
     }
 }
 
 /// Whether a script must not write, because it declares `no-writes` or was called by a `_RO` command.
-fn is_read_only(script: &Script, reads: bool) -> Result<bool, String> {
+fn is_read_only(script: &Script, is_ro_command: bool) -> Result<bool, String> {
     let declared = script.declared();
-    if reads && declared.has_shebang && !declared.no_writes {
+    if is_ro_command && declared.has_shebang && !declared.no_writes {
         return Err("ERR Can not execute a script with write flag using *_ro command.".into());
     }
-    Ok(reads || declared.no_writes)
+    Ok(is_ro_command || declared.no_writes)
 }
 
 /// A script's messages and flushes, which take effect elsewhere only after the script has been executed.
 #[derive(Debug, Default)]
-struct Published {
+struct ScriptEffects {
     messages: Vec<Message>,
     bytes: usize,
     /// The databases that the script has flushed in this shard.
@@ -201,17 +201,17 @@ struct Published {
 }
 
 /// Executes the commands that a script calls.
-struct Commands<'a, 's, 't, 'e> {
+struct ScriptHost<'a, 's, 't, 'e> {
     thread: &'a Thread,
     confinement: Confinement,
     bucket_user: Option<&'a Arc<User>>,
-    watch: Watch<'a, 's>,
+    watch: Supervisor<'a, 's>,
     txn: &'a mut ScriptTxn<'t, 'e>,
-    published: &'a mut Published,
+    effects: &'a mut ScriptEffects,
     read_only: bool,
-    gets_no_data: bool,
+    is_keyless_on_replica: bool,
     rights: Option<&'a Rights>,
-    reader: Option<Reader>,
+    reader: Option<TrackedReader>,
     /// The script was stopped in order to be executed again, here or on another member.
     is_abandoned: bool,
     /// The result of the script's first TIME call, in µs. Later calls return the same value.
@@ -219,7 +219,7 @@ struct Commands<'a, 's, 't, 'e> {
     calls: ScriptCalls,
 }
 
-impl Commands<'_, '_, '_, '_> {
+impl ScriptHost<'_, '_, '_, '_> {
     fn execute(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
         let Some(spec) = args.first().and_then(|name| lookup(name)) else {
             reply.error("ERR Unknown command called from script");
@@ -242,15 +242,15 @@ impl Commands<'_, '_, '_, '_> {
         }
         if let Some(rights) = self.rights
             && !spec.flags.has(Flags::NOSCRIPT)
-            && let Some(denial) = rights.refusal(&self.thread.shared, &Asked { spec, args, db: self.txn.db() })
+            && let Some(denial) = rights.refusal(&self.thread.shared, &AccessRequest { spec, args, db: self.txn.db() })
         {
             reply.error(&format!("ERR ACL failure in script: {denial}"));
             return HostReply::Replied;
         }
         // These commands count as writes: PFCOUNT may update its key, and only a script that may write may publish.
         let may_replicate = matches!(spec.name, "pfcount" | "publish" | "spublish");
-        if self.gets_no_data
-            && (may_replicate || spec.flags.has(Flags::WRITE) || self.asks_for_data_of_mine(spec, args))
+        if self.is_keyless_on_replica
+            && (may_replicate || spec.flags.has(Flags::WRITE) || self.uses_own_slot(spec, args))
         {
             // The client may have missed a handover. The primary runs the script again from the start.
             self.is_abandoned = true;
@@ -261,55 +261,55 @@ impl Commands<'_, '_, '_, '_> {
             return HostReply::Replied;
         }
         let shared = &self.thread.shared;
-        if shared.monitors.are_there() {
+        if shared.monitors.is_active() {
             shared.monitors.show(spec, args, (self.txn.db(), "lua"), self.thread.limits().messages.hard_bytes());
         }
         match spec.handler {
             _ if spec.flags.has(Flags::NOSCRIPT) => reply.error("ERR This Valkey command is not allowed from script"),
             Handler::Data(_) if !self.confinement.admits(spec, args) => return HostReply::Abandon,
-            _ if self.thread.config.cluster_mode && self.asks_for_others(spec, args) => {
+            _ if self.thread.config.cluster_mode && self.uses_foreign_slot(spec, args) => {
                 reply.error("ERR Script attempted to access a non local key in a cluster node");
             }
             Handler::Data(_) => {
-                let note = |was_executed| {
+                let track_reads = |was_executed| {
                     if let Some(reader) = self.reader {
-                        reader.note(self.thread, (spec, args), was_executed);
+                        reader.track(self.thread, (spec, args), was_executed);
                     }
                 };
-                note(false);
+                track_reads(false);
                 let mark = reply.len();
                 let called = self.txn.call(spec, args, reply);
                 if is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
                     // Slots migrate only in cluster mode, where a script cannot select another database.
-                    self.published.flushed = Some(Flush::of(spec, self.txn.db()).and(self.published.flushed));
+                    self.effects.flushed = Some(Flush::of(spec, self.txn.db()).and(self.effects.flushed));
                 }
-                note(true);
+                track_reads(true);
                 // A bucket's script can be rolled back, so it can be killed even after a write.
                 if self.txn.has_written() && self.bucket_user.is_none() {
-                    self.watch.note_write();
+                    self.watch.record_write();
                 }
                 if spec.flags.has(Flags::WRITE) {
-                    self.confinement.note_write(called, self.txn, self.published.bytes);
+                    self.confinement.check_limits(called, self.txn, self.effects.bytes);
                 }
                 if called == CallOutcome::NeedsLanes {
                     return HostReply::Abandon;
                 }
             }
-            Handler::Session(command) => match about_member(command, args) {
-                Some(answer) => self.ask(answer, spec, args, reply),
-                None => self.without_data(command, args, reply),
+            Handler::Session(command) => match member_handler(command, args) {
+                Some(answer) => self.call_in_temp_session(answer, spec, args, reply),
+                None => self.call_session_command(command, args, reply),
             },
         }
         if self.confinement.is_violated() { HostReply::Abandon } else { HostReply::Replied }
     }
 }
 
-impl Host for Commands<'_, '_, '_, '_> {
+impl Host for ScriptHost<'_, '_, '_, '_> {
     fn call(&mut self, args: &[&[u8]], reply: &mut ReplyBuf) -> HostReply {
         let mark = reply.len();
         let outcome = self.execute(args, reply);
         match outcome {
-            HostReply::Replied => self.calls.note(self.thread, args, reply, mark),
+            HostReply::Replied => self.calls.record(self.thread, args, reply, mark),
             HostReply::Abandon => self.calls = ScriptCalls::default(),
         }
         outcome
@@ -317,7 +317,7 @@ impl Host for Commands<'_, '_, '_, '_> {
 
     fn permits(&mut self, args: &[&[u8]]) -> Option<bool> {
         let spec = args.first().and_then(|name| lookup(name))?;
-        Some(self.rights.is_none_or(|rights| rights.permits(&Asked { spec, args, db: self.txn.db() })))
+        Some(self.rights.is_none_or(|rights| rights.permits(&AccessRequest { spec, args, db: self.txn.db() })))
     }
 
     fn log(&mut self, level: u8, text: &str) {
@@ -332,10 +332,10 @@ impl Host for Commands<'_, '_, '_, '_> {
     }
 }
 
-type Answer = fn(&Call<'_>, &mut ReplyBuf);
+type ReplyFn = fn(&Call<'_>, &mut ReplyBuf);
 
 /// The handler of a command about this member, if scripts may call it.
-fn about_member(command: SessionCommand, args: &[&[u8]]) -> Option<Answer> {
+fn member_handler(command: SessionCommand, args: &[&[u8]]) -> Option<ReplyFn> {
     let is = |word: &[u8]| args.get(1).is_some_and(|given| given.eq_ignore_ascii_case(word));
     match command {
         // These subcommands lock a lane, which the script may already hold.
@@ -358,32 +358,32 @@ pub(super) fn log(level: u8, text: &str) {
     }
 }
 
-impl Commands<'_, '_, '_, '_> {
-    fn asks_for_data_of_mine(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if dispatch::is_mine(self.thread, slot))
+impl ScriptHost<'_, '_, '_, '_> {
+    fn uses_own_slot(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
+        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if dispatch::is_own_slot(self.thread, slot))
     }
 
     /// Whether the command's key or shard channel belongs to another shard.
-    fn asks_for_others(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
-        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if !dispatch::is_mine(self.thread, slot))
+    fn uses_foreign_slot(&self, spec: &CommandSpec, args: &[&[u8]]) -> bool {
+        matches!(routing::slot_of(self.txn.db(), spec, args, true), Ok(Some(slot)) if !dispatch::is_own_slot(self.thread, slot))
     }
 
     fn publish(&mut self, scope: Scope, channel: &[u8], payload: &[u8], reply: &mut ReplyBuf) {
-        let bytes = self.published.bytes.saturating_add(channel.len()).saturating_add(payload.len());
+        let bytes = self.effects.bytes.saturating_add(channel.len()).saturating_add(payload.len());
         let bytes = bytes.saturating_add(size_of::<Message>());
-        self.confinement.note_write(CallOutcome::Replied, self.txn, bytes);
+        self.confinement.check_limits(CallOutcome::Replied, self.txn, bytes);
         if bytes > self.thread.shared.scripts.memory_bytes_max() {
             return reply.error("ERR not enough memory for what the script publishes");
         }
         let pubsub = &self.thread.shared.pubsub;
         let message = pubsub.message(self.txn.db().bucket(), scope, channel, payload);
         reply.count(pubsub.receivers(View::of(self.watch.client()), &message));
-        self.published.messages.push(message);
-        self.published.bytes = bytes;
+        self.effects.messages.push(message);
+        self.effects.bytes = bytes;
     }
 
     /// Runs a command's handler in a temporary session.
-    fn ask(&self, answer: Answer, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
+    fn call_in_temp_session(&self, answer: ReplyFn, spec: &'static CommandSpec, args: &[&[u8]], reply: &mut ReplyBuf) {
         let mut session = Session::new(Arc::clone(self.watch.client()), &self.thread.shared.acl);
         session.holds_lanes = true;
         if let Some(user) = self.bucket_user {
@@ -394,7 +394,7 @@ impl Commands<'_, '_, '_, '_> {
         answer(&Call { thread: self.thread, session: &mut session, spec, args, now, wall }, reply);
     }
 
-    fn without_data(&mut self, command: SessionCommand, args: &[&[u8]], reply: &mut ReplyBuf) {
+    fn call_session_command(&mut self, command: SessionCommand, args: &[&[u8]], reply: &mut ReplyBuf) {
         match (command, args) {
             (SessionCommand::Command, args) => super::command::command(args, reply),
             (SessionCommand::Ping, args) => super::ping(args, false, reply),
@@ -418,7 +418,11 @@ impl Commands<'_, '_, '_, '_> {
 
 /// Scripts run on a fiber, so that they can be suspended. Continues if the caller is on one, and otherwise breaks with
 /// the request's outcome.
-pub(super) fn go_to_fiber(thread: &Thread, session: &mut Session, reply: &mut ReplyBuf) -> ControlFlow<RequestOutcome> {
+pub(super) fn require_fiber(
+    thread: &Thread,
+    session: &mut Session,
+    reply: &mut ReplyBuf,
+) -> ControlFlow<RequestOutcome> {
     if let Some(bucket) = session.bucket() {
         // One bucket must not occupy all of a thread's fibers.
         if thread.scripts.is_running(bucket.id) {
@@ -431,24 +435,24 @@ pub(super) fn go_to_fiber(thread: &Thread, session: &mut Session, reply: &mut Re
         }
     }
     if is_on_fiber() {
-        session.runs_scripts = true;
+        session.used_fiber = true;
         return ControlFlow::Continue(());
     }
-    if thread.fibers.are_taken() && thread.shared.scripts.are_busy() {
+    if thread.fibers.are_exhausted() && thread.shared.scripts.are_busy() {
         reply.error(BUSY);
         return ControlFlow::Break(RequestOutcome::Replied);
     }
-    session.needs_fiber = !thread.fibers.are_taken();
+    session.needs_fiber = !thread.fibers.are_exhausted();
     ControlFlow::Break(RequestOutcome::Parked)
 }
 
 /// `EVAL body count key… arg…`, `EVALSHA id …`, `EVAL_RO`, `EVALSHA_RO`.
 pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let thread = call.thread;
-    if let ControlFlow::Break(outcome) = go_to_fiber(thread, call.session, reply) {
+    if let ControlFlow::Break(outcome) = require_fiber(thread, call.session, reply) {
         return outcome;
     }
-    thread.shared.note_use(call.now);
+    thread.shared.record_use(call.now);
     let slot = match routing::slot_of(call.session.db, call.spec, call.args, thread.config.cluster_mode) {
         Ok(slot) => slot,
         Err(routing::CrossSlot) => {
@@ -457,54 +461,55 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         }
     };
     if let Some(slot) = slot
-        && !dispatch::is_mine(thread, slot)
+        && !dispatch::is_own_slot(thread, slot)
     {
-        return dispatch::send_to_primary(thread, call.session, slot, reply);
+        return dispatch::route_to_primary(thread, call.session, slot, reply);
     }
     // Without a key, any slot of the shard routes the request to its primary.
-    let leads_to = slot.or_else(|| dispatch::slot_of_primary(thread, call.now));
-    let terms = (call.session.rights(&thread.shared), call.session.reader(reply.protocol()));
-    let reads_at_copies = call.session.readonly && call.spec.flags.has(Flags::READONLY);
+    let routing_slot = slot.or_else(|| dispatch::slot_of_primary(thread, call.now));
+    let checks = (call.session.rights(&thread.shared), call.session.reader(reply.protocol()));
+    let is_replica_read = call.session.readonly && call.spec.flags.has(Flags::READONLY);
     // `slices` must be dropped only after the script's lanes have been released.
-    let (mut slices, client) = (Slices::new(&thread.shared), Arc::clone(&call.session.client));
-    let mut wanted = match Wanted::find(thread, call.spec, call.args, terms, call.session, &mut slices) {
-        Ok(wanted) => wanted,
+    let (mut slices, client) = (TimeSlices::new(&thread.shared), Arc::clone(&call.session.client));
+    let mut request = match ScriptRequest::parse(thread, call.spec, call.args, checks, call.session, &mut slices) {
+        Ok(request) => request,
         Err(error) => {
-            let may_ask_copies = reads_at_copies || slot.is_none() && call.asks_copy();
-            let access = if may_ask_copies { Access::ReplicaRead } else { Access::Read };
-            return refuse(call, &error, access, leads_to, reply);
+            let allows_replica = is_replica_read || slot.is_none() && call.targets_replica();
+            let access = if allows_replica { Access::ReplicaRead } else { Access::Read };
+            return refuse(call, &error, access, routing_slot, reply);
         }
     };
-    wanted.gets_no_data = slot.is_none() && !reads_at_copies && call.asks_copy();
-    wanted.read_only |= wanted.gets_no_data;
+    request.is_keyless_on_replica = slot.is_none() && !is_replica_read && call.targets_replica();
+    request.read_only |= request.is_keyless_on_replica;
     let access = match (call.spec.flags.has(Flags::READONLY), call.session.readonly) {
-        _ if wanted.gets_no_data => Access::ReplicaRead,
+        _ if request.is_keyless_on_replica => Access::ReplicaRead,
         (true, true) => Access::ReplicaRead,
         (true, false) => Access::Read,
-        _ if wanted.read_only && wanted.new_body.is_none() => Access::Read,
+        _ if request.read_only && request.new_body.is_none() => Access::Read,
         _ => Access::Write,
     };
-    let mut published = Published::default();
+    let mut effects = ScriptEffects::default();
     let moment = Moment { now: call.now, wall: call.wall };
     let first_time = !call.session.is_rerun;
     let engine = &thread.shared.engine;
-    let outcome = dispatch::gated(thread, call.session, access, leads_to, moment, reply, |ctx, reply| {
-        let mut has_ended = true;
+    let outcome = dispatch::run_gated(thread, call.session, access, routing_slot, moment, reply, |ctx, reply| {
+        let mut has_finished = true;
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
-            let watch = Watch::new(&client, &mut slices, access, true);
-            has_ended = wanted.run(thread, watch, txn, &mut published, reply);
+            let watch = Supervisor::new(&client, &mut slices, access, true);
+            has_finished = request.run(thread, watch, txn, &mut effects, reply);
         };
-        let executed = engine.execute_script(&wanted.call(), ctx, &mut script, reply);
-        if has_ended {
+        let executed = engine.execute_script(&request.engine_call(), ctx, &mut script, reply);
+        if has_finished {
             return executed.into();
         }
         // Ask the gate again, so that its current answer decides whether the request is parked or redirected.
-        let _refused = (ctx.permit)(if wanted.gets_no_data { DataAccess::Write } else { wanted.call().access });
-        dispatch::Gated::NotPermitted
+        let _refused =
+            (ctx.permit)(if request.is_keyless_on_replica { DataAccess::Write } else { request.engine_call().access });
+        dispatch::GatedOutcome::NotPermitted
     });
     if first_time && matches!(outcome, RequestOutcome::Gated { .. } | RequestOutcome::Replied) {
-        call.session.flushed = published.flushed;
-        for message in published.messages {
+        call.session.flushed = effects.flushed;
+        for message in effects.messages {
             thread.shared.publish(message);
         }
     }
@@ -517,11 +522,13 @@ fn refuse(
     call: &Call<'_>,
     error: &str,
     access: Access,
-    leads_to: Option<Slot>,
+    routing_slot: Option<Slot>,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
     match call.thread.shared.gate.may_execute(access, call.now) {
-        Admission::Elsewhere => return dispatch::elsewhere(call.thread, call.session, leads_to, access, reply),
+        Admission::Elsewhere => {
+            return dispatch::route_elsewhere(call.thread, call.session, routing_slot, access, reply);
+        }
         Admission::Park => return RequestOutcome::Parked,
         Admission::Yes | Admission::Refused => reply.error(error),
     }
@@ -534,7 +541,7 @@ pub(super) fn run_queued(
     queued: &TxnCommand<'_>,
     script: QueuedScript<'_, '_>,
     (access, rights): (Access, Option<Rights>),
-    slices: &mut Slices<'_>,
+    slices: &mut TimeSlices<'_>,
     session: &mut Session,
     reply: &mut ReplyBuf,
 ) {
@@ -547,19 +554,19 @@ pub(super) fn run_queued(
         }
         return;
     }
-    let terms = (rights, session.reader(reply.protocol()));
-    let wanted = match Wanted::find(thread, queued.spec, queued.args, terms, session, slices) {
-        Ok(wanted) => wanted,
+    let checks = (rights, session.reader(reply.protocol()));
+    let request = match ScriptRequest::parse(thread, queued.spec, queued.args, checks, session, slices) {
+        Ok(request) => request,
         Err(error) => return reply.error(&error),
     };
-    let mut published = Published::default();
+    let mut effects = ScriptEffects::default();
     let mut run = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         // The earlier commands of the transaction have been executed, so this script cannot be abandoned.
-        wanted.run(thread, Watch::new(&session.client, slices, access, false), txn, &mut published, reply);
+        request.run(thread, Supervisor::new(&session.client, slices, access, false), txn, &mut effects, reply);
     };
-    script.run(&wanted.call(), &mut run, reply);
-    session.unpublished.append(&mut published.messages);
-    session.flushed = published.flushed.map(|flush| flush.and(session.flushed)).or(session.flushed);
+    script.run(&request.engine_call(), &mut run, reply);
+    session.pending_messages.append(&mut effects.messages);
+    session.flushed = effects.flushed.map(|flush| flush.and(session.flushed)).or(session.flushed);
 }
 
 /// Whether only writes are paused, and this is a scripting request that Valkey does not count as a write.
@@ -575,8 +582,9 @@ pub(in crate::commands) fn is_exempt_from_pause(
         Handler::Session(SessionCommand::Script) => true,
         Handler::Session(SessionCommand::Function) => !TxnCommand { spec, args }.changes_scripts(),
         _ if spec.flags.has(Flags::SCRIPT) => {
-            let wanted = Wanted::find(thread, spec, args, (None, None), session, &mut Slices::new(&thread.shared));
-            wanted.is_ok_and(|wanted| wanted.read_only)
+            let request =
+                ScriptRequest::parse(thread, spec, args, (None, None), session, &mut TimeSlices::new(&thread.shared));
+            request.is_ok_and(|request| request.read_only)
         }
         _ => false,
     }

@@ -10,35 +10,35 @@ use ringmaster_ring::{MemberId, Position, Shard, SlotRange};
 
 use crate::state::registry::Client;
 use crate::state::tls::Tls;
-use crate::state::topology::{Told, Topology};
+use crate::state::topology::{AdvertisedAddress, Topology};
 
 /// `CLUSTER SLOTS`: for each slot range, its bounds and the host, port, ID and metadata of the primary and each
 /// replica. As in Redis, failed replicas are omitted, since the format cannot mark them.
 pub(super) fn slots(topology: &Topology, tls: Option<&Tls>, reply: &mut ReplyBuf) {
     let mut ranges: Vec<(SlotRange, usize)> = Vec::new();
-    let mut shards: Vec<Vec<Told<'_>>> = Vec::new();
+    let mut shards: Vec<Vec<AdvertisedAddress<'_>>> = Vec::new();
     for (&id, shard) in &topology.ring.shards {
-        let mut told = topology.told(id, tls);
-        told.retain(|told| told.member.is_some());
+        let mut nodes = topology.advertised_addresses(id, tls);
+        nodes.retain(|node| node.member.is_some());
         // The primary must be listed first, so a range is omitted if its primary has no address.
-        told.sort_by_key(|told| !is_primary(shard, told));
-        if told.first().is_some_and(|first| is_primary(shard, first)) {
+        nodes.sort_by_key(|node| !is_primary(shard, node));
+        if nodes.first().is_some_and(|first| is_primary(shard, first)) {
             ranges.extend(shard.slots.iter().map(|range| (*range, shards.len())));
-            shards.push(told);
+            shards.push(nodes);
         }
     }
     ranges.sort_by_key(|(range, _)| range.first);
     reply.array(ranges.len());
     for (range, shard) in ranges {
-        let told = shards.get(shard).map(Vec::as_slice).unwrap_or_default();
-        reply.array(told.len().saturating_add(2));
+        let nodes = shards.get(shard).map(Vec::as_slice).unwrap_or_default();
+        reply.array(nodes.len().saturating_add(2));
         reply.integer(range.first.number().into());
         reply.integer(range.last.number().into());
-        for told in told {
+        for node in nodes {
             reply.array(4);
-            reply.bulk(told.host().as_bytes());
-            reply.integer(told.port.into());
-            reply.bulk(told.id.as_bytes());
+            reply.bulk(node.host().as_bytes());
+            reply.integer(node.port.into());
+            reply.bulk(node.id.as_bytes());
             reply.map(0);
         }
     }
@@ -46,7 +46,7 @@ pub(super) fn slots(topology: &Topology, tls: Option<&Tls>, reply: &mut ReplyBuf
 
 /// `CLUSTER SHARDS`. `own_position` gives this member's offset. The offsets of others are not known exactly, and are
 /// reported as 0.
-pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, reply: &mut ReplyBuf) {
+pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, own_position: Position, reply: &mut ReplyBuf) {
     reply.array(topology.ring.shards.len());
     for (&id, shard) in &topology.ring.shards {
         reply.map(2);
@@ -56,35 +56,35 @@ pub(super) fn shards(topology: &Topology, tls: Option<&Tls>, mine: Position, rep
             reply.integer(range.first.number().into());
             reply.integer(range.last.number().into());
         }
-        let all = topology.told(id, tls);
+        let all = topology.advertised_addresses(id, tls);
         reply.bulk(b"nodes");
         reply.array(all.len());
-        for told in &all {
-            let offset = if told.member == Some(topology.me) { mine.seq.0 } else { 0 };
+        for node in &all {
+            let offset = if node.member == Some(topology.me) { own_position.seq.0 } else { 0 };
             reply.map(7);
-            text(reply, "id", &told.id);
+            text(reply, "id", &node.id);
             reply.bulk(b"port");
-            reply.integer(told.port.into());
-            text(reply, "ip", told.ip);
-            text(reply, "endpoint", told.host());
-            text(reply, "role", if is_primary(shard, told) { "master" } else { "replica" });
+            reply.integer(node.port.into());
+            text(reply, "ip", node.ip);
+            text(reply, "endpoint", node.host());
+            text(reply, "role", if is_primary(shard, node) { "master" } else { "replica" });
             reply.bulk(b"replication-offset");
             reply.integer(i64::try_from(offset).unwrap_or(i64::MAX));
-            text(reply, "health", if told.member.is_some() { "online" } else { "fail" });
+            text(reply, "health", if node.member.is_some() { "online" } else { "fail" });
         }
     }
 }
 
 /// `CLUSTER NODES`: one line for each member, and for each unassigned stable address.
 pub(super) fn nodes(topology: &Topology, tls: Option<&Tls>, client: &Client) -> String {
-    let mut listed: Vec<(&Shard, Told<'_>)> = Vec::new();
+    let mut listed: Vec<(&Shard, AdvertisedAddress<'_>)> = Vec::new();
     for (&id, shard) in &topology.ring.shards {
-        listed.extend(topology.told(id, tls).into_iter().map(|told| (shard, told)));
+        listed.extend(topology.advertised_addresses(id, tls).into_iter().map(|node| (shard, node)));
     }
-    let members = || listed.iter().filter_map(|(_, told)| told.member);
+    let members = || listed.iter().filter_map(|(_, node)| node.member);
     let myself = members().find(|member| *member == topology.me);
     let myself = myself.or_else(|| members().next().filter(|_| needs_stand_in(client)));
-    let lines = listed.iter().map(|(shard, told)| node_line(topology, shard, told, myself.unwrap_or(topology.me)));
+    let lines = listed.iter().map(|(shard, node)| node_line(topology, shard, node, myself.unwrap_or(topology.me)));
     lines.chain(myself.is_none().then(|| unlisted_line(topology, tls))).map(|line| line + "\n").collect()
 }
 
@@ -99,21 +99,22 @@ fn needs_stand_in(client: &Client) -> bool {
 
 /// The `myself` line of a member that clients should not use. All clients ignore a `noaddr` primary without slots.
 fn unlisted_line(topology: &Topology, tls: Option<&Tls>) -> String {
-    let address = topology.told_of(topology.me, tls).map_or_else(|| ":0@0".to_owned(), |told| reached_at(&told));
+    let address =
+        topology.advertised_address(topology.me, tls).map_or_else(|| ":0@0".to_owned(), |node| format_address(&node));
     format!("{} {address} myself,master,noaddr - 0 0 0 connected", topology.node_id(topology.me))
 }
 
 /// One line of CLUSTER NODES: id, address, flags, primary, pings, epoch, link, slots.
-pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>, myself: MemberId) -> String {
-    let is_primary = is_primary(shard, told);
-    let mine = if told.member == Some(myself) { "myself," } else { "" };
+pub(super) fn node_line(topology: &Topology, shard: &Shard, node: &AdvertisedAddress<'_>, myself: MemberId) -> String {
+    let is_primary = is_primary(shard, node);
+    let mine = if node.member == Some(myself) { "myself," } else { "" };
     let role = if is_primary { "master" } else { "slave" };
-    let failed = if told.member.is_none() { ",fail" } else { "" };
+    let failed = if node.member.is_none() { ",fail" } else { "" };
     let follows = if is_primary { "-".to_owned() } else { topology.node_id(shard.primary.member) };
     let mut line = format!(
         "{} {} {mine}{role}{failed} {follows} 0 0 {} connected",
-        told.id,
-        reached_at(told),
+        node.id,
+        format_address(node),
         // Unlike those of Redis, epochs of different shards are not comparable; clients do not compare them.
         shard.epoch,
     );
@@ -131,14 +132,14 @@ pub(super) fn node_line(topology: &Topology, shard: &Shard, told: &Told<'_>, mys
 }
 
 /// Formats `ip:port@bus`, followed by the host name for clients that check it against a certificate.
-fn reached_at(told: &Told<'_>) -> String {
-    let Told { ip, port, peer_port, name, .. } = told;
+fn format_address(node: &AdvertisedAddress<'_>) -> String {
+    let AdvertisedAddress { ip, port, peer_port, name, .. } = node;
     let name = name.as_ref().map(|name| format!(",{name}"));
     format!("{ip}:{port}@{peer_port}{}", name.unwrap_or_default())
 }
 
-fn is_primary(shard: &Shard, told: &Told<'_>) -> bool {
-    told.member == Some(shard.primary.member)
+fn is_primary(shard: &Shard, node: &AdvertisedAddress<'_>) -> bool {
+    node.member == Some(shard.primary.member)
 }
 
 fn text(reply: &mut ReplyBuf, name: &str, value: &str) {

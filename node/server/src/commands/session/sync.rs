@@ -9,13 +9,13 @@ const NO_REPLICAS: &str = "ERR Ringmaster does not replicate to other servers: \
                            fetch an RDB file with `ringmaster export` or `valkey-cli --rdb`";
 const SEVERAL_SHARDS: &str = "ERR SYNC covers one shard, and this port covers several: \
                               use `ringmaster export`, or `valkey-cli --cluster backup` on port 6379";
-const TOO_OLD: &str = "ERR some members are too old to pass on an RDB file: connect to the primary";
+const NEEDS_UPGRADE: &str = "ERR some members are too old to pass on an RDB file: connect to the primary";
 
 /// A client's REPLCONF options, and its pending RDB transfer.
 #[derive(Debug, Default)]
 pub(crate) struct SyncState {
     /// The client has announced a port, as every replica does.
-    listens: bool,
+    has_listening_port: bool,
     rdb_only: bool,
     functions_only: bool,
     /// The RDB transfer that the connection starts after its last reply.
@@ -34,7 +34,7 @@ pub(super) fn replconf(call: &mut Call<'_>, reply: &mut ReplyBuf) {
     let state = &mut call.session.sync;
     for [option, value] in pairs {
         match (option.to_ascii_lowercase().as_slice(), value.to_ascii_lowercase().as_slice()) {
-            (b"listening-port", _) => state.listens = true,
+            (b"listening-port", _) => state.has_listening_port = true,
             (b"rdb-only", flag @ (b"0" | b"1")) => state.rdb_only = flag == b"1",
             (b"rdb-filter-only", b"functions") => state.functions_only = true,
             (b"rdb-only" | b"rdb-filter-only", _) => {
@@ -55,7 +55,7 @@ pub(super) fn sync(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     }
     let state = &mut call.session.sync;
     state.transfer = Some(Transfer { is_psync: call.spec.name == "psync", functions_only: state.functions_only });
-    RequestOutcome::Last
+    RequestOutcome::Close
 }
 
 fn refusal(call: &mut Call<'_>) -> Option<String> {
@@ -66,9 +66,9 @@ fn refusal(call: &mut Call<'_>) -> Option<String> {
     }
     let (session, topology) = (&*call.session, call.topology());
     let refusal = match topology.as_ref().map(|topology| &topology.ring) {
-        _ if session.sync.listens && !session.sync.rdb_only => NO_REPLICAS,
+        _ if session.sync.has_listening_port && !session.sync.rdb_only => NO_REPLICAS,
         Some(ring) if session.at_proxy_port && ring.shards.len() > 1 && !session.sync.functions_only => SEVERAL_SHARDS,
-        Some(ring) if session.is_forwarded && !ring.has(Feature::Following) => TOO_OLD,
+        Some(ring) if session.is_forwarded && !ring.has(Feature::Following) => NEEDS_UPGRADE,
         _ => return None,
     };
     Some(refusal.to_owned())

@@ -9,11 +9,11 @@ use super::Session;
 use crate::state::registry::Client;
 
 /// Values read from disk count as the client's memory, so a pipeline retains at most this much between requests.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 
-struct Poke(Arc<Client>);
+struct ClientWaker(Arc<Client>);
 
-impl Wake for Poke {
+impl Wake for ClientWaker {
     fn wake(self: Arc<Self>) {
         self.0.poke();
     }
@@ -22,7 +22,7 @@ impl Wake for Poke {
 impl Session {
     /// The collection of values that are read from disk for this client.
     pub(crate) fn fetches(&mut self) -> Fetches {
-        let waking = || Fetches::with_waker(Waker::from(Arc::new(Poke(Arc::clone(&self.client)))));
+        let waking = || Fetches::with_waker(Waker::from(Arc::new(ClientWaker(Arc::clone(&self.client)))));
         self.fetches.get_or_insert_with(waking).clone()
     }
 
@@ -33,15 +33,15 @@ impl Session {
 
     /// Frees the fetched values if they exceed the limit. Call after each request.
     #[inline]
-    pub(crate) fn forget_large_fetched(&self) {
-        if let Some(fetches) = self.fetches.as_ref().filter(|fetches| fetches.held_bytes() > KEPT_BYTES_MAX) {
+    pub(crate) fn trim_fetches(&self) {
+        if let Some(fetches) = self.fetches.as_ref().filter(|fetches| fetches.held_bytes() > RETAINED_BYTES_MAX) {
             fetches.clear();
         }
     }
 
     /// Frees the fetched values. Call once the batch of requests has been executed.
     #[inline]
-    pub(crate) fn forget_fetched(&self) {
+    pub(crate) fn clear_fetches(&self) {
         if let Some(fetches) = &self.fetches {
             fetches.clear();
         }

@@ -22,18 +22,18 @@ const PREFIX_BYTES_MAX: usize = 16 << 10;
 
 /// A connection's tracking state. Dropping it turns tracking off.
 #[derive(Debug)]
-pub(super) struct Tracked {
+pub(super) struct TrackingState {
     shared: Arc<Shared>,
     tracker: Arc<Tracker>,
     /// At the proxy port: makes the other members send their invalidations for as long as it is held.
     _interest: Option<Interest>,
     /// The CLIENT CACHING choice for the next or the running command.
-    next: Option<bool>,
+    caching: Option<bool>,
     /// The CLIENT TRACKING requests that enabled tracking, as the client sent them.
-    asked: Requests,
+    setup_requests: Requests,
 }
 
-impl Drop for Tracked {
+impl Drop for TrackingState {
     fn drop(&mut self) {
         self.shared.tracking.end(&self.tracker);
         *self.tracker.client.mail.tracking.lock() = None;
@@ -41,13 +41,13 @@ impl Drop for Tracked {
     }
 }
 
-impl Tracked {
+impl TrackingState {
     /// The requests that set up the same tracking on another member. `None` with REDIRECT, whose target is connected to
     /// this member.
     pub(super) fn as_requests(&self) -> Option<Requests> {
-        let mut requests = self.asked.clone();
-        if let Some(next) = self.next {
-            requests.add(&[b"CLIENT", b"CACHING", if next { b"YES" } else { b"NO" }]);
+        let mut requests = self.setup_requests.clone();
+        if let Some(caching) = self.caching {
+            requests.add(&[b"CLIENT", b"CACHING", if caching { b"YES" } else { b"NO" }]);
         }
         self.tracker.options.redirect.is_none().then_some(requests)
     }
@@ -63,14 +63,14 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) -> R
         }
         // The other members must report their changes before this client reads.
         let (announcer, client) = (&call.shared().pubsub.announcer, Arc::clone(&call.session.client));
-        let (wanted, barrier) = call.session.tracking_setup.take().unwrap_or_else(|| {
+        let (requested, barrier) = call.session.tracking_setup.take().unwrap_or_else(|| {
             (announcer.want(call.session.db.bucket(), Topic::Invalidations), announcer.barrier(move || client.poke()))
         });
         if barrier.as_ref().is_some_and(|barrier| !barrier.is_open()) {
-            call.session.tracking_setup = Some((wanted, barrier));
+            call.session.tracking_setup = Some((requested, barrier));
             return RequestOutcome::Parked;
         }
-        interest = Some(wanted);
+        interest = Some(requested);
     }
     set_tracking(call, on, interest, reply);
     RequestOutcome::Replied
@@ -81,15 +81,15 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     let mut options = Options::default();
     let mut prefixes: Vec<Box<[u8]>> = Vec::new();
     let mut rest = call.args_from(3);
-    while let [option, behind @ ..] = rest {
-        rest = behind;
+    while let [option, tail @ ..] = rest {
+        rest = tail;
         match option.to_ascii_uppercase().as_slice() {
             b"BCAST" => options.broadcast = true,
             b"OPTIN" => options.opt_in = true,
             b"OPTOUT" => options.opt_out = true,
             b"NOLOOP" => options.no_loop = true,
             b"REDIRECT" => {
-                let Some((id, behind)) = rest.split_first() else { return reply.error("ERR syntax error") };
+                let Some((id, tail)) = rest.split_first() else { return reply.error("ERR syntax error") };
                 let Some(id) = parse::<u64>(id) else {
                     return reply.error("ERR value is not an integer or out of range");
                 };
@@ -100,12 +100,12 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
                 if id != 0 && target.is_none_or(|target| target.mail.namespace() != audience.namespace) {
                     return reply.error("ERR The client ID you want redirect to does not exist");
                 }
-                (options.redirect, rest) = ((id != 0).then_some(id), behind);
+                (options.redirect, rest) = ((id != 0).then_some(id), tail);
             }
             b"PREFIX" => {
-                let Some((prefix, behind)) = rest.split_first() else { return reply.error("ERR syntax error") };
+                let Some((prefix, tail)) = rest.split_first() else { return reply.error("ERR syntax error") };
                 prefixes.push(Box::from(*prefix));
-                rest = behind;
+                rest = tail;
             }
             _ => return reply.error("ERR syntax error"),
         }
@@ -138,7 +138,7 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     if audience.namespace.is_some() && bytes > PREFIX_BYTES_MAX {
         return reply.error("ERR the prefixes of a connection to a bucket are limited to 16 KiB in total");
     }
-    if let Some(overlap) = overlap(&all, &prefixes) {
+    if let Some(overlap) = overlap_error(&all, &prefixes) {
         return reply.error(&overlap);
     }
     if options.broadcast && prefixes.is_empty() {
@@ -156,27 +156,27 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
     shared.tracking.begin(&tracker);
     shared.observe();
     let tracked = call.session.tracked.get_or_insert_with(|| {
-        let asked = Requests::default();
-        Box::new(Tracked {
+        let setup_requests = Requests::default();
+        Box::new(TrackingState {
             shared: Arc::clone(shared),
             tracker: Arc::clone(&tracker),
             _interest: interest,
-            next: None,
-            asked,
+            caching: None,
+            setup_requests,
         })
     });
     tracked.tracker = tracker;
     if !call.thread.config.cluster_mode {
-        tracked.asked.add(call.args);
+        tracked.setup_requests.add(call.args);
     }
     reply.ok();
 }
 
 /// Returns an error if one prefix starts with another, because each change must be reported only once.
-fn overlap(present: &BTreeSet<Box<[u8]>>, given: &[Box<[u8]>]) -> Option<String> {
+fn overlap_error(existing: &BTreeSet<Box<[u8]>>, given: &[Box<[u8]>]) -> Option<String> {
     given.iter().enumerate().find_map(|(at, prefix)| {
         let overlaps = |other: &&[u8]| other.starts_with(prefix) || prefix.starts_with(other);
-        let (kind, other) = match present.iter().map(|other| &**other).find(overlaps) {
+        let (kind, other) = match existing.iter().map(|other| &**other).find(overlaps) {
             Some(other) => ("an existing", other),
             None => ("another provided", given.iter().skip(at + 1).map(|other| &**other).find(overlaps)?),
         };
@@ -203,7 +203,7 @@ pub(super) fn caching(call: &mut Call<'_>, reply: &mut ReplyBuf) {
             reply.error("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
         }
         Some(tracked) => {
-            tracked.next = Some(yes);
+            tracked.caching = Some(yes);
             reply.ok();
         }
         None => reply.error(
@@ -213,7 +213,7 @@ pub(super) fn caching(call: &mut Call<'_>, reply: &mut ReplyBuf) {
 }
 
 /// `CLIENT GETREDIR`: -1 without tracking, 0 without a redirection.
-pub(super) fn redirection(session: &Session) -> i64 {
+pub(super) fn redirect_id(session: &Session) -> i64 {
     match &session.tracked {
         None => -1,
         Some(tracked) => tracked.tracker.options.redirect.map_or(0, |id| i64::try_from(id).unwrap_or(i64::MAX)),
@@ -223,11 +223,11 @@ pub(super) fn redirection(session: &Session) -> i64 {
 pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     let tracked = call.session.tracked.as_deref();
     let mut flags = vec![if tracked.is_some() { "on" } else { "off" }];
-    if let Some(Tracked { tracker, next, .. }) = tracked {
+    if let Some(TrackingState { tracker, caching, .. }) = tracked {
         let Options { redirect: _, broadcast, opt_in, opt_out, no_loop } = tracker.options;
         let named = [("bcast", broadcast), ("optin", opt_in), ("optout", opt_out), ("noloop", no_loop)];
         flags.extend(named.into_iter().filter(|(_, holds)| *holds).map(|(name, _)| name));
-        match next {
+        match caching {
             Some(true) => flags.push("caching-yes"),
             Some(false) => flags.push("caching-no"),
             None => {}
@@ -241,7 +241,7 @@ pub(super) fn info(call: &Call<'_>, reply: &mut ReplyBuf) {
     reply.set(flags.len());
     flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
     reply.bulk(b"redirect");
-    reply.integer(redirection(call.session));
+    reply.integer(redirect_id(call.session));
     reply.bulk(b"prefixes");
     let prefixes: Vec<_> = tracked.iter().flat_map(|tracked| &tracked.tracker.prefixes).collect();
     reply.array(prefixes.len());
@@ -258,18 +258,18 @@ impl Session {
 
     /// The handle for tracking the next command's reads, if the client wants them tracked and can receive
     /// invalidations.
-    pub(crate) fn reader(&self, protocol: Protocol) -> Option<Reader> {
-        let Tracked { tracker, next, .. } = self.tracked.as_deref()?;
+    pub(crate) fn reader(&self, protocol: Protocol) -> Option<TrackedReader> {
+        let TrackingState { tracker, caching, .. } = self.tracked.as_deref()?;
         let options = tracker.options;
-        let wanted = !options.broadcast
-            && (!options.opt_in || *next == Some(true))
-            && (!options.opt_out || *next != Some(false));
-        let can_hear = options.redirect.is_some() || protocol == Protocol::Resp3;
-        (wanted && can_hear).then_some(Reader { audience: tracker.audience, client: self.client.id })
+        let requested = !options.broadcast
+            && (!options.opt_in || *caching == Some(true))
+            && (!options.opt_out || *caching != Some(false));
+        let can_receive = options.redirect.is_some() || protocol == Protocol::Resp3;
+        (requested && can_receive).then_some(TrackedReader { audience: tracker.audience, client: self.client.id })
     }
 
     /// Tracks the keys that a command reads. See [`TrackedReader::track`].
-    pub(crate) fn note_reads(
+    pub(crate) fn track_reads(
         &self,
         thread: &Thread,
         request: (&CommandSpec, &[&[u8]]),
@@ -277,7 +277,7 @@ impl Session {
         was_executed: bool,
     ) {
         if let Some(reader) = self.reader(protocol) {
-            reader.note(thread, request, was_executed);
+            reader.track(thread, request, was_executed);
         }
         // At the proxy port, the invalidation for a client's own write may arrive after the reply, and the client would
         // read its stale cached value. So invalidate the keys now.
@@ -285,7 +285,7 @@ impl Session {
         if was_executed
             && self.at_proxy_port
             && spec.flags.has(Flags::WRITE)
-            && let Some(Tracked { tracker, .. }) = self.tracked.as_deref()
+            && let Some(TrackingState { tracker, .. }) = self.tracked.as_deref()
             && !tracker.options.no_loop
             && let Ok(keys) = spec.keys_of(args)
         {
@@ -295,15 +295,15 @@ impl Session {
 
     /// For a command that the migration source executes, covers what [`Self::track_reads`] misses: a script's declared
     /// keys, and the client's own writes, whose invalidation could otherwise arrive well after the reply.
-    pub(super) fn note_forwarded(&self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), protocol: Protocol) {
-        let Some(Tracked { tracker, .. }) = self.tracked.as_deref() else { return };
+    pub(super) fn track_at_source(&self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), protocol: Protocol) {
+        let Some(TrackingState { tracker, .. }) = self.tracked.as_deref() else { return };
         let (tracking, id) = (&thread.shared.tracking, self.client.id);
         let script_reads = spec.flags.has(Flags::SCRIPT) && self.reader(protocol).is_some();
         for key in spec.keys_of(args).into_iter().flatten() {
             if script_reads && key.len() > NAME_BYTES_MAX {
-                tracking.tell_reader(tracker.audience, id, key);
+                tracking.invalidate_for(tracker.audience, id, key);
             } else if script_reads {
-                tracking.note(tracker.audience, id, key);
+                tracking.record_read(tracker.audience, id, key);
             } else if spec.flags.has(Flags::WRITE) {
                 tracking.forget_read(tracker.audience, id, key);
             }
@@ -311,16 +311,16 @@ impl Session {
     }
 
     /// Resets the CLIENT CACHING choice, which applies to one command or one transaction.
-    pub(crate) fn end_caching(&mut self) {
+    pub(crate) fn reset_caching(&mut self) {
         if !self.is_queueing()
             && let Some(tracked) = &mut self.tracked
         {
-            tracked.next = None;
+            tracked.caching = None;
         }
     }
 
     /// Makes the client drop its cache, because it may have missed an invalidation.
-    pub(crate) fn forget_tracked(&self) {
+    pub(crate) fn invalidate_all(&self) {
         if let Some(tracked) = &self.tracked {
             tracked.tracker.flush();
         }
@@ -329,16 +329,16 @@ impl Session {
 
 /// Identifies a connection whose reads are tracked.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reader {
+pub(crate) struct TrackedReader {
     audience: Audience,
     client: u64,
 }
 
-impl Reader {
+impl TrackedReader {
     /// Tracks the keys that a command is about to read. Call it again after execution, with `was_executed`: keys with
     /// long names could fill the memory, so they are invalidated at that point instead of tracked. For a script, the
     /// commands that it calls are tracked.
-    pub(crate) fn note(self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), was_executed: bool) {
+    pub(crate) fn track(self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), was_executed: bool) {
         // A proxied script runs at another member, so only its declared keys are known here.
         let reads =
             if spec.flags.has(Flags::SCRIPT) { self.audience.is_proxied } else { spec.flags.has(Flags::READONLY) };
@@ -348,8 +348,8 @@ impl Reader {
         let Ok(keys) = spec.keys_of(args) else { return };
         for key in keys.filter(|key| (key.len() > NAME_BYTES_MAX) == was_executed) {
             match was_executed {
-                false => thread.shared.tracking.note(self.audience, self.client, key),
-                true => thread.shared.tracking.tell_reader(self.audience, self.client, key),
+                false => thread.shared.tracking.record_read(self.audience, self.client, key),
+                true => thread.shared.tracking.invalidate_for(self.audience, self.client, key),
             }
         }
     }

@@ -21,14 +21,14 @@ use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Database, ShardEpoch, Slot};
 use ringmaster_runtime::env::boot_now;
 
-use super::{Again, Call, RequestOutcome, Session};
+use super::{Call, RequestOutcome, RerunKind, Session};
 use crate::commands::counting::count_queued;
 use crate::commands::dispatch::{self, Moment};
 use crate::net::requests::Requests;
 use crate::routing;
-use crate::state::acl::Asked;
+use crate::state::acl::AccessRequest;
 use crate::state::flush::{Flush, is_flush};
-use crate::state::scripts::{BUSY, Slices};
+use crate::state::scripts::{BUSY, TimeSlices};
 use crate::state::thread::Thread;
 use crate::state::traffic::Execution;
 
@@ -38,12 +38,12 @@ const TOO_LONG: &str = "ERR the transaction is longer than a client may keep her
 /// Approximate memory per watched key, in the session and in the key's lane.
 const WATCH_BYTES: usize = 128;
 /// A transaction of more commands is executed in slices, so that other clients are served meanwhile.
-const COMMANDS_IN_ONE_GO: usize = 512;
+const UNSLICED_COMMANDS_MAX: usize = 512;
 
 /// The commands that EXEC will execute.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    commands: Vec<Kept>,
+    commands: Vec<QueuedCommand>,
     /// The arguments of all commands, concatenated, and the end offset of each. There may be a million of them.
     args: Vec<u8>,
     ends: Vec<usize>,
@@ -58,7 +58,7 @@ pub(crate) struct Transaction {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct QueuedCommand {
     spec: &'static CommandSpec,
     /// The number of arguments.
     args: usize,
@@ -66,7 +66,7 @@ struct Kept {
 
 /// The keys that a connection watches.
 #[derive(Debug, Default)]
-pub(super) struct Watched {
+pub(super) struct WatchedKeys {
     keys: Vec<Watch>,
     names: BTreeSet<(Database, Box<[u8]>)>,
     /// The total length of the keys' names, in bytes.
@@ -77,7 +77,7 @@ pub(super) struct Watched {
     is_at_source: bool,
 }
 
-impl Watched {
+impl WatchedKeys {
     pub(super) fn held_bytes(&self) -> usize {
         self.keys.capacity().saturating_mul(WATCH_BYTES).saturating_add(self.name_bytes)
     }
@@ -102,11 +102,11 @@ impl Session {
     }
 
     /// Whether a command is EXEC of a transaction that may write.
-    pub(crate) fn queues_writes(&self, spec: &CommandSpec) -> bool {
-        let writes = |kept: &Kept| {
-            kept.spec.flags.has(Flags::WRITE)
-                || kept.spec.flags.has(Flags::SCRIPT)
-                || kept.spec.flags.has(Flags::PUBSUB)
+    pub(crate) fn is_writing_exec(&self, spec: &CommandSpec) -> bool {
+        let writes = |command: &QueuedCommand| {
+            command.spec.flags.has(Flags::WRITE)
+                || command.spec.flags.has(Flags::SCRIPT)
+                || command.spec.flags.has(Flags::PUBSUB)
         };
         matches!(spec.handler, Handler::Session(SessionCommand::Exec))
             && self.transaction.as_ref().is_some_and(|transaction| transaction.commands.iter().any(writes))
@@ -124,16 +124,16 @@ impl Session {
         }
     }
 
-    pub(super) fn watches(&self) -> bool {
+    pub(super) fn is_watching(&self) -> bool {
         !self.watched.keys.is_empty() || self.watched.is_at_source
     }
 
     /// Ends the transaction and every watch.
     pub(super) fn discard(&mut self) -> Option<Box<Transaction>> {
-        self.detoured.end_watch();
-        self.watched = Watched::default();
-        self.client.shown.watched.store(0, Ordering::Relaxed);
-        self.client.shown.multi.store(-1, Ordering::Relaxed);
+        self.forwarding.end_watch();
+        self.watched = WatchedKeys::default();
+        self.client.info.watched.store(0, Ordering::Relaxed);
+        self.client.info.multi.store(-1, Ordering::Relaxed);
         self.transaction.take()
     }
 }
@@ -148,31 +148,31 @@ impl Transaction {
     }
 
     /// Whether the transaction can be forwarded while the connection stays on this member.
-    fn may_be_lent(&self) -> bool {
-        self.watches.is_empty() && self.is_about_data()
+    fn can_forward(&self) -> bool {
+        self.watches.is_empty() && self.is_stateless()
     }
 
     /// Whether the transaction leaves the connection's state unchanged.
-    fn is_about_data(&self) -> bool {
-        self.commands.iter().all(|kept| match kept.spec.handler {
+    fn is_stateless(&self) -> bool {
+        self.commands.iter().all(|command| match command.spec.handler {
             Handler::Data(_) | Handler::Session(SessionCommand::Ping | SessionCommand::Publish) => true,
-            Handler::Session(_) => kept.spec.flags.has(Flags::SCRIPT),
+            Handler::Session(_) => command.spec.flags.has(Flags::SCRIPT),
         })
     }
 
-    fn keep(&mut self, spec: &'static CommandSpec, args: &[&[u8]]) {
+    fn push(&mut self, spec: &'static CommandSpec, args: &[&[u8]]) {
         for arg in args {
             reserve_for(&mut self.args, arg.len());
             self.args.extend_from_slice(arg);
             self.ends.push(self.args.len());
         }
-        self.commands.push(Kept { spec, args: args.len() });
+        self.commands.push(QueuedCommand { spec, args: args.len() });
     }
 
     /// How many bytes the transaction holds.
     pub(super) fn held_bytes(&self) -> usize {
         let Self { commands, args, ends, watches, db: _, slot: _, crosses_slots: _, refused: _ } = self;
-        let fixed = commands.capacity() * size_of::<Kept>() + ends.capacity() * size_of::<usize>();
+        let fixed = commands.capacity() * size_of::<QueuedCommand>() + ends.capacity() * size_of::<usize>();
         args.capacity().saturating_add(fixed).saturating_add(watches.capacity() * WATCH_BYTES)
     }
 
@@ -186,10 +186,10 @@ impl Transaction {
     /// Splits the result of [`args`](Self::args) into commands.
     fn queued<'a>(&self, args: &'a [&'a [u8]]) -> Vec<TxnCommand<'a>> {
         let mut rest = args;
-        let queued = |kept: &Kept| {
-            let (args, behind) = rest.split_at_checked(kept.args).unwrap_or_default();
-            rest = behind;
-            TxnCommand { spec: kept.spec, args }
+        let queued = |command: &QueuedCommand| {
+            let (args, tail) = rest.split_at_checked(command.args).unwrap_or_default();
+            rest = tail;
+            TxnCommand { spec: command.spec, args }
         };
         self.commands.iter().map(queued).collect()
     }
@@ -202,7 +202,7 @@ pub(crate) fn is_immediate(spec: &CommandSpec) -> bool {
 }
 
 /// Queues a request until EXEC.
-pub(crate) fn keep(
+pub(crate) fn queue_command(
     thread: &Thread,
     session: &mut Session,
     spec: &'static CommandSpec,
@@ -210,7 +210,7 @@ pub(crate) fn keep(
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
-    let refused = match refusal(thread, session, spec, args, moment, reply) {
+    let refused = match check_queueable(thread, session, spec, args, moment, reply) {
         ControlFlow::Continue(slot) => {
             let selected = session.selected_by(thread, spec, args);
             let Some(transaction) = &mut session.transaction else { return RequestOutcome::Replied };
@@ -222,9 +222,9 @@ pub(crate) fn keep(
                     session.at_proxy_port && slot.is_none() && routing::slot_of(session.db, spec, args, true).is_err();
                 transaction.slot = transaction.slot.or(slot);
                 transaction.db = selected.or(transaction.db);
-                transaction.keep(spec, args);
+                transaction.push(spec, args);
                 let count = i64::try_from(transaction.commands.len()).unwrap_or(i64::MAX);
-                session.client.shown.multi.store(count, Ordering::Relaxed);
+                session.client.info.multi.store(count, Ordering::Relaxed);
                 reply.simple("QUEUED");
                 return RequestOutcome::Replied;
             }
@@ -238,7 +238,7 @@ pub(crate) fn keep(
 }
 
 /// Checks whether a request can be queued. Continues with the slot of its keys, or writes an error and breaks.
-fn refusal(
+fn check_queueable(
     thread: &Thread,
     session: &Session,
     spec: &'static CommandSpec,
@@ -274,11 +274,11 @@ fn refusal(
     };
     // This is only an early check, which EXEC repeats. If the role is about to change, EXEC waits for the change.
     let served_here =
-        dispatch::is_mine(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
+        dispatch::is_own_slot(thread, at) && thread.shared.gate.may_execute(access, moment.now) != Admission::Elsewhere;
     if served_here {
         return ControlFlow::Continue(slot);
     }
-    match dispatch::send_to_primary(thread, session, at, reply) {
+    match dispatch::route_to_primary(thread, session, at, reply) {
         RequestOutcome::Parked | RequestOutcome::Forward(_) => ControlFlow::Continue(slot),
         refused => ControlFlow::Break(refused),
     }
@@ -294,7 +294,7 @@ pub(super) fn multi(call: &mut Call<'_>, reply: &mut ReplyBuf) {
         return reply.error(&not_in_a_transaction(call.spec));
     }
     call.session.transaction = Some(Box::default());
-    call.session.client.shown.multi.store(0, Ordering::Relaxed);
+    call.session.client.info.multi.store(0, Ordering::Relaxed);
     reply.ok();
 }
 
@@ -323,10 +323,10 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
     };
     if let Some(slot) = slot {
         let verdict = dispatch::admission(thread, Some(slot), Access::Read, call.now);
-        if !dispatch::is_mine(thread, slot) || verdict == Admission::Elsewhere {
+        if !dispatch::is_own_slot(thread, slot) || verdict == Admission::Elsewhere {
             // Keys have to be watched by the connection that executes the transaction.
             return match call.session.is_forwarded {
-                true => dispatch::send_to_primary(thread, call.session, slot, reply),
+                true => dispatch::route_to_primary(thread, call.session, slot, reply),
                 false => dispatch::redirect(thread, &call.session.client, slot, reply),
             };
         }
@@ -335,7 +335,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         }
     } else {
         match thread.shared.gate.may_execute(Access::Read, call.now) {
-            Admission::Elsewhere => return dispatch::elsewhere(thread, call.session, None, Access::Read, reply),
+            Admission::Elsewhere => return dispatch::route_elsewhere(thread, call.session, None, Access::Read, reply),
             Admission::Park => return RequestOutcome::Parked,
             Admission::Yes | Admission::Refused => {}
         }
@@ -357,7 +357,7 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
         }
         Ok(())
     });
-    call.session.client.shown.watched.store(watched.keys.len(), Ordering::Relaxed);
+    call.session.client.info.watched.store(watched.keys.len(), Ordering::Relaxed);
     match registered {
         Ok(()) => reply.ok(),
         Err(LaneBusy) if thread.shared.scripts.are_busy() => reply.error(BUSY),
@@ -368,9 +368,9 @@ pub(super) fn watch(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome
 }
 
 pub(super) fn unwatch(call: &mut Call<'_>, reply: &mut ReplyBuf) {
-    call.session.detoured.end_watch();
-    call.session.watched = Watched::default();
-    call.session.client.shown.watched.store(0, Ordering::Relaxed);
+    call.session.forwarding.end_watch();
+    call.session.watched = WatchedKeys::default();
+    call.session.client.info.watched.store(0, Ordering::Relaxed);
     reply.ok();
 }
 
@@ -383,7 +383,7 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let watches_epoch = (!call.session.watched.keys.is_empty()).then_some(call.session.watched.epoch);
     let epoch = call.thread.shared.gate.ticket(Access::Read).epoch;
     if transaction.refused || transaction.crosses_slots || call.session.at_proxy_port {
-        match call.session.refusal_by_proxy(call.thread, transaction).filter(|_| call.session.at_proxy_port) {
+        match call.session.proxy_error(call.thread, transaction).filter(|_| call.session.at_proxy_port) {
             _ if transaction.refused => reply.error(ABORTED),
             Some(error) => reply.error(error),
             None if transaction.crosses_slots => reply.error(routing::CROSS_SLOT),
@@ -405,7 +405,7 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let moment = Moment { now: call.now, wall: call.wall };
     let outcome = execute(call.thread, call.session, &transaction, true, moment, reply);
     let outcome = match outcome {
-        RequestOutcome::Forward(Some(slot)) if !transaction.may_be_lent() => {
+        RequestOutcome::Forward(Some(slot)) if !transaction.can_forward() => {
             dispatch::redirect(call.thread, &call.session.client, slot, reply)
         }
         outcome => outcome,
@@ -432,10 +432,10 @@ pub(crate) fn execute(
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> RequestOutcome {
-    let is_long = transaction.commands.len() > COMMANDS_IN_ONE_GO;
-    let runs_scripts = || transaction.commands.iter().any(|kept| kept.spec.flags.has(Flags::SCRIPT));
+    let is_long = transaction.commands.len() > UNSLICED_COMMANDS_MAX;
+    let runs_scripts = || transaction.commands.iter().any(|command| command.spec.flags.has(Flags::SCRIPT));
     if (is_long || runs_scripts())
-        && let ControlFlow::Break(outcome) = super::script::go_to_fiber(thread, session, reply)
+        && let ControlFlow::Break(outcome) = super::script::require_fiber(thread, session, reply)
     {
         return outcome;
     }
@@ -453,28 +453,32 @@ pub(crate) fn execute(
         (Access::ReplicaRead, Access::ReplicaRead) => Access::ReplicaRead,
     });
     if let Some(slot) = transaction.slot
-        && !dispatch::is_mine(thread, slot)
+        && !dispatch::is_own_slot(thread, slot)
     {
-        return dispatch::send_to_primary(thread, session, slot, reply);
+        return dispatch::route_to_primary(thread, session, slot, reply);
     }
     if session.is_tracked() {
         for TxnCommand { spec, args } in &queued {
-            session.note_reads(thread, (spec, args), reply.protocol(), false);
+            session.track_reads(thread, (spec, args), reply.protocol(), false);
         }
     }
-    let denials = deny(thread, session, &mut queued);
+    let denials = recheck_permissions(thread, session, &mut queued);
     let rights = session.rights(&thread.shared);
     // A watched key that has changed stays changed, so no command of this transaction will be executed.
-    let is_void = transaction.watches.iter().any(|watch| watch.has_changed(moment.wall));
-    let found = if is_void { Vec::new() } else { find_beforehand(thread, session, &queued, denials, moment, reply) };
-    let mut found = found.into_iter();
-    session.unpublished.clear();
+    let has_watch_failed = transaction.watches.iter().any(|watch| watch.has_changed(moment.wall));
+    let precomputed = if has_watch_failed {
+        Vec::new()
+    } else {
+        precompute_replies(thread, session, &queued, denials, moment, reply)
+    };
+    let mut precomputed = precomputed.into_iter();
+    session.pending_messages.clear();
     let engine = &thread.shared.engine;
     // `slices` must be dropped only after the transaction's lanes have been released.
-    let slices = RefCell::new(Slices::new(&thread.shared));
+    let slices = RefCell::new(TimeSlices::new(&thread.shared));
     let mark = reply.len();
     let (began, mut times, mut db) = (boot_now(), Vec::new(), session.db);
-    let outcome = dispatch::gated_with_session(
+    let outcome = dispatch::run_gated_with_session(
         thread,
         session,
         access,
@@ -486,9 +490,9 @@ pub(crate) fn execute(
             let session = RefCell::new(session);
             let mut session_fn = |queued: &TxnCommand<'_>, reply: &mut ReplyBuf| {
                 let session = &mut **session.borrow_mut();
-                match found.next()? {
+                match precomputed.next()? {
                     Some(answer) => reply.raw(&answer),
-                    None => run(thread, session, queued, moment, reply),
+                    None => run_session_command(thread, session, queued, moment, reply),
                 }
                 Some(session.db)
             };
@@ -496,45 +500,46 @@ pub(crate) fn execute(
                 let (session, slices) = (&mut **session.borrow_mut(), &mut *slices.borrow_mut());
                 super::script::run_queued(thread, queued, script, (access, rights.clone()), slices, session, reply);
             };
-            let mut rest = |may_rest: &mut dyn FnMut()| {
+            let mut yield_now = |before_yield: &mut dyn FnMut()| {
                 let mut slices = slices.borrow_mut();
                 if slices.is_over(boot_now()) {
-                    may_rest();
+                    before_yield();
                     // A transaction that has started always runs to completion, whatever is waiting for it.
-                    slices.rest();
+                    slices.suspend();
                 }
             };
-            let rest: Option<SuspendFn<'_>> = if is_long { Some(&mut rest) } else { None };
+            let yield_now: Option<SuspendFn<'_>> = if is_long { Some(&mut yield_now) } else { None };
             let (logs, traffic) = (&thread.shared.command_logs, &thread.shared.traffic);
-            let mut ended = |place: usize, replied: &[u8]| {
+            let mut on_command_done = |index: usize, replied: &[u8]| {
                 let is_timed = logs.times_all() || traffic.has_slot_stats();
-                let took = if is_timed { Some(thread.stopwatch.look(began)) } else { thread.stopwatch.lap(began) };
-                if let Some(&TxnCommand { spec, args }) = queued.get(place).filter(|_| first_time) {
+                let took =
+                    if is_timed { Some(thread.stopwatch.precise_lap(began)) } else { thread.stopwatch.lap(began) };
+                if let Some(&TxnCommand { spec, args }) = queued.get(index).filter(|_| first_time) {
                     count_queued(thread, args, replied);
                     if traffic.is_observed() {
                         let (db, reply_bytes) = (session.borrow().db, replied.len());
                         traffic.count(engine, Execution { db, spec, args, reply_bytes, took });
                     }
                 }
-                times.extend(took.filter(|took| logs.wants(*took)).map(|took| (place, took)));
+                times.extend(took.filter(|took| logs.wants(*took)).map(|took| (index, took)));
             };
             let mut parts = TransactionHooks {
                 session: &mut session_fn,
                 script: Some(&mut script_fn),
-                suspend: rest,
-                on_reply: Some(&mut ended),
+                suspend: yield_now,
+                on_reply: Some(&mut on_command_done),
             };
             let executed = engine.execute_transaction_with(&queued, &transaction.watches, ctx, &mut parts, reply);
             session.into_inner().in_transaction = false;
             executed.into()
         },
     );
-    for (place, took) in times {
-        if let Some(TxnCommand { spec, args }) = queued.get(place) {
-            dispatch::note_time(thread, session, (spec, args), took, moment);
+    for (index, took) in times {
+        if let Some(TxnCommand { spec, args }) = queued.get(index) {
+            dispatch::log_duration(thread, session, (spec, args), took, moment);
         }
     }
-    let unpublished = std::mem::take(&mut session.unpublished);
+    let unpublished = std::mem::take(&mut session.pending_messages);
     let mut flushed = session.flushed.take();
     for TxnCommand { spec, args } in &queued {
         db = session.selected_by(thread, spec, args).unwrap_or(db);
@@ -551,12 +556,12 @@ pub(crate) fn execute(
     }
     if session.is_tracked() && !matches!(outcome, RequestOutcome::Parked) {
         for TxnCommand { spec, args } in &queued {
-            session.note_reads(thread, (spec, args), reply.protocol(), true);
+            session.track_reads(thread, (spec, args), reply.protocol(), true);
         }
     }
     match outcome {
-        RequestOutcome::Gated { ticket, after, again: Some(Again::Request) } => {
-            RequestOutcome::Gated { ticket, after, again: Some(Again::Transaction(Rc::clone(transaction))) }
+        RequestOutcome::Gated { ticket, after, rerun: Some(RerunKind::Request) } => {
+            RequestOutcome::Gated { ticket, after, rerun: Some(RerunKind::Transaction(Rc::clone(transaction))) }
         }
         outcome => outcome,
     }
@@ -564,18 +569,22 @@ pub(crate) fn execute(
 
 /// Checks the queued commands of a restricted user again, because the users may have changed since they were queued.
 /// Replaces each denied command with PING, which touches no data. Returns the errors for those commands, by index.
-fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [TxnCommand<'a>]) -> BTreeMap<usize, String> {
+fn recheck_permissions<'a>(
+    thread: &Thread,
+    session: &mut Session,
+    queued: &mut [TxnCommand<'a>],
+) -> BTreeMap<usize, String> {
     let mut denials = BTreeMap::new();
     if session.is_unrestricted(&thread.shared.acl) {
         return denials;
     }
-    let Some(nothing) = lookup(b"ping") else { return denials };
+    let Some(ping) = lookup(b"ping") else { return denials };
     let mut db = session.db;
     for (at, queued) in queued.iter_mut().enumerate() {
         let TxnCommand { spec, args } = *queued;
-        if let Some(denial) = session.late_denial(&thread.shared, &Asked { spec, args, db }) {
+        if let Some(denial) = session.denial_at_exec(&thread.shared, &AccessRequest { spec, args, db }) {
             denials.insert(at, denial);
-            queued.spec = nothing;
+            queued.spec = ping;
         } else {
             db = session.selected_by(thread, spec, args).unwrap_or(db);
         }
@@ -586,13 +595,13 @@ fn deny<'a>(thread: &Thread, session: &mut Session, queued: &mut [TxnCommand<'a>
 /// Whether a session command runs at its position in the transaction. Such a command has an effect that must not happen
 /// if the transaction is not executed. It never locks lanes, since the transaction holds some by then. The replies to
 /// all other session commands are computed beforehand.
-fn runs_at_its_turn(command: SessionCommand, args: &[&[u8]]) -> bool {
+fn runs_in_order(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
         Client, Psubscribe, Publish, Punsubscribe, Select, Spublish, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe,
     };
     match command {
         // CLIENT TRACKING has to wait until no command is running in any lane.
-        Client => !args.get(1).is_some_and(|what| what.eq_ignore_ascii_case(b"tracking")),
+        Client => !args.get(1).is_some_and(|name| name.eq_ignore_ascii_case(b"tracking")),
         Psubscribe | Publish | Punsubscribe | Select | Spublish | Ssubscribe | Subscribe | Sunsubscribe
         | Unsubscribe => true,
         _ => false,
@@ -601,7 +610,7 @@ fn runs_at_its_turn(command: SessionCommand, args: &[&[u8]]) -> bool {
 
 /// Returns one entry per session command that does not involve scripts: its reply, if that must be computed before
 /// lanes are locked.
-fn find_beforehand(
+fn precompute_replies(
     thread: &Thread,
     session: &mut Session,
     queued: &[TxnCommand<'_>],
@@ -609,7 +618,7 @@ fn find_beforehand(
     moment: Moment,
     reply: &ReplyBuf,
 ) -> Vec<Option<Vec<u8>>> {
-    let mut found = Vec::new();
+    let mut precomputed = Vec::new();
     let mut room = reply.room();
     for (at, queued) in queued.iter().enumerate() {
         let Handler::Session(command) = queued.spec.handler else { continue };
@@ -622,22 +631,22 @@ fn find_beforehand(
         answer.limit(room);
         if let Some(denial) = denials.remove(&at) {
             answer.error(&denial);
-            found.push(Some(answer.take()));
-        } else if runs_at_its_turn(command, queued.args) {
-            found.push(None);
+            precomputed.push(Some(answer.take()));
+        } else if runs_in_order(command, queued.args) {
+            precomputed.push(None);
         } else {
             session.in_transaction = true;
-            run(thread, session, queued, moment, &mut answer);
+            run_session_command(thread, session, queued, moment, &mut answer);
             session.in_transaction = false;
             room = room.saturating_sub(answer.len());
-            found.push(Some(answer.take()));
+            precomputed.push(Some(answer.take()));
         }
     }
-    found
+    precomputed
 }
 
 /// Executes a transaction's session command that does not involve scripts.
-fn run(
+fn run_session_command(
     thread: &Thread,
     session: &mut Session,
     &TxnCommand { spec, args }: &TxnCommand<'_>,
@@ -646,8 +655,8 @@ fn run(
 ) {
     let Handler::Session(command) = spec.handler else { return };
     let outcome = Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply);
-    if matches!(outcome, RequestOutcome::Awaiting { .. }) {
+    if matches!(outcome, RequestOutcome::WaitReplicas { .. }) {
         // WAIT does not wait in a transaction.
-        reply.count(super::copies_holding(thread, session.wrote));
+        reply.count(super::replicas_with_write(thread, session.last_write));
     }
 }

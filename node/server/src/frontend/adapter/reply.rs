@@ -28,16 +28,16 @@ impl<'a> Refusal<'a> {
 
 pub(super) fn read(reply: &[u8]) -> Result<Values<'_>, Refusal<'_>> {
     let unreadable = Refusal(b"TRYAGAIN a member sent what is no reply");
-    let (kind, text, behind) = line(reply).ok_or(unreadable)?;
+    let (kind, text, tail) = line(reply).ok_or(unreadable)?;
     let mut rest = match kind {
         b'-' => return Err(Refusal(text)),
-        b'*' => behind,
+        b'*' => tail,
         _ => reply,
     };
     let mut values = Values::default();
-    for place in &mut values {
+    for target in &mut values {
         if !rest.is_empty() {
-            (*place, rest) = value(rest).ok_or(unreadable)?;
+            (*target, rest) = value(rest).ok_or(unreadable)?;
         }
     }
     Ok(values)
@@ -46,12 +46,12 @@ pub(super) fn read(reply: &[u8]) -> Result<Values<'_>, Refusal<'_>> {
 /// Parses the value at the start of `bytes`, and returns it with the remaining bytes.
 fn value(bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     match line(bytes)? {
-        (b'$', b"-1", behind) => Some((None, behind)),
-        (b'$', len, behind) => {
-            let (value, behind) = behind.split_at_checked(length(len)?)?;
-            Some((Some(value), behind.strip_prefix(b"\r\n")?))
+        (b'$', b"-1", tail) => Some((None, tail)),
+        (b'$', len, tail) => {
+            let (value, tail) = tail.split_at_checked(length(len)?)?;
+            Some((Some(value), tail.strip_prefix(b"\r\n")?))
         }
-        (b'+' | b':', text, behind) => Some((Some(text), behind)),
+        (b'+' | b':', text, tail) => Some((Some(text), tail)),
         _ => None,
     }
 }
@@ -63,9 +63,9 @@ fn length(digits: &[u8]) -> Option<usize> {
 
 /// Splits `bytes` into the type byte, the rest of the first line, and the remaining bytes.
 fn line(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (line, behind) = bytes.split_at_checked(bytes.iter().position(|byte| *byte == b'\n')? + 1)?;
+    let (line, tail) = bytes.split_at_checked(bytes.iter().position(|byte| *byte == b'\n')? + 1)?;
     let (kind, text) = line.strip_suffix(b"\r\n")?.split_first()?;
-    Some((*kind, text, behind))
+    Some((*kind, text, tail))
 }
 
 #[cfg(test)]
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_that_is_cut_within_a_value_is_no_reply() {
+    fn a_reply_truncated_within_a_value_is_an_error() {
         let whole = b"*3\r\n$4\r\na\r\nb\r\n$-1\r\n:7\r\n";
         assert_eq!(read(whole), Ok([Some(&b"a\r\nb"[..]), None, Some(b"7")]));
         assert!((5..14).all(|len| read(&whole[..len]).is_err()));

@@ -5,9 +5,9 @@ use crate::net::buffer_pool::LONG_BYTES;
 
 impl Connection {
     /// Parses the available input. If it holds several requests, prefetches their keys and returns true.
-    pub(super) fn look_ahead(&mut self) -> bool {
-        self.session.forget_fetched();
-        let are_several = self.input.look_ahead(&limits(&self.thread, &self.session));
+    pub(super) fn parse_ahead(&mut self) -> bool {
+        self.session.clear_fetches();
+        let are_several = self.input.parse_ahead(&limits(&self.thread, &self.session));
         if are_several && !self.session.at_proxy_port {
             self.locate_ahead();
             self.thread.shared.engine.prefetch_requests(self.input.located_ahead(), self.input.elements_ahead());
@@ -17,18 +17,18 @@ impl Connection {
 
     /// If a single short request has arrived, queues its key on the thread, which prefetches the keys of all its
     /// connections together. Returns whether a key was queued.
-    pub(super) fn notes_its_key(&mut self) -> bool {
+    pub(super) fn queue_prefetch(&mut self) -> bool {
         let is_new = matches!(self.front, Front::Free)
             && !self.ending
             && !self.session.at_proxy_port
             && !self.replies.is_void()
-            && self.input.must_look_ahead();
+            && self.input.must_parse_ahead();
         let is_short = (1..LONG_BYTES).contains(&self.input.unparsed());
-        if !is_new || !is_short || !self.thread.shared.engine.should_prefetch() || self.look_ahead() {
+        if !is_new || !is_short || !self.thread.shared.engine.should_prefetch() || self.parse_ahead() {
             return false;
         }
         self.locate_ahead();
-        self.input.located().inspect(|key| self.thread.noted_keys.borrow_mut().push(*key)).is_some()
+        self.input.located().inspect(|key| self.thread.keys_to_prefetch.borrow_mut().push(*key)).is_some()
     }
 
     fn locate_ahead(&mut self) {

@@ -16,9 +16,9 @@ impl Connection {
             return;
         }
         let Some(command) = input.args().next().and_then(lookup) else { return };
-        let watches = session.detoured.watched().is_some() || session.client.shown.watched.load(Ordering::Relaxed) > 0;
-        let has_state = watches || session.is_queueing() || session.listens();
-        let is_free = !has_state && replies.are_done() && replies.buf().protocol() == Protocol::Resp3;
+        let watches = session.forwarding.watched().is_some() || session.client.info.watched.load(Ordering::Relaxed) > 0;
+        let has_state = watches || session.is_queueing() || session.is_listener();
+        let is_free = !has_state && replies.is_drained() && replies.buf().protocol() == Protocol::Resp3;
         if let Some(push) = push_before(&thread.shared, &session.client, command, is_free, now) {
             let mark = replies.mark();
             replies.buf().raw(&push);

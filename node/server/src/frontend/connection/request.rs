@@ -6,10 +6,10 @@ use ringmaster_engine::{Flags, lookup};
 use ringmaster_replica::TicketKind;
 
 use super::waits::alarm_at;
-use super::{ALARM_SLACK, Awaited, Connection, Front};
+use super::{ALARM_SLACK, Connection, Front, WaitCommand};
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::pending::Source;
-use crate::commands::session::{Again, RequestOutcome, Session};
+use crate::commands::pending::RerunSource;
+use crate::commands::session::{RequestOutcome, RerunKind, Session};
 use crate::proxy::agreed::ReplyMode;
 
 /// A request of up to this many arguments is executed without an allocation.
@@ -40,17 +40,19 @@ impl Connection {
             input.consume(len);
             return true;
         };
-        let waits =
-            matches!(outcome, RequestOutcome::Parked | RequestOutcome::Awaiting { .. } | RequestOutcome::Blocked(_));
+        let waits = matches!(
+            outcome,
+            RequestOutcome::Parked | RequestOutcome::WaitReplicas { .. } | RequestOutcome::Blocked(_)
+        );
         let is_over = !waits && !matches!(outcome, RequestOutcome::Forward(_) | RequestOutcome::AtSource(_));
         let silent = is_over && is_silent(mode, session);
         let since = self.write_parked_since.unwrap_or(moment.now);
         if self.write_parked_since.is_some() && !matches!(outcome, RequestOutcome::Parked) {
             // Record the wait here, because a redirected write gets no gated reply that would record it.
-            thread.counters.longest_writes.note(since, moment.now);
+            thread.counters.longest_writes.record(since, moment.now);
             self.write_parked_since = None;
         }
-        self.ending |= matches!(outcome, RequestOutcome::Last);
+        self.ending |= matches!(outcome, RequestOutcome::Close);
         if let Some(flush) = session.flushed.take()
             && thread.config.cluster_mode
             && let RequestOutcome::Gated { ticket, after, .. } = outcome
@@ -62,11 +64,11 @@ impl Connection {
             // Record the flush as a write, so that an earlier read is not executed again after it.
             replies.hold_for_gate(mark, (ticket, after), None, since);
             self.front = Front::Flushing { flushing, flush, reply };
-            self.sent_more = self.sent_more.saturating_add(len);
+            self.surplus_bytes = self.surplus_bytes.saturating_add(len);
             input.consume(len);
             return false;
         }
-        if let Some(barrier) = session.take_unconfirmed() {
+        if let Some(barrier) = session.take_subscribe_barrier() {
             replies.hold_for_barrier(replies.mark(), barrier);
         }
         match outcome {
@@ -87,8 +89,8 @@ impl Connection {
                 self.front = Front::Elsewhere(slot);
                 return false;
             }
-            RequestOutcome::Awaiting { copies, until } => {
-                let awaited = Awaited { len, copies, since: moment.now, until, known: 0 };
+            RequestOutcome::WaitReplicas { copies, until } => {
+                let awaited = WaitCommand { len, copies, since: moment.now, until, known: 0 };
                 self.front = Front::Awaiting(awaited);
                 return self.finish_wait(awaited, moment.now);
             }
@@ -114,17 +116,17 @@ impl Connection {
                 }
                 match at_members {
                     Some(barrier) => {
-                        session.shares.subscribed = Some(barrier.clone());
+                        session.proxy.subscribe_barrier = Some(barrier.clone());
                         replies.hold_for_barrier(mark, barrier);
                     }
                     None => replies.hold_for_order(mark),
                 }
             }
-            RequestOutcome::Asked(exchange) => {
-                self.ending |= session.shares.is_last;
-                replies.hold_for_exchange(exchange, silent);
+            RequestOutcome::Proxied(proxied) => {
+                self.ending |= session.proxy.closes_after_reply;
+                replies.hold_for_proxied(proxied, silent);
             }
-            RequestOutcome::Replied | RequestOutcome::Last if silent => replies.buf().truncate(mark),
+            RequestOutcome::Replied | RequestOutcome::Close if silent => replies.buf().truncate(mark),
             RequestOutcome::Gated { ticket, after, .. } if silent => {
                 replies.buf().truncate(mark);
                 // The write has no reply, but is still recorded, so that an earlier read is not executed again after
@@ -133,16 +135,16 @@ impl Connection {
                     replies.hold_for_gate(mark, (ticket, after), None, since);
                 }
             }
-            RequestOutcome::Replied | RequestOutcome::Last => replies.hold_for_order(mark),
-            RequestOutcome::Gated { ticket, after, again } => {
+            RequestOutcome::Replied | RequestOutcome::Close => replies.hold_for_order(mark),
+            RequestOutcome::Gated { ticket, after, rerun: again } => {
                 let source = again.map(|again| match again {
-                    Again::Request => Source::Request { offset: input.offset(), db },
-                    Again::Transaction(transaction) => Source::Transaction { transaction, db },
+                    RerunKind::Request => RerunSource::Request { offset: input.offset(), db },
+                    RerunKind::Transaction(transaction) => RerunSource::Transaction { transaction, db },
                 });
                 replies.hold_for_gate(mark, (ticket, after), source, since);
             }
         }
-        self.sent_more = self.sent_more.saturating_add(len);
+        self.surplus_bytes = self.surplus_bytes.saturating_add(len);
         self.input.consume(len);
         true
     }
@@ -165,15 +167,12 @@ pub(super) fn is_silent(before: ReplyMode, session: &mut Session) -> bool {
 }
 
 /// Calls `f` with the arguments as a slice, which is on the stack if there are few.
-pub(super) fn with_args<'a, T>(
-    args: impl ExactSizeIterator<Item = &'a [u8]>,
-    use_them: impl FnOnce(&[&[u8]]) -> T,
-) -> T {
+pub(super) fn with_args<'a, T>(args: impl ExactSizeIterator<Item = &'a [u8]>, f: impl FnOnce(&[&[u8]]) -> T) -> T {
     let count = args.len();
     if count > ARGS_INLINE {
-        return use_them(&args.collect::<Vec<_>>());
+        return f(&args.collect::<Vec<_>>());
     }
     let mut few: [&[u8]; ARGS_INLINE] = [&[]; ARGS_INLINE];
-    few.iter_mut().zip(args).for_each(|(place, arg)| *place = arg);
-    use_them(few.get(..count).unwrap_or_default())
+    few.iter_mut().zip(args).for_each(|(target, arg)| *target = arg);
+    f(few.get(..count).unwrap_or_default())
 }

@@ -7,7 +7,7 @@ use ringmaster_engine::{Flags, Handler, ParseStatus, ReplyBuf, RequestParser, lo
 use super::request::with_args;
 use super::{Connection, Front, limits};
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::pending::{Settled, Source};
+use crate::commands::pending::{HoldStatus, RerunSource};
 use crate::commands::session::{Call, RequestOutcome, Session, execute_transaction};
 use crate::state::thread::Thread;
 
@@ -21,35 +21,37 @@ enum Rerun {
 impl Connection {
     /// Releases the replies that the gate allows, and executes requests with invalidated replies again. Breaks if a
     /// request can never be answered.
-    pub(super) fn settle(&mut self, moment: Moment) -> ControlFlow<(), Settled> {
+    pub(super) fn settle(&mut self, moment: Moment) -> ControlFlow<(), HoldStatus> {
         loop {
             let Thread { shared, counters, .. } = &*self.thread;
-            let settled = self.replies.settle(&shared.gate, moment.now, &counters.longest_writes);
+            let settled = self.replies.release_ready(&shared.gate, moment.now, &counters.longest_writes);
             match settled {
-                Settled::All | Settled::Waiting(..) | Settled::Elsewhere => return ControlFlow::Continue(settled),
-                Settled::Lost => {
+                HoldStatus::NoneHeld | HoldStatus::Waiting(..) | HoldStatus::Remote => {
+                    return ControlFlow::Continue(settled);
+                }
+                HoldStatus::Lost => {
                     counters.unanswerable().add(1);
                     self.ending = true;
                     // A member that forwards for this client must not be told that the rest was not executed.
                     self.session.marks_replies = false;
-                    return ControlFlow::Continue(Settled::All);
+                    return ControlFlow::Continue(HoldStatus::NoneHeld);
                 }
-                Settled::Void(ref source) => match self.execute_again(source, moment) {
+                HoldStatus::Void(ref source) => match self.execute_again(source, moment) {
                     Rerun::Done => continue,
                     Rerun::Parked => return ControlFlow::Continue(settled),
                     Rerun::Elsewhere => {
                         // The other member can execute this request and the following ones, if none of them has changed
                         // anything here.
-                        if let Some(offset) = self.replies.take_back(self.session.db) {
+                        if let Some(offset) = self.replies.rewind_reads(self.session.db) {
                             self.input.rewind(offset);
                             self.front = Front::Free;
                             self.waits_until = None;
                             self.client().poke();
-                            return ControlFlow::Continue(Settled::All);
+                            return ControlFlow::Continue(HoldStatus::NoneHeld);
                         }
                     }
                 },
-                Settled::Unanswerable => {}
+                HoldStatus::Unanswerable => {}
             }
             self.thread.counters.unanswerable().add(1);
             return ControlFlow::Break(());
@@ -57,22 +59,22 @@ impl Connection {
     }
 
     /// Executes the request of the oldest held reply again and, if possible, replaces that reply.
-    fn execute_again(&mut self, source: &Source, moment: Moment) -> Rerun {
+    fn execute_again(&mut self, source: &RerunSource, moment: Moment) -> Rerun {
         let Self { thread, session, input, replies, ending, .. } = self;
         let mut reply = ReplyBuf::new(replies.buf().protocol());
-        let (Source::Request { db, .. } | Source::Transaction { db, .. }) = source;
-        let present_db = std::mem::replace(&mut session.db, *db);
+        let (RerunSource::Request { db, .. } | RerunSource::Transaction { db, .. }) = source;
+        let current_db = std::mem::replace(&mut session.db, *db);
         session.is_rerun = true;
         let outcome = match source {
-            Source::Request { offset, .. } => {
+            RerunSource::Request { offset, .. } => {
                 let bytes = input.kept_from(*offset).unwrap_or_default();
                 request_again(thread, session, bytes, moment, &mut reply)
             }
-            Source::Transaction { transaction, .. } => {
+            RerunSource::Transaction { transaction, .. } => {
                 Some(execute_transaction(thread, session, transaction, false, moment, &mut reply))
             }
         };
-        session.db = present_db;
+        session.db = current_db;
         session.is_rerun = false;
         match outcome {
             Some(RequestOutcome::Parked) => return Rerun::Parked,
@@ -84,15 +86,15 @@ impl Connection {
                 replies.replace_front(reply.as_bytes(), None)
             }
             // Another member is the primary now, and this reply reports that to the forwarding member.
-            Some(RequestOutcome::Last) => {
+            Some(RequestOutcome::Close) => {
                 replies.replace_front(reply.as_bytes(), None);
                 *ending = true;
             }
             // Cannot happen: the request was executed before, so it parses and is a data command.
             Some(
-                RequestOutcome::Awaiting { .. }
+                RequestOutcome::WaitReplicas { .. }
                 | RequestOutcome::Blocked(_)
-                | RequestOutcome::Asked(_)
+                | RequestOutcome::Proxied(_)
                 | RequestOutcome::AtSource(_),
             )
             | None => {
@@ -120,7 +122,7 @@ fn request_again(
     let outcome = with_args(parser.args(bytes), |args| {
         let spec = args.first().and_then(|name| lookup(name))?;
         match spec.handler {
-            Handler::Data(_) => Some(dispatch::data(thread, session, spec, (args, None), moment, reply)),
+            Handler::Data(_) => Some(dispatch::execute_data(thread, session, spec, (args, None), moment, reply)),
             Handler::Session(command) if spec.flags.has(Flags::SCRIPT) => {
                 let Moment { now, wall } = moment;
                 Some(Call { thread, session: &mut *session, spec, args, now, wall }.run(command, reply))

@@ -7,46 +7,46 @@ use crate::state::registry::READ_AHEAD_BYTES_MAX;
 
 pub(super) enum Event {
     /// There is something to do.
-    Go,
+    Ready,
     /// The peer has disconnected, or must be disconnected.
-    Gone,
+    Closed,
 }
 
 impl Connection {
     pub(super) fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Event> {
         self.client().register(cx.waker());
-        if self.client().is_to_close() {
-            return Poll::Ready(Event::Gone);
+        if self.client().should_close() {
+            return Poll::Ready(Event::Closed);
         }
         match self.poll_write(cx) {
-            Err(_) => return Poll::Ready(Event::Gone),
-            Ok(wrote) if wrote && self.waits_for_room() => return Poll::Ready(Event::Go),
+            Err(_) => return Poll::Ready(Event::Closed),
+            Ok(wrote) if wrote && self.waits_for_room() => return Poll::Ready(Event::Ready),
             Ok(_) => {}
         }
         let is_cut_short = std::mem::take(&mut self.is_cut_short);
         if is_cut_short || self.client().is_poked() || self.waits && !self.waiter.is_waiting() {
-            return Poll::Ready(Event::Go);
+            return Poll::Ready(Event::Ready);
         }
         // Once the read-ahead limit stops reads, only the socket's state shows that the peer has disconnected.
-        if self.front.is_waiting() && !self.waits_briefly() && !self.may_read() && self.stream.has_peer_ended(cx) {
-            return Poll::Ready(Event::Gone);
+        if self.front.is_waiting() && !self.waits_briefly() && !self.may_read() && self.stream.has_peer_closed(cx) {
+            return Poll::Ready(Event::Closed);
         }
         // Allocate a buffer only once the socket is readable, so that thousands of idle connections need none.
         let may_read = self.may_read() && (!self.input.has_no_buffer() || self.stream.poll_read_ready(cx).is_ready());
         if may_read {
-            match self.stream.poll_read_buf(cx, self.input.room()) {
-                Poll::Ready(Ok(0)) if self.owes() => {
-                    self.has_said_all = true;
-                    return Poll::Ready(Event::Go);
+            match self.stream.poll_read_buf(cx, self.input.read_buffer()) {
+                Poll::Ready(Ok(0)) if self.has_pending_replies() => {
+                    self.is_input_closed = true;
+                    return Poll::Ready(Event::Ready);
                 }
-                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Event::Gone),
+                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Event::Closed),
                 Poll::Ready(Ok(count)) => {
-                    self.input.note_read(count);
+                    self.input.record_read(count);
                     self.thread.counters.bytes_read().add(count as u64);
                     // Reading counts as progress: a client that sends a long pipeline reads no reply until it has sent
                     // all of it.
-                    self.client().note_progress();
-                    return Poll::Ready(Event::Go);
+                    self.client().record_progress();
+                    return Poll::Ready(Event::Ready);
                 }
                 Poll::Pending => {}
             }
@@ -55,7 +55,7 @@ impl Connection {
             && alarm.as_mut().poll(cx).is_ready()
         {
             self.alarm = None;
-            return Poll::Ready(Event::Go);
+            return Poll::Ready(Event::Ready);
         }
         self.turns = 0;
         Poll::Pending
@@ -65,21 +65,21 @@ impl Connection {
     fn waits_for_room(&self) -> bool {
         let is_halted = matches!(self.front, Front::Full | Front::Elsewhere(_));
         // A retired member closes a proxy-port connection only while no reply is pending.
-        let may_let_go = self.session.at_proxy_port && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
-        self.ending || self.moves_on || self.has_said_all || is_halted || may_let_go
+        let may_close = self.session.at_proxy_port && self.thread.rings.newest().is_some_and(|ring| ring.is_retired());
+        self.ending || self.follows_primary || self.is_input_closed || is_halted || may_close
     }
 
     /// Whether replies to executed requests must still be sent after the end of the input: the peer may have closed
     /// only its sending side. A peer whose next request has to wait counts as disconnected, because such connections
     /// could pile up.
-    fn owes(&self) -> bool {
+    fn has_pending_replies(&self) -> bool {
         let continues = match self.front {
             Front::Free | Front::Full | Front::Elsewhere(_) => true,
             // At the proxy port, a parked request may only be waiting for the client's earlier requests.
             Front::Parked => self.session.at_proxy_port,
             _ => false,
         };
-        continues && !self.replies.are_done() || self.waits_briefly()
+        continues && !self.replies.is_drained() || self.waits_briefly()
     }
 
     /// Whether more input may be read. While execution is stalled, only a little is read, enough to notice a
@@ -88,7 +88,7 @@ impl Connection {
     fn may_read(&self) -> bool {
         let is_stuck = matches!(self.front, Front::Full) && !self.replies.writable().is_empty();
         let executes = matches!(self.front, Front::Free) || is_stuck && self.reads_ahead;
-        !self.ending && !self.has_said_all && (executes || self.input.unparsed() < READ_AHEAD_BYTES_MAX)
+        !self.ending && !self.is_input_closed && (executes || self.input.unparsed() < READ_AHEAD_BYTES_MAX)
     }
 
     /// Writes released replies until the socket is full. Returns whether anything was written.
@@ -100,13 +100,13 @@ impl Connection {
                 Poll::Ready(Ok(count)) => {
                     self.replies.advance(count);
                     self.thread.counters.bytes_written().add(count as u64);
-                    self.client().note_progress();
-                    self.sent_more = self.sent_more.saturating_sub(count);
+                    self.client().record_progress();
+                    self.surplus_bytes = self.surplus_bytes.saturating_sub(count);
                     wrote = true;
                 }
                 Poll::Ready(Err(error)) => return Err(error),
                 Poll::Pending => {
-                    self.client().note_stall(self.thread.shared.now_ms());
+                    self.client().record_stall(self.thread.shared.now_ms());
                     break;
                 }
             }

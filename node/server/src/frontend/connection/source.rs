@@ -7,16 +7,16 @@ use ringmaster_replica::Mono;
 use super::request::is_silent;
 use super::{Connection, Front};
 use crate::commands::blocked::UNBLOCKED_BY_CLIENT;
-use crate::commands::session::following::{SourceWait, Then};
+use crate::commands::session::following::{NextStep, SourceWait};
 use crate::proxy::exchange::Progress;
 use crate::proxy::merge::is_error;
 use crate::proxy::source::request::{error, is_null};
-use crate::state::unblock::Wish;
+use crate::state::unblock::UnblockMode;
 
 impl Connection {
     #[cold]
     pub(super) fn wait_for_source(&mut self, len: usize, wait: Box<SourceWait>) {
-        if let Then::Repeat { deadline, .. } = wait.then {
+        if let NextStep::Repeat { deadline, .. } = wait.next {
             // A blocking request is sent to the source in time slices, and keeps the deadline of the first one.
             let offset = self.input.offset();
             self.waits_until = self.waits_until.filter(|(began, _)| *began == offset).or(Some((offset, deadline)));
@@ -29,32 +29,34 @@ impl Connection {
     #[cold]
     pub(super) fn finish_at_source(&mut self, now: Mono) -> bool {
         let Front::AtSource { len, wait } = &self.front else { return true };
-        let (len, then, mut reply) = match wait.exchange.progress() {
-            Progress::UnderWay => return false,
-            Progress::Answered => (*len, wait.then, wait.exchange.reply()),
+        let (len, then, mut reply) = match wait.proxied.progress() {
+            Progress::InFlight => return false,
+            Progress::Answered => (*len, wait.next, wait.proxied.reply()),
             Progress::Lost => {
-                self.replies.hold_for_exchange(Rc::clone(&wait.exchange), false);
+                self.replies.hold_for_proxied(Rc::clone(&wait.proxied), false);
                 self.ending = true;
                 return true;
             }
         };
-        let wish = self.client().block.wish();
+        let unblock = self.client().block.requested();
         self.client().block.end();
         let has_time = self.waits_until.and_then(|(_, deadline)| deadline).is_none_or(|deadline| now < deadline);
         match (then, is_null(&reply)) {
             _ if is_error(&reply) => {}
-            (Then::Replace, _) => {
+            (NextStep::Replace, _) => {
                 self.input.replace(len, &reply);
                 return true;
             }
-            (Then::Repeat { .. }, true) if wish == Some(Wish::Error) => reply = error(UNBLOCKED_BY_CLIENT),
-            (Then::Repeat { .. }, true) if wish.is_none() && has_time => return true,
-            (Then::Select(db), false) => self.session.set_db(db),
+            (NextStep::Repeat { .. }, true) if unblock == Some(UnblockMode::Error) => {
+                reply = error(UNBLOCKED_BY_CLIENT)
+            }
+            (NextStep::Repeat { .. }, true) if unblock.is_none() && has_time => return true,
+            (NextStep::Select(db), false) => self.session.set_db(db),
             _ => {}
         }
-        if matches!(then, Then::Repeat { is_read: true, .. } | Then::Select(_)) {
+        if matches!(then, NextStep::Repeat { is_read: true, .. } | NextStep::Select(_)) {
             // An invalidation may have overtaken this reply.
-            self.session.forget_tracked();
+            self.session.invalidate_all();
         }
         if !is_silent(self.session.reply_mode, &mut self.session) {
             let mark = self.replies.mark();

@@ -15,7 +15,7 @@ use ringmaster_runtime::control_plane::ExportEvent;
 use super::Connection;
 use crate::proxy::upstream::{ENDED, raw_frame};
 
-const READER_SILENT_MAX: Duration = Duration::from_secs(120);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Connection {
     pub(super) async fn send_rdb(mut self: Box<Self>) {
@@ -27,7 +27,7 @@ impl Connection {
             Err(error) => return tracing::warn!(client, %error, "failed to send an RDB file for SYNC"),
         }
         // Closing a socket with unread requests would reset it, and drop the end of the file.
-        self.hear_out().await;
+        self.discard_input().await;
     }
 
     async fn send_file(&mut self) -> io::Result<()> {
@@ -68,12 +68,12 @@ impl Connection {
         while !bytes.is_empty() {
             let write = poll_fn(|cx| {
                 self.client().register(cx.waker());
-                if self.client().is_to_close() {
+                if self.client().should_close() {
                     return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
                 }
                 self.stream.poll_write(cx, bytes)
             });
-            let count = tokio::time::timeout(READER_SILENT_MAX, write).await??;
+            let count = tokio::time::timeout(WRITE_TIMEOUT, write).await??;
             self.thread.counters.bytes_written().add(count as u64);
             bytes = bytes.get(count..).unwrap_or_default();
         }

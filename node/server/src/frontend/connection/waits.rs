@@ -9,75 +9,76 @@ use ringmaster_replica::{Access, Admission, Answer, Mono, TicketKind};
 use tokio::time::Sleep;
 
 use super::request::is_silent;
-use super::{ALARM_SLACK, Awaited, Connection, Front};
-use crate::commands::blocked::{Blocked, Standing, UNBLOCKED_BY_CLIENT};
+use super::{ALARM_SLACK, Connection, Front, WaitCommand};
+use crate::commands::blocked::{BlockedRequest, UNBLOCKED_BY_CLIENT, WaitStatus};
 use crate::commands::counting::count_end_of_wait;
 use crate::commands::dispatch::Moment;
-use crate::commands::pending::{Settled, Source};
-use crate::commands::session::{RequestOutcome, copies_holding};
+use crate::commands::pending::{HoldStatus, RerunSource};
+use crate::commands::session::{RequestOutcome, replicas_with_write};
 use crate::routing;
-use crate::state::wake::Until;
+use crate::state::wake::WaitCondition;
 
 /// The reply to a WAIT at a former primary that can no longer determine the outcome of the client's writes. The text is
 /// the same as in Redis.
 const ROLE_LOST: &str = "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
 /// A WAIT polls the replicas with backoff: the interval is the time waited so far, divided by `WAIT_POLL_DIVISOR` and
 /// clamped to these bounds. Each poll takes the control plane's lock.
-const WAIT_LOOK: Duration = Duration::from_millis(2);
-const WAIT_LOOK_MAX: Duration = Duration::from_millis(100);
-const WAIT_LOOK_PARTS: u32 = 8;
+const WAIT_POLL_MIN: Duration = Duration::from_millis(2);
+const WAIT_POLL_MAX: Duration = Duration::from_millis(100);
+const WAIT_POLL_DIVISOR: u32 = 8;
 
 impl Connection {
     /// Acts on the state of a blocked request. Returns whether the next request may be executed, which may be this
     /// request again.
-    pub(super) fn end_block(&mut self, standing: Standing, moment: Moment) -> bool {
+    pub(super) fn end_block(&mut self, standing: WaitStatus, moment: Moment) -> bool {
         let Front::Blocked { len, wait } = std::mem::replace(&mut self.front, Front::Free) else { return true };
-        let is_over = matches!(standing, Standing::Unblocked | Standing::Elsewhere | Standing::Served(_));
+        let is_over = matches!(standing, WaitStatus::Unblocked | WaitStatus::Elsewhere | WaitStatus::Served(_));
         if is_over {
-            self.client().note_end_of_wait(self.thread.shared.ms_of(moment.now));
+            self.client().record_end_of_wait(self.thread.shared.ms_of(moment.now));
         }
         let silent = is_over && is_silent(self.session.reply_mode, &mut self.session);
         let mark = self.replies.mark();
         match standing {
-            Standing::Waits => {
+            WaitStatus::Waiting => {
                 if self.alarm.is_none() {
                     self.alarm = wait.deadline.map(|deadline| alarm_at(deadline, moment.now));
                 }
                 self.front = Front::Blocked { len, wait };
                 return false;
             }
-            Standing::Again => {
-                self.ask_as_resolved(len, &wait);
+            WaitStatus::Retry => {
+                self.replace_with_resolved(len, &wait);
                 return true;
             }
-            Standing::TimeOver => {
+            WaitStatus::TimedOut => {
                 // Execute the request once more, without blocking. It may find data after all, and its reply then waits
                 // for the writes that it observed to commit.
                 self.waits_until = Some((self.input.offset(), Some(moment.now)));
                 return true;
             }
-            Standing::Unblocked => self.replies.buf().error(UNBLOCKED_BY_CLIENT),
-            Standing::Elsewhere => match wait.redirect(&self.thread, &self.session, self.replies.buf()) {
+            WaitStatus::Unblocked => self.replies.buf().error(UNBLOCKED_BY_CLIENT),
+            WaitStatus::Elsewhere => match wait.redirect(&self.thread, &self.session, self.replies.buf()) {
                 RequestOutcome::Parked | RequestOutcome::Forward(_) => {
-                    self.ask_as_resolved(len, &wait);
+                    self.replace_with_resolved(len, &wait);
                     return true;
                 }
-                RequestOutcome::Last => self.ending = true,
+                RequestOutcome::Close => self.ending = true,
                 _ => {}
             },
-            Standing::Served(WaiterReply { reply, after, wrote }) => {
+            WaitStatus::Served(WaiterReply { reply, after, wrote }) => {
                 count_end_of_wait(&self.thread, &self.session, &reply);
                 // `wrote` describes the whole execution that served this request. If this request is a read, the write
                 // was not its own.
                 let wrote = wrote && wait.ticket.kind == TicketKind::Write;
                 // If the gate invalidates this reply, the request is executed again in its resolved form.
-                let len = if wrote { len } else { self.ask_as_resolved(len, &wait) };
+                let len = if wrote { len } else { self.replace_with_resolved(len, &wait) };
                 self.replies.buf().raw(if silent { &[] } else { &reply });
                 let ticket = wait.ticket.wrote(wrote);
-                let source = (!wrote).then(|| Source::Request { offset: self.input.offset(), db: self.session.db });
+                let source =
+                    (!wrote).then(|| RerunSource::Request { offset: self.input.offset(), db: self.session.db });
                 self.replies.hold_for_gate(mark, (ticket, after), source, moment.now);
                 if wrote {
-                    self.session.wrote = Some((ticket, after));
+                    self.session.last_write = Some((ticket, after));
                 }
                 self.waits_until = None;
                 self.input.consume(len);
@@ -112,17 +113,17 @@ impl Connection {
 
     /// Replaces the request with its resolved form, such as an XREAD with an id instead of `$`. When it is executed
     /// again, on any member, it then misses nothing that arrived since it blocked. Returns the request's new length.
-    fn ask_as_resolved(&mut self, len: usize, wait: &Blocked) -> usize {
-        let Some(request) = wait.resolved() else { return len };
+    fn replace_with_resolved(&mut self, len: usize, wait: &BlockedRequest) -> usize {
+        let Some(request) = wait.resolved_request() else { return len };
         self.input.replace(len, request.wire());
         request.wire().len()
     }
 
     /// Replies to a WAIT if enough replicas have this connection's writes, or if it has timed out. Otherwise sets the
     /// timer for the next poll. Returns whether the next request may be executed, which may be this request again.
-    pub(super) fn finish_wait(&mut self, awaited: Awaited, now: Mono) -> bool {
-        let Awaited { len, copies, since, until, known } = awaited;
-        let is_time_over = until.is_some_and(|until| now >= until);
+    pub(super) fn finish_wait(&mut self, awaited: WaitCommand, now: Mono) -> bool {
+        let WaitCommand { len, copies, since, until, known } = awaited;
+        let is_timed_out = until.is_some_and(|until| now >= until);
         let is_served_elsewhere = self.thread.shared.gate.may_execute(Access::Write, now) == Admission::Elsewhere;
         if is_served_elsewhere && !self.thread.config.cluster_mode {
             // The next primary answers. If the ring does not name it yet, it will soon.
@@ -133,16 +134,16 @@ impl Connection {
         let (known, answer) = if is_served_elsewhere && known >= copies {
             (known, Some(Ok(known)))
         } else if is_served_elsewhere {
-            (known, self.replicas_of_successor(known, is_time_over, now))
+            (known, self.replicas_of_successor(known, is_timed_out, now))
         } else {
-            let holding = copies_holding(&self.thread, self.session.wrote);
-            (holding, (holding >= copies || is_time_over).then_some(Ok(holding)))
+            let holding = replicas_with_write(&self.thread, self.session.last_write);
+            (holding, (holding >= copies || is_timed_out).then_some(Ok(holding)))
         };
         let Some(answer) = answer else {
-            let pause = (now.since(since) / WAIT_LOOK_PARTS).clamp(WAIT_LOOK, WAIT_LOOK_MAX);
+            let pause = (now.since(since) / WAIT_POLL_DIVISOR).clamp(WAIT_POLL_MIN, WAIT_POLL_MAX);
             let rest = until.map_or(pause, |until| until.since(now).min(pause));
             self.alarm = Some(Box::pin(tokio::time::sleep(rest)));
-            self.front = Front::Awaiting(Awaited { known, ..awaited });
+            self.front = Front::Awaiting(WaitCommand { known, ..awaited });
             return false;
         };
         let mark = self.replies.mark();
@@ -162,10 +163,10 @@ impl Connection {
     fn replicas_of_successor(
         &self,
         known: usize,
-        is_time_over: bool,
+        is_timed_out: bool,
         now: Mono,
     ) -> Option<Result<usize, &'static str>> {
-        let Some((ticket, after)) = self.session.wrote else { return Some(Err(ROLE_LOST)) };
+        let Some((ticket, after)) = self.session.last_write else { return Some(Err(ROLE_LOST)) };
         match self.thread.shared.gate.answer(&ticket, after, now) {
             // The successor and this member have the writes. If the successor was one of the `known` replicas, this
             // member replaces it in the count.
@@ -174,33 +175,33 @@ impl Connection {
                 Some(topology) if topology.is_retired() => usize::from(topology.ring.settings.copies).saturating_sub(1),
                 _ => known.max(1),
             })),
-            Answer::Wait => is_time_over.then_some(Ok(known)),
+            Answer::Wait => is_timed_out.then_some(Ok(known)),
             Answer::Rerun | Answer::Close => Some(Err(ROLE_LOST)),
         }
     }
 
     /// Registers what this connection waits for with the thread's waiters. Returns true if the connection was not
     /// registered before: it may then have missed a change of the gate, and must check everything once more.
-    pub(super) fn prepare_to_wait(&mut self, settled: Settled) -> bool {
+    pub(super) fn prepare_to_wait(&mut self, settled: HoldStatus) -> bool {
         let parked = matches!(self.front, Front::Parked | Front::Elsewhere(_));
         let until = match settled {
-            Settled::Void(_) => Until::Changed,
-            _ if parked => Until::Changed,
-            Settled::Waiting(ticket, after) => Until::Answered(ticket, after),
-            Settled::All | Settled::Unanswerable | Settled::Elsewhere | Settled::Lost => {
+            HoldStatus::Void(_) => WaitCondition::Changed,
+            _ if parked => WaitCondition::Changed,
+            HoldStatus::Waiting(ticket, after) => WaitCondition::Answered(ticket, after),
+            HoldStatus::NoneHeld | HoldStatus::Unanswerable | HoldStatus::Remote | HoldStatus::Lost => {
                 self.waits = false;
                 self.waiter.stop();
-                let is_waiting = self.front.is_waiting() || matches!(settled, Settled::Elsewhere);
+                let is_waiting = self.front.is_waiting() || matches!(settled, HoldStatus::Remote);
                 self.client().blocked.store(is_waiting, Ordering::Relaxed);
                 return false;
             }
         };
-        let told_before = self.waits && self.waiter.is_waiting();
+        let was_registered = self.waits && self.waiter.is_waiting();
         let write_since = self.replies.write_waits_since().or(self.write_parked_since);
         self.thread.waiters.wait(&self.waiter, until, write_since);
         self.client().blocked.store(true, Ordering::Relaxed);
         self.waits = true;
-        !told_before
+        !was_registered
     }
 }
 

@@ -4,7 +4,7 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderName, HeaderValue};
 
 use super::{Response, respond};
-use crate::frontend::adapter::{Closed, Refusal};
+use crate::frontend::adapter::{Disconnect, Refusal};
 
 #[derive(Debug)]
 pub(super) struct Failure {
@@ -73,8 +73,8 @@ impl From<Refusal<'_>> for Failure {
     }
 }
 
-impl From<Closed> for Failure {
-    fn from(_: Closed) -> Self {
+impl From<Disconnect> for Failure {
+    fn from(_: Disconnect) -> Self {
         Self::unavailable("the connection is being closed")
     }
 }

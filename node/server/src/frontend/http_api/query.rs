@@ -19,12 +19,12 @@ impl Query {
     pub(super) fn parse(query: Option<&str>, allowed: &[&str]) -> Result<Self, Failure> {
         let mut parsed = Self::default();
         for (name, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
-            let span = || seconds(&name, value.parse().unwrap_or(f64::NAN)).map(Some);
+            let duration = || seconds(&name, value.parse().unwrap_or(f64::NAN)).map(Some);
             match allowed.contains(&&*name).then_some(&*name) {
-                Some("ttl") => parsed.ttl = span()?,
-                Some("fill") => parsed.fill = span()?,
-                Some("below") => parsed.below = span()?,
-                Some("wait") => parsed.wait = span()?,
+                Some("ttl") => parsed.ttl = duration()?,
+                Some("fill") => parsed.fill = duration()?,
+                Some("below") => parsed.below = duration()?,
+                Some("wait") => parsed.wait = duration()?,
                 Some("tag") => parsed.tags.push(value.into_owned()),
                 Some("base64") => parsed.base64 = !matches!(&*value, "false" | "0"),
                 _ if allowed.is_empty() => return Err(Failure::bad("this request takes no parameters")),

@@ -33,7 +33,7 @@ type Command<'a> = Vec<Cow<'a, [u8]>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct AskedKeys {
+struct KeyList {
     #[serde(deserialize_with = "bounded")]
     keys: Vec<String>,
 }
@@ -62,7 +62,7 @@ impl Api {
         let (first, name) = path.split_once('/').map_or((path, None), |(first, name)| (first, Some(name)));
         let name: Option<Cow<'_, [u8]>> = name.map(|name| percent_decode_str(name).into());
         // A request that exceeds its bucket's rate limit is rejected, unless a part of it has already been executed.
-        self.adapter.is_impatient = self.adapter.session.bucket().is_some();
+        self.adapter.rejects_when_throttled = self.adapter.session.bucket().is_some();
         match (first, name.as_deref(), &head.method) {
             // An empty name usually comes from an unset variable in the client, and must not delete all keys.
             ("keys" | "tags", Some([]), _) => Err(Failure::bad("the name behind the slash is empty")),
@@ -73,9 +73,9 @@ impl Api {
                 self.check_fits_bucket(body)?;
                 let mut command = set(key, self.read(body).await?.into(), query.ttl, &query.tags)?;
                 command.splice(3..3, condition.into_iter().map(Cow::Borrowed));
-                match self.adapter.ask(&words(&command)).await?? {
+                match self.adapter.call(&words(&command)).await?? {
                     [None, ..] => Err(Failure::new(StatusCode::PRECONDITION_FAILED, "not stored: the condition fails")),
-                    _ => Ok(done()),
+                    _ => Ok(no_content()),
                 }
             }
             ("keys", Some(key), &Method::DELETE) => {
@@ -83,8 +83,8 @@ impl Api {
                 if !condition_of(&head.headers)?.is_empty() {
                     return Err(Failure::bad("DELETE takes no condition"));
                 }
-                self.adapter.ask(&[b"UNLINK", key]).await??;
-                Ok(done())
+                self.adapter.call(&[b"UNLINK", key]).await??;
+                Ok(no_content())
             }
             ("keys", Some(_), _) => Err(Failure::not_allowed("GET, HEAD, PUT, DELETE")),
             ("keys", None, &Method::DELETE) => {
@@ -97,19 +97,19 @@ impl Api {
                 query(&[])?;
                 self.adapter.clear();
                 let mut steps = self.adapter.add(&[b"FLUSHDB", b"ASYNC"]);
-                self.adapter.settle().await?;
+                self.adapter.complete().await?;
                 steps.try_for_each(|step| self.adapter.reply(step).map(drop))?;
-                Ok(done())
+                Ok(no_content())
             }
             ("tags", Some(tag), &Method::DELETE) => {
                 query(&[])?;
-                self.adapter.ask(&[b"FLUSHTAG", tag]).await??;
-                Ok(done())
+                self.adapter.call(&[b"FLUSHTAG", tag]).await??;
+                Ok(no_content())
             }
             ("keys", None, _) | ("tags", Some(_), _) => Err(Failure::not_allowed("DELETE")),
             ("get", None, &Method::POST) => {
                 let base64 = query(&["base64"])?.base64;
-                let AskedKeys { keys } = json(&self.read(body).await?)?;
+                let KeyList { keys } = json(&self.read(body).await?)?;
                 self.get_many(&keys, base64).await
             }
             ("put", None, &Method::POST) => {
@@ -129,20 +129,20 @@ impl Api {
             if query.below.or(query.wait).is_some() {
                 return Err(Failure::bad("below and wait need fill"));
             }
-            return Ok(found(self.adapter.ask(&[b"GET", key]).await??));
+            return Ok(value_response(self.adapter.call(&[b"GET", key]).await??));
         };
         let wait = query.wait.unwrap_or_default();
         if wait > WAIT_MAX {
             return Err(Failure::bad(format!("wait may be {} seconds at most", WAIT_MAX.as_secs())));
         }
-        let [fill, below] = [fill, query.below.unwrap_or_default()].map(|span| span.as_secs_f64().to_string());
+        let [fill, below] = [fill, query.below.unwrap_or_default()].map(|duration| duration.as_secs_f64().to_string());
         let command: [&[u8]; 6] = [b"GETEX", key, b"FILL", fill.as_bytes(), b"BELOW", below.as_bytes()];
         let (until, mut pause) = (boot_now().plus(wait), PAUSE_FIRST);
         loop {
-            let values = self.adapter.ask(&command).await??;
+            let values = self.adapter.call(&command).await??;
             let left = until.since(boot_now());
             if values != Values::default() || left.is_zero() {
-                return Ok(found(values));
+                return Ok(value_response(values));
             }
             tokio::time::sleep(pause.min(left)).await;
             pause = (pause * 2).min(PAUSE_MAX);
@@ -194,7 +194,7 @@ impl Api {
         }
         let held_bytes = commands.iter().flatten().map(|word| word.len()).sum();
         self.execute_all(&commands, |_, reply| Ok(reply.map(|_| held_bytes)?)).await?;
-        Ok(done())
+        Ok(no_content())
     }
 
     /// Executes commands in batches, up to the first failure. `take` gets each reply with its index, and returns the
@@ -212,13 +212,13 @@ impl Api {
                 count = self.adapter.add(&words(command)).end;
                 // Only the first command may be rejected by the bucket's rate limit. Otherwise a long batch would never
                 // succeed.
-                if self.adapter.is_impatient || self.adapter.is_full() {
+                if self.adapter.rejects_when_throttled || self.adapter.is_full() {
                     break;
                 }
             }
-            self.adapter.settle().await?;
+            self.adapter.complete().await?;
             let held_bytes = (0..count).try_fold(0, |_, step| take(done + step, self.adapter.reply(step)))?;
-            self.adapter.note_holdings(BUFFER_BYTES + held_bytes, 0);
+            self.adapter.record_memory(BUFFER_BYTES + held_bytes, 0);
             done += count;
         }
         Ok(())
@@ -260,7 +260,7 @@ fn condition_of(headers: &HeaderMap) -> Result<Vec<&[u8]>, Failure> {
     }
 }
 
-fn found([value, token, _]: Values<'_>) -> Response {
+fn value_response([value, token, _]: Values<'_>) -> Response {
     let status = if value.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = respond(status, value.map(|value| ("application/octet-stream", value.to_vec())));
     let tag = token.and_then(|token| HeaderValue::from_bytes(&[b"\"", token, b"\""].concat()).ok());
@@ -268,7 +268,7 @@ fn found([value, token, _]: Values<'_>) -> Response {
     response
 }
 
-fn done() -> Response {
+fn no_content() -> Response {
     respond(StatusCode::NO_CONTENT, None)
 }
 

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::BUFFER_BYTES;
 use crate::net::stream::ClientStream;
-use crate::state::registry::{Client, Holdings};
+use crate::state::registry::{Client, MemoryUsage};
 use crate::state::thread::Thread;
 
 pub(crate) struct Socket {
@@ -74,11 +74,11 @@ impl AsyncWrite for Socket {
         match written {
             Poll::Ready(Ok(count)) => {
                 thread.counters.bytes_written().add(count as u64);
-                client.note_progress();
+                client.record_progress();
                 *has_written = true;
             }
             Poll::Ready(Err(_)) => {}
-            Poll::Pending => client.note_stall(thread.shared.now_ms()),
+            Poll::Pending => client.record_stall(thread.shared.now_ms()),
         }
         written
     }
@@ -90,13 +90,13 @@ impl AsyncWrite for Socket {
     /// hyper calls this once it has nothing left to write, so the response no longer counts as client memory.
     fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         if std::mem::take(&mut self.has_written) {
-            self.client.note_holdings(Holdings { total: BUFFER_BYTES, ..Holdings::default() });
+            self.client.record_memory(MemoryUsage { total: BUFFER_BYTES, ..MemoryUsage::default() });
         }
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().stream.end_writing();
+        self.get_mut().stream.shutdown_write();
         Poll::Ready(Ok(()))
     }
 }

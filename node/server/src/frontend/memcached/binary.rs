@@ -3,7 +3,7 @@
 use ringmaster_engine::memcached::binary::{Header, Packet, Request, Status};
 
 use super::ahead::KeysAhead;
-use super::replies::{Dialect, Owed};
+use super::replies::{PendingReply, ReplyFormat};
 use super::{AfterBatch, Connection, Refusal, VERSION, remove};
 
 impl Connection {
@@ -15,7 +15,7 @@ impl Connection {
         ahead: &mut KeysAhead<'_>,
     ) -> Option<AfterBatch> {
         let Packet { header, key, .. } = packet;
-        let dialect = Dialect::Binary(header);
+        let format = ReplyFormat::Binary(header);
         let (mut next, mut bytes) = (None, Vec::new());
         let response = match packet.request() {
             _ if !is_authenticated && header.needs_authentication() => Status::AuthFailure.into(),
@@ -25,14 +25,14 @@ impl Connection {
                     Some(data) => self.adapter.add_for_key(located, &[command, key, line, data]),
                     None => self.adapter.add_for_key(located, &[command, key, line]),
                 };
-                self.owed.push(Owed::Packet { step, start, header });
+                self.pending.push(PendingReply::Packet { step, start, header });
                 return None;
             }
             Request::LogIn { user, password } => {
-                return Some(AfterBatch::LogIn(dialect, user.to_vec(), password.to_vec()));
+                return Some(AfterBatch::LogIn(format, user.to_vec(), password.to_vec()));
             }
-            Request::FlushAll => return Some(AfterBatch::FlushAll(dialect)),
-            Request::Stats => return Some(AfterBatch::Stats(dialect, key.to_vec())),
+            Request::FlushAll => return Some(AfterBatch::FlushAll(format)),
+            Request::Stats => return Some(AfterBatch::Stats(format, key.to_vec())),
             Request::Answered(response) => response,
             Request::Version => Status::Success.with_value(VERSION.as_bytes()),
             Request::TooLarge => {
@@ -47,7 +47,7 @@ impl Connection {
             }
         };
         header.respond(response, &mut bytes);
-        self.owed.push(Owed::Bytes(bytes));
+        self.pending.push(PendingReply::Bytes(bytes));
         next
     }
 }

@@ -8,15 +8,15 @@ use ringmaster_engine::memcached::binary::{Header, Response};
 use ringmaster_engine::memcached::{Line, Operation, Request, Verb};
 
 use super::{Connection, VERSION, binary, key_of, remove};
-use crate::frontend::adapter::{Closed, Refusal};
+use crate::frontend::adapter::{Disconnect, Refusal};
 
 /// How many refill tokens one connection remembers.
-const WINS_MAX: usize = 256;
+const REFILLS_MAX: usize = 256;
 /// The approximate memory use of one remembered token.
-const WIN_BYTES: usize = 384;
+const REFILL_BYTES: usize = 384;
 
 /// The pending reply to one request of the batch. `step` is the request's number in the adapter.
-pub(super) enum Owed {
+pub(super) enum PendingReply {
     Nothing,
     Line(&'static str),
     Version,
@@ -44,13 +44,13 @@ pub(super) enum Owed {
 
 /// The reply format for a request that exists in all of memcached's protocols.
 #[derive(Clone, Copy)]
-pub(super) enum Dialect {
+pub(super) enum ReplyFormat {
     Text,
     NoReply,
     Binary(Header),
 }
 
-impl Dialect {
+impl ReplyFormat {
     pub(super) fn write(self, line: &[u8], response: Response<'_>, output: &mut Vec<u8>) {
         match self {
             Self::Text => write_line(line, output),
@@ -71,17 +71,17 @@ impl Dialect {
 /// The refill tokens that this connection has won (flag `W`) and not used yet, by key. They are remembered because some
 /// clients store the refill without a CAS value.
 #[derive(Default)]
-pub(super) struct Wins {
+pub(super) struct RefillTokens {
     /// Each token with a serial number, by which the oldest is evicted.
     tokens: BTreeMap<Vec<u8>, (u64, Vec<u8>)>,
     count: u64,
 }
 
-impl Wins {
-    fn note(&mut self, key: Vec<u8>, token: &[u8]) {
+impl RefillTokens {
+    fn insert(&mut self, key: Vec<u8>, token: &[u8]) {
         self.count += 1;
         self.tokens.insert(key, (self.count, token.to_vec()));
-        if self.tokens.len() > WINS_MAX {
+        if self.tokens.len() > REFILLS_MAX {
             let oldest = self.tokens.values().map(|(count, _)| *count).min();
             self.tokens.retain(|_, (count, _)| Some(*count) != oldest);
         }
@@ -92,59 +92,63 @@ impl Wins {
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        self.tokens.len() * WIN_BYTES
+        self.tokens.len() * REFILL_BYTES
     }
 }
 
 impl Connection {
     /// Writes the pending replies of a completed batch to the output.
-    pub(super) async fn give_replies(&mut self) -> Result<(), Closed> {
-        let Self { adapter, input, owed, failure, wins, output, .. } = self;
+    pub(super) async fn write_replies(&mut self) -> Result<(), Disconnect> {
+        let Self { adapter, input, pending, failure, refills, output, .. } = self;
         let operation_at = |line: Range<usize>| match Line::parse(input.get(line)?).request {
             Ok(Request::Keyed(operation)) => Some(operation),
             _ => None,
         };
         let key_at = |start: usize, header: &Header| input.get(start..)?.get(header.key_range());
-        let key_of_set = |owed: &Owed| match owed {
-            Owed::Keyed { line, .. } => {
+        let key_of_set = |entry: &PendingReply| match entry {
+            PendingReply::Keyed { line, .. } => {
                 operation_at(line.clone()).filter(Operation::is_plain_set).as_ref().and_then(key_of)
             }
-            Owed::Packet { start, header, .. } if header.is_plain_set() => key_at(*start, header).map(Cow::Borrowed),
+            PendingReply::Packet { start, header, .. } if header.is_plain_set() => {
+                key_at(*start, header).map(Cow::Borrowed)
+            }
             _ => None,
         };
         let mut unstored: Vec<Cow<'_, [u8]>> = Vec::new();
-        for owed in owed.drain(..) {
-            let reply = match owed {
-                Owed::Value { step } | Owed::Keyed { step, .. } | Owed::Packet { step, .. } => adapter.reply(step),
+        for entry in pending.drain(..) {
+            let reply = match entry {
+                PendingReply::Value { step } | PendingReply::Keyed { step, .. } | PendingReply::Packet { step, .. } => {
+                    adapter.reply(step)
+                }
                 _ => Ok([None; 3]),
             };
             if reply.is_err_and(|refusal| refusal.code() == b"OOM") {
-                unstored.extend(key_of_set(&owed));
+                unstored.extend(key_of_set(&entry));
             } else if !unstored.is_empty()
                 && reply.is_ok()
-                && let Some(key) = key_of_set(&owed)
+                && let Some(key) = key_of_set(&entry)
             {
                 // This later `set` has replaced the old value, so the key must not be deleted.
                 unstored.retain(|other| *other != key);
             }
-            match owed {
-                Owed::Nothing => {}
-                Owed::Bytes(bytes) => output.extend_from_slice(&bytes),
-                Owed::Packet { start, header, .. } => match reply {
+            match entry {
+                PendingReply::Nothing => {}
+                PendingReply::Bytes(bytes) => output.extend_from_slice(&bytes),
+                PendingReply::Packet { start, header, .. } => match reply {
                     Ok([line, data, _]) => {
                         header.respond_to_keyed(key_at(start, &header).unwrap_or_default(), line, data, output)
                     }
                     Err(refusal) => binary::write_refusal(&header, refusal, output),
                 },
-                Owed::Line(line) => write_line(line.as_bytes(), output),
-                Owed::Version => write_line(format!("VERSION {VERSION}").as_bytes(), output),
-                Owed::Value { .. } => match reply {
+                PendingReply::Line(line) => write_line(line.as_bytes(), output),
+                PendingReply::Version => write_line(format!("VERSION {VERSION}").as_bytes(), output),
+                PendingReply::Value { .. } => match reply {
                     Ok([line, data, _]) => line.into_iter().chain(data).for_each(|line| write_line(line, output)),
                     Err(refusal) if failure.is_none() => write_refusal(refusal, failure.insert(Vec::new())),
                     Err(_) => {}
                 },
-                Owed::End => output.extend_from_slice(failure.take().as_deref().unwrap_or(b"END\r\n")),
-                Owed::Keyed { line, noreply, token, .. } => match reply {
+                PendingReply::End => output.extend_from_slice(failure.take().as_deref().unwrap_or(b"END\r\n")),
+                PendingReply::Keyed { line, noreply, token, .. } => match reply {
                     Ok(_) if noreply => {}
                     Ok([None, ..]) => {
                         let read = operation_at(line).filter(|read| matches!(read.verb, Verb::Get | Verb::Debug));
@@ -155,7 +159,7 @@ impl Connection {
                         if let Some(token) = token
                             && let Some(key) = operation_at(line).as_ref().and_then(key_of)
                         {
-                            wins.note(key.into_owned(), token);
+                            refills.insert(key.into_owned(), token);
                         }
                     }
                     Err(refusal) => {
@@ -166,7 +170,7 @@ impl Connection {
                         if let Some(token) = token
                             && let Some(key) = operation_at(line.clone()).as_ref().and_then(key_of)
                         {
-                            wins.note(key.into_owned(), &token);
+                            refills.insert(key.into_owned(), &token);
                         }
                     }
                 },
@@ -177,7 +181,7 @@ impl Connection {
         }
         adapter.clear();
         unstored.iter().for_each(|key| remove(adapter, key));
-        adapter.settle().await
+        adapter.complete().await
     }
 }
 

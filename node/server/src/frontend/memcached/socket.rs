@@ -5,48 +5,48 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use super::Connection;
-use crate::frontend::adapter::Closed;
+use crate::frontend::adapter::Disconnect;
 use crate::frontend::connection::let_others_execute;
-use crate::state::retirement::kept_now;
+use crate::state::retirement::time_until_close;
 
 /// The minimum and maximum size of a read. A read may be larger while a data block is arriving.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// A buffer that grew beyond this is freed once it is empty.
-const KEPT_BYTES: usize = 2 * READ_BYTES_MAX;
+const RETAINED_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
 
 impl Connection {
     /// Waits for more input. The current request needs at least `wanted_bytes` more. May return without reading any.
-    pub(super) async fn read(&mut self, wanted: usize) -> Result<(), Closed> {
+    pub(super) async fn read(&mut self, wanted_bytes: usize) -> Result<(), Disconnect> {
         let (thread, client) = (std::rc::Rc::clone(&self.adapter.thread), Arc::clone(&self.adapter.session.client));
         let last_read = self.input.len();
         self.input.drain(..std::mem::take(&mut self.at));
         let is_idle = self.input.is_empty();
-        if client.take_poke() && client.take_wish_to_shrink() && is_idle {
-            (self.input, self.output, self.owed) = Default::default();
+        if client.take_poke() && client.take_shrink_request() && is_idle {
+            (self.input, self.output, self.pending) = Default::default();
             self.adapter.shrink();
-        } else if is_idle && self.input.capacity() > KEPT_BYTES {
+        } else if is_idle && self.input.capacity() > RETAINED_BYTES_MAX {
             self.input = Vec::new();
         }
         // A data block's declared length is untrusted, so at most double the buffer.
         let usual = (2 * last_read).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-        let room = usual.max(wanted.min(self.input.len())).max(self.input.len() / 4);
-        self.note_holdings();
-        let kept = if is_idle { kept_now(&thread, &client) } else { None };
-        let mut farewell = kept.map(|kept| Box::pin(tokio::time::sleep(kept)));
+        let reserve_bytes = usual.max(wanted_bytes.min(self.input.len())).max(self.input.len() / 4);
+        self.record_memory();
+        let delay = if is_idle { time_until_close(&thread, &client) } else { None };
+        let mut close_timer = delay.map(|delay| Box::pin(tokio::time::sleep(delay)));
         let Self { stream, input, .. } = self;
         poll_fn(|cx| {
             client.register(cx.waker());
-            if client.is_to_close() {
-                return Poll::Ready(Err(Closed));
+            if client.should_close() {
+                return Poll::Ready(Err(Disconnect));
             }
             // Allocate a buffer only once the socket is readable, so that thousands of idle connections need none.
             if input.capacity() > 0 || stream.poll_read_ready(cx).is_ready() {
-                if input.capacity() - input.len() < usual.min(wanted.max(READ_BYTES_MIN)) || is_idle {
-                    input.reserve_exact(room);
+                if input.capacity() - input.len() < usual.min(wanted_bytes.max(READ_BYTES_MIN)) || is_idle {
+                    input.reserve_exact(reserve_bytes);
                 }
                 match stream.poll_read_buf(cx, input) {
-                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Closed)),
+                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Disconnect)),
                     Poll::Ready(Ok(count)) => {
                         thread.counters.bytes_read().add(count as u64);
                         return Poll::Ready(Ok(()));
@@ -54,11 +54,11 @@ impl Connection {
                     Poll::Pending => {}
                 }
             }
-            match &mut farewell {
+            match &mut close_timer {
                 // This member is retired. Close the connection, so that the client reconnects to another member.
-                Some(_) if kept.is_some_and(|kept| kept.is_zero()) => Poll::Ready(Err(Closed)),
+                Some(_) if delay.is_some_and(|delay| delay.is_zero()) => Poll::Ready(Err(Disconnect)),
                 _ if client.is_poked() => Poll::Ready(Ok(())),
-                Some(farewell) => farewell.as_mut().poll(cx).map(Ok),
+                Some(close_timer) => close_timer.as_mut().poll(cx).map(Ok),
                 None => Poll::Pending,
             }
         })
@@ -66,11 +66,11 @@ impl Connection {
     }
 
     /// Writes all of the output. Nothing is read meanwhile, as in memcached.
-    pub(super) async fn write(&mut self) -> Result<(), Closed> {
+    pub(super) async fn write(&mut self) -> Result<(), Disconnect> {
         if self.output.is_empty() {
             return Ok(());
         }
-        self.note_holdings();
+        self.record_memory();
         let_others_execute().await;
         let Self { stream, output, adapter, .. } = self;
         let (thread, client) = (&adapter.thread, &adapter.session.client);
@@ -78,16 +78,16 @@ impl Connection {
         poll_fn(|cx| {
             while !rest.is_empty() {
                 match stream.poll_write(cx, rest) {
-                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Closed)),
+                    Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Err(Disconnect)),
                     Poll::Ready(Ok(count)) => {
                         thread.counters.bytes_written().add(count as u64);
-                        client.note_progress();
+                        client.record_progress();
                         rest = rest.get(count..).unwrap_or_default();
                     }
                     Poll::Pending => {
-                        client.note_stall(thread.shared.now_ms());
+                        client.record_stall(thread.shared.now_ms());
                         client.register(cx.waker());
-                        return if client.is_to_close() { Poll::Ready(Err(Closed)) } else { Poll::Pending };
+                        return if client.should_close() { Poll::Ready(Err(Disconnect)) } else { Poll::Pending };
                     }
                 }
             }
@@ -95,15 +95,15 @@ impl Connection {
         })
         .await?;
         output.clear();
-        if output.capacity() > KEPT_BYTES {
+        if output.capacity() > RETAINED_BYTES_MAX {
             *output = Vec::new();
         }
         Ok(())
     }
 
-    fn note_holdings(&mut self) {
-        let Self { stream, adapter, input, output, wins, .. } = self;
-        let held = input.capacity() + output.capacity() + stream.held_bytes() + wins.held_bytes();
-        adapter.note_holdings(held, input.capacity() - input.len());
+    fn record_memory(&mut self) {
+        let Self { stream, adapter, input, output, refills, .. } = self;
+        let held = input.capacity() + output.capacity() + stream.held_bytes() + refills.held_bytes();
+        adapter.record_memory(held, input.capacity() - input.len());
     }
 }

@@ -8,12 +8,12 @@ use ringmaster_engine::memcached::binary::{Response, Status};
 use ringmaster_runtime::env::wall_now_ms;
 
 use super::VERSION;
-use super::replies::Dialect;
-use crate::frontend::adapter::{Adapter, Closed, Refusal};
+use super::replies::ReplyFormat;
+use crate::frontend::adapter::{Adapter, Disconnect, Refusal};
 
 /// Each statistic, and the `INFO` fields that it sums. If a name is listed twice, the first entry whose fields all
 /// primaries report is used.
-const FIGURES: &[(&str, &[&str])] = &[
+const STATS: &[(&str, &[&str])] = &[
     ("curr_connections", &["connected_clients"]),
     ("total_connections", &["total_connections_received"]),
     ("rejected_connections", &["rejected_connections"]),
@@ -33,38 +33,38 @@ const FIGURES: &[(&str, &[&str])] = &[
     ("get_misses", &["keyspace_misses"]),
 ];
 
-type Figures = Vec<(&'static str, String)>;
+type Stats = Vec<(&'static str, String)>;
 
 pub(super) async fn write(
     adapter: &mut Adapter,
-    dialect: Dialect,
+    format: ReplyFormat,
     kind: &[u8],
     output: &mut Vec<u8>,
-) -> Result<(), Closed> {
-    let figures = match kind {
+) -> Result<(), Disconnect> {
+    let stats = match kind {
         b"" => general(adapter).await?,
         b"settings" => Ok(settings(adapter)),
         // There are no slab classes.
         b"items" | b"slabs" | b"sizes" => Ok(Vec::new()),
         _ => {
-            dialect.write(b"ERROR", Status::NotFound.into(), output);
+            format.write(b"ERROR", Status::NotFound.into(), output);
             return Ok(());
         }
     };
-    match figures {
-        Ok(figures) => {
-            for (name, value) in figures {
+    match stats {
+        Ok(stats) => {
+            for (name, value) in stats {
                 let response = Response { key: name.as_bytes(), ..Status::Success.with_value(value.as_bytes()) };
-                dialect.write(format!("STAT {name} {value}").as_bytes(), response, output);
+                format.write(format!("STAT {name} {value}").as_bytes(), response, output);
             }
-            dialect.write(b"END", Status::Success.into(), output);
+            format.write(b"END", Status::Success.into(), output);
         }
-        Err(refusal) => dialect.refuse(refusal, output),
+        Err(refusal) => format.refuse(refusal, output),
     }
     Ok(())
 }
 
-fn settings(adapter: &Adapter) -> Figures {
+fn settings(adapter: &Adapter) -> Stats {
     let limits = adapter.thread.limits();
     vec![
         ("maxconns", limits.connections_max.to_string()),
@@ -74,11 +74,11 @@ fn settings(adapter: &Adapter) -> Figures {
     ]
 }
 
-async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, Closed> {
+async fn general(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Disconnect> {
     adapter.clear();
     let sizes = adapter.add(&[b"DBSIZE"]);
     let infos = adapter.add(&[b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"]);
-    adapter.settle().await?;
+    adapter.complete().await?;
     let adapter = &*adapter;
     let mut refusals = sizes.clone().chain(infos.clone()).filter_map(|step| adapter.reply(step).err());
     // Omit statistics that the user may not see. Fail on any other error, because a sum that lacks a shard would be
@@ -88,7 +88,7 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, 
     }
     let text =
         |step| adapter.reply(step).ok().and_then(|[text, ..]| std::str::from_utf8(text?).ok()).unwrap_or_default();
-    let mut figures = vec![
+    let mut stats = vec![
         ("pid", std::process::id().to_string()),
         ("uptime", (adapter.thread.shared.uptime_ms() / 1_000).to_string()),
         ("time", (wall_now_ms() / 1_000).to_string()),
@@ -97,16 +97,16 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Figures, Refusal<'_>>, 
         ("threads", adapter.thread.config.threads.to_string()),
     ];
     let items: Option<u64> = sizes.map(|step| text(step).parse::<u64>().ok()).sum();
-    figures.extend(items.map(|items| ("curr_items", items.to_string())));
-    figures.extend(merge(infos.map(text), adapter.session.db.slot().is_some()));
-    Ok(Ok(figures))
+    stats.extend(items.map(|items| ("curr_items", items.to_string())));
+    stats.extend(merge(infos.map(text), adapter.session.db.slot().is_some()));
+    Ok(Ok(stats))
 }
 
 /// Computes the statistics from each primary's `INFO`.
 fn merge<'a>(infos: impl Iterator<Item = &'a str>, is_on_one_shard: bool) -> BTreeMap<&'static str, String> {
     let infos: Vec<BTreeMap<_, _>> =
         infos.map(|info| info.lines().filter_map(|line| line.split_once(':')).collect()).collect();
-    let mut figures = BTreeMap::new();
+    let mut stats = BTreeMap::new();
     let mut add = |name: &'static str, fields: &[&str]| {
         // Some values must not be summed: every shard counts each flush, and every shard reports the whole limit of a
         // single-shard bucket.
@@ -114,14 +114,14 @@ fn merge<'a>(infos: impl Iterator<Item = &'a str>, is_on_one_shard: bool) -> BTr
         let combine = if is_repeated { u64::max } else { u64::saturating_add };
         let mut values = infos.iter().flat_map(|info| fields.iter().map(|field| info.get(*field)));
         if let Some(total) = values.try_fold(0, |total, value| Some(combine(total, value?.parse().ok()?))) {
-            figures.entry(name).or_insert(total.to_string());
+            stats.entry(name).or_insert(total.to_string());
         }
     };
-    FIGURES.iter().for_each(|(name, fields)| add(name, fields));
+    STATS.iter().for_each(|(name, fields)| add(name, fields));
     COUNTER_NAMES.iter().for_each(|name| add(name, &[&format!("memcached_{name}")]));
     for (name, field) in [("rusage_user", "used_cpu_user"), ("rusage_system", "used_cpu_sys")] {
         let seconds: Option<f64> = infos.iter().map(|info| info.get(field)?.parse::<f64>().ok()).sum();
-        figures.extend(seconds.map(|seconds| (name, format!("{seconds:.6}"))));
+        stats.extend(seconds.map(|seconds| (name, format!("{seconds:.6}"))));
     }
-    figures
+    stats
 }

@@ -37,8 +37,8 @@ impl<'a> SentinelSession<'a> {
         let Some((name, args)) = request.split_first() else { return };
         let now_ms = self.thread.shared.now_ms();
         match lookup(name) {
-            Some(spec) => self.client.note_command(spec, now_ms),
-            None => self.client.note_end_of_wait(now_ms),
+            Some(spec) => self.client.record_command(spec, now_ms),
+            None => self.client.record_end_of_wait(now_ms),
         }
         if let Err(error) = self.run(&text_of(name).to_ascii_lowercase(), args, reply) {
             reply.error(&error);
@@ -104,7 +104,7 @@ impl<'a> SentinelSession<'a> {
             };
         }
         let version = if protocol == Protocol::Resp3 { 3 } else { 2 };
-        self.client.shown.resp.store(version, Ordering::Relaxed);
+        self.client.info.resp.store(version, Ordering::Relaxed);
         reply.set_protocol(protocol);
         reply.map(6);
         ["server", "redis", "version", REDIS_VERSION, "proto"].iter().for_each(|word| reply.bulk(word.as_bytes()));
@@ -191,8 +191,8 @@ impl<'a> SentinelSession<'a> {
     }
 
     fn confirm(&self, command: &str, name: Option<&[u8]>, reply: &mut ReplyBuf) {
-        self.client.shown.channels.store(self.channels.len(), Ordering::Relaxed);
-        self.client.shown.patterns.store(self.patterns.len(), Ordering::Relaxed);
+        self.client.info.channels.store(self.channels.len(), Ordering::Relaxed);
+        self.client.info.patterns.store(self.patterns.len(), Ordering::Relaxed);
         reply.push(3);
         reply.bulk(command.as_bytes());
         match name {

@@ -15,15 +15,15 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::{Database, Holder, Slot};
 use ringmaster_runtime::env::boot_now;
 
-use super::Forward;
-use super::meaning::Meaning;
+use super::PinnedConnection;
+use super::meaning::Effect;
 use crate::net::input::Input;
 use crate::net::requests::Requests;
 use crate::net::stream::ClientStream;
-use crate::proxy::agreed::Agreed;
+use crate::proxy::agreed::ConnectionState;
 use crate::proxy::upstream::Upstream;
-use crate::routing::{Entry, Route, route};
-use crate::state::handovers::lasts_for;
+use crate::routing::{ClientMode, Route, route};
+use crate::state::handovers::forwarding_duration;
 use crate::state::registry::{Client, Registration};
 use crate::state::thread::Thread;
 use crate::state::topology::Topology;
@@ -33,21 +33,21 @@ use crate::state::topology::Topology;
 const TRIES_MAX: u32 = 100;
 /// How long a proxy-port client keeps its dedicated upstream connection after the last use: between one and two times
 /// this period.
-const ALONE: Duration = Duration::from_secs(10);
+const DEDICATED_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a connection on which keys are watched.
-const WATCHED: Duration = Duration::from_secs(600);
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The state that a session keeps from one [`TempForwarding`] to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Detoured {
+pub(crate) struct ForwardingState {
     /// When the next primary was last unreachable. Requests for slots that were handed over before then are redirected.
     pub(crate) failed: Option<Mono>,
     /// How many times in a row a request was returned unexecuted.
     tries: u32,
     /// The slot for which another member last executed requests of this session.
     pub(crate) last: Option<Slot>,
-    kept: Kept,
-    watching: Watching,
+    cached: CachedConnection,
+    watching: RemoteWatch,
     /// How many times in a row the primary has refused this client. A restarted primary does so until this member
     /// learns of the restart.
     refusals: u32,
@@ -55,12 +55,12 @@ pub(crate) struct Detoured {
 
 /// Keys that a client of the proxy port watches at their primary.
 #[derive(Debug, Default)]
-struct Watching {
+struct RemoteWatch {
     slot: Option<Slot>,
-    connection: Kept,
+    connection: CachedConnection,
 }
 
-impl Detoured {
+impl ForwardingState {
     /// The slot of the keys that are watched at another member.
     pub(crate) fn watched(&self) -> Option<Slot> {
         self.watching.slot
@@ -68,11 +68,11 @@ impl Detoured {
 
     /// Whether keys were watched on a connection that is now closed, so that it is unknown whether they have changed.
     pub(crate) fn has_lost_watch(&self) -> bool {
-        self.watching.slot.is_some() && !self.watching.connection.is_there()
+        self.watching.slot.is_some() && !self.watching.connection.is_present()
     }
 
     pub(crate) fn end_watch(&mut self) {
-        self.watching = Watching::default();
+        self.watching = RemoteWatch::default();
     }
 
     pub(crate) fn take_refusal(&mut self) -> bool {
@@ -86,44 +86,44 @@ impl Detoured {
 
 /// Caches the upstream connection of the last forwarding for the next one, and closes it at a deadline.
 #[derive(Default)]
-struct Kept(Option<(Mono, Rc<Cell<Option<IdleConnection>>>)>);
+struct CachedConnection(Option<(Mono, Rc<Cell<Option<IdleConnection>>>)>);
 
 struct IdleConnection {
     upstream: Upstream,
     /// The client's state as it was replayed on this connection.
-    agreed: Agreed,
-    counted: Counted,
+    state: ConnectionState,
+    guard: ForwardingGuard,
 }
 
-impl Kept {
-    fn keep(&mut self, connection: IdleConnection, until: Mono) {
-        if let Some((_, place)) = self.0.as_ref().filter(|(ends, _)| *ends == until) {
-            return place.set(Some(connection));
+impl CachedConnection {
+    fn store(&mut self, connection: IdleConnection, until: Mono) {
+        if let Some((_, cell)) = self.0.as_ref().filter(|(ends, _)| *ends == until) {
+            return cell.set(Some(connection));
         }
-        let place = Rc::new(Cell::new(Some(connection)));
-        let kept = Rc::downgrade(&place);
+        let cell = Rc::new(Cell::new(Some(connection)));
+        let weak = Rc::downgrade(&cell);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(until.since(boot_now())).await;
-            drop(kept.upgrade().and_then(|place| place.take()));
+            drop(weak.upgrade().and_then(|cell| cell.take()));
         });
-        self.0 = Some((until, place));
+        self.0 = Some((until, cell));
     }
 
     fn take(&self) -> Option<IdleConnection> {
         self.0.as_ref()?.1.take()
     }
 
-    fn is_there(&self) -> bool {
-        self.0.as_ref().is_some_and(|(_, place)| {
-            let connection = place.take();
-            let is_there = connection.is_some();
-            place.set(connection);
-            is_there
+    fn is_present(&self) -> bool {
+        self.0.as_ref().is_some_and(|(_, cell)| {
+            let connection = cell.take();
+            let is_present = connection.is_some();
+            cell.set(connection);
+            is_present
         })
     }
 }
 
-impl fmt::Debug for Kept {
+impl fmt::Debug for CachedConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Kept").finish_non_exhaustive()
     }
@@ -131,7 +131,7 @@ impl fmt::Debug for Kept {
 
 /// One temporary forwarding. It covers either consecutive requests for one primary, or a single proxy-port request that
 /// needs a dedicated connection.
-pub(crate) struct Detour {
+pub(crate) struct TempForwarding {
     /// A slot of the primary to forward to.
     pub(super) slot: Slot,
     db: Database,
@@ -139,7 +139,7 @@ pub(crate) struct Detour {
     /// The client accepts reads from a replica, which this member may be.
     readonly: bool,
     /// It covers one request at the proxy port, where clients are never redirected.
-    pub(super) is_alone: bool,
+    pub(super) is_dedicated: bool,
     /// Keys are watched on the upstream connection, so no other connection can be used.
     pub(super) watches: bool,
     pub(super) tries: u32,
@@ -156,19 +156,19 @@ pub(crate) struct Detour {
     /// An invalidation was sent ahead of the reply to a read, and may concern the key that was read.
     pub(crate) was_overtaken: bool,
     /// This member resumes serving the connection.
-    pub(super) returns: bool,
+    pub(super) resumes: bool,
     /// This is the connection's first forwarding.
     pub(super) is_first: bool,
     /// The upstream connection that the previous forwarding has left, with its replayed state.
-    connection: Option<(Upstream, Agreed)>,
-    counted: Counted,
+    connection: Option<(Upstream, ConnectionState)>,
+    guard: ForwardingGuard,
 }
 
 /// Why the oldest unanswered request, and all after it, were not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// The primary could not be reached.
-    NotThere,
+    Unreachable,
     /// The primary has refused this client.
     Refused,
     /// The member is no longer the primary, or not yet.
@@ -176,63 +176,63 @@ pub(super) enum Failure {
 }
 
 /// Counts a forwarding as in progress until the guard is dropped.
-struct Counted(Rc<Thread>);
+struct ForwardingGuard(Rc<Thread>);
 
-impl Counted {
+impl ForwardingGuard {
     fn new(thread: Rc<Thread>) -> Self {
-        thread.shared.handovers.under_way.fetch_add(1, Ordering::Relaxed);
+        thread.shared.handovers.forwarding_count.fetch_add(1, Ordering::Relaxed);
         Self(thread)
     }
 }
 
-impl Drop for Counted {
+impl Drop for ForwardingGuard {
     fn drop(&mut self) {
-        self.0.shared.handovers.under_way.fetch_sub(1, Ordering::Relaxed);
+        self.0.shared.handovers.forwarding_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// A connection that this member resumes serving.
-pub(crate) struct Returned {
+pub(crate) struct ResumedConnection {
     pub(crate) stream: ClientStream,
     pub(crate) registration: Registration,
     /// The input's current request is the first one that no other member has executed.
     pub(crate) input: Input,
     /// Replies that are not yet written to the client.
     pub(crate) to_client: Vec<u8>,
-    pub(crate) has_said_all: bool,
+    pub(crate) is_input_closed: bool,
     /// See [`Parts::waits_until`](super::Parts::waits_until).
     pub(crate) waits_until: Option<(u64, Option<Mono>)>,
-    pub(crate) detour: Detour,
+    pub(crate) temporary: TempForwarding,
 }
 
-impl Detour {
+impl TempForwarding {
     /// `needs_watch` is true if the current request is WATCH or EXEC.
     pub(crate) fn new(
         thread: &Rc<Thread>,
         client: &Client,
-        detoured: &Detoured,
+        previous: &ForwardingState,
         (db, slot): (Database, Slot),
         needs_watch: bool,
     ) -> Self {
-        let is_alone = client.at_proxy_port.load(Ordering::Relaxed);
-        let watches = is_alone && detoured.watched().is_some() && needs_watch;
-        let until = match thread.shared.handovers.left(slot).unwrap_or(Mono::ZERO) {
-            _ if is_alone => end_of(ALONE),
-            at => at.plus(lasts_for(client.id)),
+        let is_dedicated = client.at_proxy_port.load(Ordering::Relaxed);
+        let watches = is_dedicated && previous.watched().is_some() && needs_watch;
+        let until = match thread.shared.handovers.handed_over_at(slot).unwrap_or(Mono::ZERO) {
+            _ if is_dedicated => end_of(DEDICATED_IDLE_TIMEOUT),
+            at => at.plus(forwarding_duration(client.id)),
         };
-        let kept = if watches { &detoured.watching.connection } else { &detoured.kept };
-        let (connection, counted) = match kept.take() {
-            Some(IdleConnection { upstream, agreed, counted }) => (Some((upstream, agreed)), counted),
-            None => (None, Counted::new(Rc::clone(thread))),
+        let cached = if watches { &previous.watching.connection } else { &previous.cached };
+        let (connection, guard) = match cached.take() {
+            Some(IdleConnection { upstream, state, guard }) => (Some((upstream, state)), guard),
+            None => (None, ForwardingGuard::new(Rc::clone(thread))),
         };
         Self {
             slot,
             db,
             until,
-            readonly: client.shown.readonly.load(Ordering::Relaxed),
-            is_alone,
+            readonly: client.info.readonly.load(Ordering::Relaxed),
+            is_dedicated,
             watches,
-            tries: detoured.tries,
+            tries: previous.tries,
             has_begun: false,
             is_over: false,
             failure: None,
@@ -240,18 +240,18 @@ impl Detour {
             was_refused: false,
             command: None,
             was_overtaken: false,
-            returns: false,
-            is_first: detoured.last.is_none(),
+            resumes: false,
+            is_first: previous.last.is_none(),
             connection,
-            counted,
+            guard,
         }
     }
 
     /// Returns the previous forwarding's upstream connection, if it is still open and its replayed state equals
     /// `state`.
-    pub(super) fn known_connection(&mut self, agreed: &Agreed, begun: &Requests) -> Option<Upstream> {
+    pub(super) fn reuse_connection(&mut self, state: &ConnectionState, begun: &Requests) -> Option<Upstream> {
         let (upstream, known) = self.connection.take()?;
-        if known == *agreed { upstream.again(begun) } else { None }
+        if known == *state { upstream.reuse(begun) } else { None }
     }
 
     /// Closes the connection to the primary, because a transaction may have changed its state.
@@ -260,23 +260,23 @@ impl Detour {
     }
 
     /// The time until the forwarding expires.
-    pub(super) fn left(&self) -> Duration {
+    pub(super) fn time_left(&self) -> Duration {
         self.until.since(boot_now())
     }
 
     /// Whether a request is for the same primary. The caller has already checked the first request.
-    fn takes(&mut self, topology: Option<&Topology>, args: &[&[u8]]) -> bool {
+    fn accepts(&mut self, topology: Option<&Topology>, args: &[&[u8]]) -> bool {
         if !std::mem::replace(&mut self.has_begun, true) {
             self.command = args.first().and_then(|name| lookup(name));
             return true;
         }
-        if self.is_alone {
+        if self.is_dedicated {
             return false;
         }
         let (Some(spec), Some(topology)) = (args.first().and_then(|name| lookup(name)), topology) else { return false };
-        match route(Entry::Cluster { reads_from_replicas: self.readonly }, self.db, spec, args) {
+        match route(ClientMode::Cluster { reads_from_replicas: self.readonly }, self.db, spec, args) {
             Route::History => true,
-            _ if self.left().is_zero() => false,
+            _ if self.time_left().is_zero() => false,
             Route::Primary(slot) => topology.primary_of(slot) == topology.primary_of(self.slot),
             _ => spec.name == "ping",
         }
@@ -290,10 +290,11 @@ fn end_of(period: Duration) -> Mono {
     Mono(now.saturating_sub(passed)).plus(period.saturating_mul(2))
 }
 
-impl Detoured {
+impl ForwardingState {
     /// Records the outcome of a forwarding, and caches its upstream connection.
-    pub(crate) fn come_back(&mut self, detour: Detour) {
-        let Detour { slot, until, failure, was_answered, connection, counted, is_alone, watches, .. } = detour;
+    pub(crate) fn finish(&mut self, temporary: TempForwarding) {
+        let TempForwarding { slot, until, failure, was_answered, connection, guard, is_dedicated, watches, .. } =
+            temporary;
         if was_answered {
             self.last = Some(slot);
             self.tries = 0;
@@ -301,110 +302,113 @@ impl Detoured {
         if watches && was_answered {
             self.watching.slot = Some(slot);
         }
-        if let Some((upstream, agreed)) = connection.filter(|_| until > boot_now()) {
-            let (kept, until) = match watches {
-                true => (&mut self.watching.connection, end_of(WATCHED)),
-                false => (&mut self.kept, until),
+        if let Some((upstream, state)) = connection.filter(|_| until > boot_now()) {
+            let (cached, until) = match watches {
+                true => (&mut self.watching.connection, end_of(WATCH_IDLE_TIMEOUT)),
+                false => (&mut self.cached, until),
             };
-            kept.keep(IdleConnection { upstream, agreed, counted }, until);
+            cached.store(IdleConnection { upstream, state, guard }, until);
         }
-        self.count_failure(failure, is_alone);
+        self.count_failure(failure, is_dedicated);
     }
 
-    fn count_failure(&mut self, failure: Option<Failure>, is_alone: bool) {
+    fn count_failure(&mut self, failure: Option<Failure>, is_dedicated: bool) {
         self.refusals = if failure == Some(Failure::Refused) { self.refusals.saturating_add(1) } else { 0 };
         let tries = self.tries.saturating_add(1);
         match failure {
             None => {}
-            Some(_) if is_alone => self.tries = tries,
+            Some(_) if is_dedicated => self.tries = tries,
             Some(Failure::NotPrimary) if tries <= TRIES_MAX => self.tries = tries,
-            Some(Failure::NotPrimary | Failure::NotThere | Failure::Refused) => {
-                *self = Detoured { failed: Some(boot_now()), ..Detoured::default() };
+            Some(Failure::NotPrimary | Failure::Unreachable | Failure::Refused) => {
+                *self = ForwardingState { failed: Some(boot_now()), ..ForwardingState::default() };
             }
         }
     }
 }
 
-impl Forward {
+impl PinnedConnection {
     /// Whether the current request goes to the same primary as the previous ones. If not, this member resumes serving
     /// the connection once those are answered.
-    pub(super) fn goes_along(&mut self) -> bool {
-        let Some(detour) = &mut self.detour else { return true };
-        if detour.is_over {
+    pub(super) fn continues_forwarding(&mut self) -> bool {
+        let Some(temporary) = &mut self.temporary else { return true };
+        if temporary.is_over {
             return false;
         }
         let args: Vec<&[u8]> = self.input.args().collect();
         // An empty line gets no reply.
-        let goes_along = args.is_empty() || detour.takes(self.thread.rings.newest().as_deref(), &args);
-        detour.is_over = !goes_along;
-        goes_along
+        let continues_forwarding = args.is_empty() || temporary.accepts(self.thread.rings.newest().as_deref(), &args);
+        temporary.is_over = !continues_forwarding;
+        continues_forwarding
     }
 
     /// Ends a temporary forwarding once the earlier requests are answered. Returns false if the forwarding is not
     /// temporary.
-    pub(super) fn end_detour(&mut self) -> bool {
-        let Some(detour) = &mut self.detour else { return false };
-        detour.is_over = true;
+    pub(super) fn end_temporary(&mut self) -> bool {
+        let Some(temporary) = &mut self.temporary else { return false };
+        temporary.is_over = true;
         true
     }
 
     /// Whether this member resumes serving the connection now. `primary` is the target of its requests in the newest
     /// ring.
-    pub(super) fn returns(&mut self, primary: Option<Holder>, is_quiet: bool) -> bool {
+    pub(super) fn should_resume(&mut self, primary: Option<Holder>, is_quiet: bool) -> bool {
         let me = self.thread.shared.holder;
         let (is_idle, has_connection) = (self.sent.is_empty(), self.upstream.is_some());
-        let Some(detour) = self.detour.as_mut().filter(|_| !self.ending) else { return false };
-        let leads_nowhere = match detour.is_alone {
-            true => detour.watches,
+        let Some(temporary) = self.temporary.as_mut().filter(|_| !self.ending) else { return false };
+        let leads_nowhere = match temporary.is_dedicated {
+            true => temporary.watches,
             false => primary.is_none_or(|primary| primary == me),
         };
         if !has_connection && !is_idle && leads_nowhere {
-            detour.failure.get_or_insert(Failure::NotPrimary);
+            temporary.failure.get_or_insert(Failure::NotPrimary);
         }
-        let is_over =
-            detour.is_over || detour.is_alone || !has_connection || self.has_said_all || detour.left().is_zero();
-        detour.returns = detour.failure.is_some() || is_quiet && is_over;
-        detour.returns
+        let is_over = temporary.is_over
+            || temporary.is_dedicated
+            || !has_connection
+            || self.is_input_closed
+            || temporary.time_left().is_zero();
+        temporary.resumes = temporary.failure.is_some() || is_quiet && is_over;
+        temporary.resumes
     }
 
     /// Records that the primary has not executed the unanswered requests. Returns whether the forwarding is temporary,
     /// in which case this member resumes serving the connection.
-    pub(super) fn fail_detour(&mut self, failure: Failure) -> bool {
-        let Some(detour) = &mut self.detour else { return false };
-        detour.failure = Some(failure);
-        if failure == Failure::NotThere {
-            self.thread.shared.handovers.note_reachable(detour.slot, false);
+    pub(super) fn fail_temporary(&mut self, failure: Failure) -> bool {
+        let Some(temporary) = &mut self.temporary else { return false };
+        temporary.failure = Some(failure);
+        if failure == Failure::Unreachable {
+            self.thread.shared.handovers.record_reachable(temporary.slot, false);
         }
         self.upstream = None;
         true
     }
 
     /// Returns the connection if this member resumes serving it.
-    pub(super) fn into_returned(self) -> Option<Returned> {
+    pub(super) fn into_resumed(self) -> Option<ResumedConnection> {
         let Self {
-            detour,
+            temporary,
             stream,
             registration,
             mut input,
             to_client,
-            has_said_all,
+            is_input_closed,
             sent,
             upstream,
-            agreed,
+            state,
             watches,
             ..
         } = self;
-        let mut detour = detour.filter(|detour| detour.returns)?;
-        detour.watches = watches;
-        detour.connection = upstream.and_then(|mut upstream| upstream.rests().then_some((upstream, agreed)));
+        let mut temporary = temporary.filter(|temporary| temporary.resumes)?;
+        temporary.watches = watches;
+        temporary.connection = upstream.and_then(|mut upstream| upstream.suspend().then_some((upstream, state)));
         let mut waits_until = None;
         if let Some(first) = sent.front() {
             input.rewind(first.offset);
-            if let Meaning::Waits(until) = first.meaning {
+            if let Effect::Waits(until) = first.effect {
                 waits_until = Some((first.offset, Some(until)));
             }
         }
-        Some(Returned { stream, registration, input, to_client, has_said_all, waits_until, detour })
+        Some(ResumedConnection { stream, registration, input, to_client, is_input_closed, waits_until, temporary })
     }
 }
 
@@ -414,8 +418,8 @@ mod tests {
 
     #[test]
     fn attempts_during_an_outage_do_not_count_as_refusals() {
-        let mut session = Detoured::default();
-        for failure in [Failure::NotThere, Failure::NotPrimary, Failure::Refused] {
+        let mut session = ForwardingState::default();
+        for failure in [Failure::Unreachable, Failure::NotPrimary, Failure::Refused] {
             (0..TRIES_MAX).for_each(|_| session.count_failure(Some(failure), true));
             assert!(!session.take_refusal(), "{failure:?}");
         }

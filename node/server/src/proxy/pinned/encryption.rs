@@ -3,18 +3,18 @@
 
 use std::ops::ControlFlow;
 
-use super::Forward;
+use super::PinnedConnection;
 use crate::proxy::upstream::lacks_tls;
 use crate::state::topology::Topology;
 
-impl Forward {
+impl PinnedConnection {
     /// Drops a plaintext upstream connection as soon as it has no unanswered requests. Returns whether further requests
     /// must wait for that.
     pub(super) fn move_to_tls(&mut self, topology: Option<&Topology>) -> ControlFlow<(), bool> {
         let is_due = topology.is_some_and(|now| lacks_tls(self.upstream.as_ref(), &self.thread.shared, &now.ring));
         // The client would lose the state that the primary keeps for this connection.
-        let is_tied = || self.watches || self.in_transaction || self.opaque || self.agreed.is_bound();
-        if !is_due || is_tied() || self.has_said_all {
+        let is_tied = || self.watches || self.in_transaction || self.opaque || self.state.is_bound();
+        if !is_due || is_tied() || self.is_input_closed {
             return ControlFlow::Continue(false);
         }
         if self.sent.is_empty() {

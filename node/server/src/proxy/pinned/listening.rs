@@ -6,20 +6,20 @@
 use ringmaster_engine::Flags;
 
 use super::overlap::{Overlap, Sender};
-use super::{Forward, Protocol};
-use crate::proxy::agreed::beginning;
-use crate::proxy::upstream::{Arrived, Reply, Upstream, Wants, pass};
+use super::{PinnedConnection, Protocol};
+use crate::proxy::agreed::push_head;
+use crate::proxy::upstream::{Reply, ReplyOptions, Upstream, UpstreamEvent, pass};
 
-impl Forward {
+impl PinnedConnection {
     /// Delivers a message to the client, unless the other primary has already delivered it or will do so.
     pub(super) fn pass_message(&mut self, sender: Sender, message: &[u8]) {
-        let is_late = sender == Sender::Former && !self.agreed.wants(message);
-        if is_late || self.overlap.as_mut().is_some_and(|overlap| !overlap.is_next(sender, message)) {
+        let is_late = sender == Sender::Former && !self.state.wants(message);
+        if is_late || self.overlap.as_mut().is_some_and(|overlap| !overlap.should_deliver(sender, message)) {
             return;
         }
         match sender {
             // The current primary sends its messages between replies, and knows which subscriptions have ended.
-            Sender::Present => pass(message, false, self.protocol(), &mut self.to_client),
+            Sender::Current => pass(message, false, self.protocol(), &mut self.to_client),
             Sender::Former => self.pass_between_replies(message.to_vec()),
         }
     }
@@ -39,30 +39,30 @@ impl Forward {
         self.message_bytes = 0;
         for message in std::mem::take(&mut self.messages) {
             // The request that was just answered may have ended the subscription.
-            if self.agreed.wants(&message) {
+            if self.state.wants(&message) {
                 pass(&message, false, protocol, &mut self.to_client);
             }
         }
     }
 
     /// Handles an event on the connection to the former primary. `None` means that the overlap has timed out.
-    pub(super) fn take_former(&mut self, arrived: Option<Arrived>) {
+    pub(super) fn handle_former(&mut self, event: Option<UpstreamEvent>) {
         let Some(overlap) = &mut self.overlap else { return };
-        match arrived {
-            Some(Arrived::Nothing) => {}
-            None | Some(Arrived::Gone | Arrived::NotThere) => self.end_overlap(),
-            Some(Arrived::Bytes) => {
+        match event {
+            Some(UpstreamEvent::Nothing) => {}
+            None | Some(UpstreamEvent::Closed | UpstreamEvent::Unreachable) => self.end_overlap(),
+            Some(UpstreamEvent::Bytes) => {
                 let Some(mut former) = overlap.upstream.take() else { return };
-                let wants = Wants { protocol: Protocol::Resp3, silence: true };
-                let is_there = loop {
-                    match former.reply(&mut Vec::new(), wants) {
+                let options = ReplyOptions { protocol: Protocol::Resp3, is_silent: true };
+                let is_open = loop {
+                    match former.reply(&mut Vec::new(), options) {
                         Ok(Some(Reply::Message(message))) => self.pass_message(Sender::Former, &message),
                         Ok(None) => break true,
                         Ok(Some(_)) | Err(_) => break false,
                     }
                 };
                 match &mut self.overlap {
-                    Some(overlap) if is_there => overlap.upstream = Some(former),
+                    Some(overlap) if is_open => overlap.upstream = Some(former),
                     _ => self.end_overlap(),
                 }
             }
@@ -80,17 +80,17 @@ impl Forward {
     /// Delivers the pushes that this member has queued for the client, which is still subscribed here.
     pub(super) fn take_mail(&mut self) {
         let protocol = self.protocol();
-        if let Some(detour) = self.detour.as_mut().filter(|detour| detour.is_alone) {
+        if let Some(temporary) = self.temporary.as_mut().filter(|temporary| temporary.is_dedicated) {
             // An invalidation must not overtake the reply that it concerns, so pushes wait until this member resumes
             // serving the connection. The exception is a blocking request, which may never end.
             let may_block = |flags: Flags| flags.has(Flags::BLOCKING) || flags.has(Flags::WAIT_OPTION);
-            let Some(command) = detour.command.filter(|it| may_block(it.flags) || it.name == "wait") else { return };
+            let Some(command) = temporary.command.filter(|it| may_block(it.flags) || it.name == "wait") else { return };
             if self.upstream.as_ref().is_some_and(Upstream::is_amid_reply) {
                 return;
             }
             for message in self.client.take_messages() {
-                let is_invalidation = matches!(beginning(&message), Some((b"invalidate", _)));
-                detour.was_overtaken |= is_invalidation && command.flags.has(Flags::READONLY);
+                let is_invalidation = matches!(push_head(&message), Some((b"invalidate", _)));
+                temporary.was_overtaken |= is_invalidation && command.flags.has(Flags::READONLY);
                 pass(&message, false, protocol, &mut self.to_client);
             }
             return;

@@ -14,9 +14,9 @@ use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 use tokio::time::Sleep;
 
-use crate::proxy::agreed::beginning;
+use crate::proxy::agreed::push_head;
 use crate::proxy::upstream::Upstream;
-use crate::state::pubsub::{Subscriptions, is_about_keys};
+use crate::state::pubsub::{Subscriptions, is_keyspace_channel};
 
 /// How long the former primary is still read after the next one has the subscriptions. It is also the longest delay
 /// between the two members' copies of a message, which is normally a few milliseconds.
@@ -26,7 +26,7 @@ const OVERLAP: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
     Former,
-    Present,
+    Current,
 }
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub(super) struct Overlap {
     /// This member itself was the primary, and the client is still subscribed here.
     pub(super) here: Option<Box<Subscriptions>>,
     /// The messages that the former primary sent first, by hash.
-    ahead: BTreeMap<u64, Vec<Ahead>>,
+    ahead: BTreeMap<u64, Vec<EarlyMessage>>,
     /// The messages that the current primary has sent and the former one has not yet.
     held: VecDeque<Vec<u8>>,
     held_bytes: usize,
@@ -45,7 +45,7 @@ pub(super) struct Overlap {
 }
 
 /// A message that the former primary sent before the current one did.
-struct Ahead {
+struct EarlyMessage {
     sent: Mono,
     /// When the current primary sent the same message. It never does if the message was published before it had the
     /// subscription.
@@ -86,11 +86,11 @@ impl Overlap {
     }
 
     /// Records a message, and returns whether to deliver it to the client now.
-    pub(super) fn is_next(&mut self, sender: Sender, message: &[u8]) -> bool {
-        self.is_next_at(boot_now(), sender, message)
+    pub(super) fn should_deliver(&mut self, sender: Sender, message: &[u8]) -> bool {
+        self.should_deliver_at(boot_now(), sender, message)
     }
 
-    fn is_next_at(&mut self, now: Mono, sender: Sender, message: &[u8]) -> bool {
+    fn should_deliver_at(&mut self, now: Mono, sender: Sender, message: &[u8]) -> bool {
         if !is_published(message) {
             return true;
         }
@@ -103,7 +103,7 @@ impl Overlap {
                     self.held.remove(at);
                     self.held_bytes = self.held_bytes.saturating_sub(message.len());
                 }
-                None => note_sent(self.ahead.entry(hash).or_default(), now),
+                None => record_sent(self.ahead.entry(hash).or_default(), now),
             }
             return true;
         }
@@ -123,27 +123,27 @@ impl Overlap {
 }
 
 /// Records a message from the former primary. `ahead` has the earlier messages with the same content.
-fn note_sent(ahead: &mut Vec<Ahead>, now: Mono) {
+fn record_sent(ahead: &mut Vec<EarlyMessage>, now: Mono) {
     // If the current primary has just sent the same content, it was a copy of this message, and not of a much older
     // one.
-    let nearer = |first: &&mut Ahead| first.repeated.is_some_and(|at| now.since(at) < at.since(first.sent));
+    let nearer = |first: &&mut EarlyMessage| first.repeated.is_some_and(|at| now.since(at) < at.since(first.sent));
     match ahead.iter_mut().rev().find(nearer) {
         Some(first) => first.repeated = None,
-        None => ahead.push(Ahead { sent: now, repeated: None }),
+        None => ahead.push(EarlyMessage { sent: now, repeated: None }),
     }
 }
 
 /// Whether every member sends this message. Keyspace notifications come from the primary alone.
 fn is_published(message: &[u8]) -> bool {
-    match beginning(message) {
-        Some((b"message" | b"pmessage" | b"smessage", Some(name))) => !is_about_keys(name),
+    match push_head(message) {
+        Some((b"message" | b"pmessage" | b"smessage", Some(name))) => !is_keyspace_channel(name),
         _ => false,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Sender::{Former, Present};
+    use super::Sender::{Current, Former};
     use super::*;
 
     fn message(channel: &str, text: &str) -> Vec<u8> {
@@ -152,59 +152,69 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_message_is_given_once_in_the_order_of_the_former_primary() {
+    async fn each_message_is_delivered_once_in_the_order_of_the_former_primary() {
         let (mut overlap, now) = (Overlap::default(), boot_now());
-        for (sender, text, is_next) in [
+        for (sender, text, should_deliver) in [
             (Former, "a", true),
-            (Present, "a", false),
-            (Present, "b", false),
-            (Present, "c", false),
+            (Current, "a", false),
+            (Current, "b", false),
+            (Current, "c", false),
             (Former, "b", true),
             (Former, "d", true),
-            (Present, "d", false),
+            (Current, "d", false),
             // The same message was published again.
-            (Present, "a", false),
+            (Current, "a", false),
             (Former, "a", true),
             (Former, "late", true),
         ] {
-            assert_eq!(overlap.is_next_at(now, sender, &message("news", text)), is_next, "{sender:?} {text}");
+            assert_eq!(
+                overlap.should_deliver_at(now, sender, &message("news", text)),
+                should_deliver,
+                "{sender:?} {text}"
+            );
         }
-        assert!(overlap.is_next_at(now, Present, &message("__keyevent@0__:expired", "k")), "nobody else tells it");
+        assert!(
+            overlap.should_deliver_at(now, Current, &message("__keyevent@0__:expired", "k")),
+            "nobody else tells it"
+        );
         assert_eq!(overlap.end().unwrap(), [message("news", "c")]);
-        assert!(!overlap.is_next_at(now, Present, &message("news", "late")), "it was given before");
-        assert!(overlap.is_next_at(now, Present, &message("news", "late")));
-        assert!(overlap.is_next_at(now, Former, &message("news", "old")));
-        assert!(overlap.is_next_at(now.plus(OVERLAP * 2), Present, &message("news", "old")), "published again");
+        assert!(!overlap.should_deliver_at(now, Current, &message("news", "late")), "it was given before");
+        assert!(overlap.should_deliver_at(now, Current, &message("news", "late")));
+        assert!(overlap.should_deliver_at(now, Former, &message("news", "old")));
+        assert!(overlap.should_deliver_at(now.plus(OVERLAP * 2), Current, &message("news", "old")), "published again");
         assert!(overlap.end().is_none());
     }
 
     #[tokio::test]
-    async fn what_is_published_again_and_again_is_given_each_time() {
+    async fn a_repeatedly_published_message_is_delivered_each_time() {
         let ms = Duration::from_millis;
         for is_former_first in [true, false] {
             let (mut overlap, began) = (Overlap::default(), boot_now());
             // The next primary did not know the subscription yet.
-            assert!(overlap.is_next_at(began, Former, &message("clock", "tick")));
+            assert!(overlap.should_deliver_at(began, Former, &message("clock", "tick")));
             for n in 1..5 {
-                let (first, then) = if is_former_first { (Former, Present) } else { (Present, Former) };
+                let (first, then) = if is_former_first { (Former, Current) } else { (Current, Former) };
                 for (sender, after) in [(first, ms(0)), (then, ms(2))] {
-                    let is_next =
-                        overlap.is_next_at(began.plus(ms(n * 250) + after), sender, &message("clock", "tick"));
-                    assert_eq!(is_next, sender == Former, "{n} {sender:?}");
+                    let should_deliver =
+                        overlap.should_deliver_at(began.plus(ms(n * 250) + after), sender, &message("clock", "tick"));
+                    assert_eq!(should_deliver, sender == Former, "{n} {sender:?}");
                 }
             }
             assert!(overlap.end().unwrap().is_empty());
-            assert!(overlap.is_next_at(began.plus(ms(1250)), Present, &message("clock", "tick")), "{is_former_first}");
+            assert!(
+                overlap.should_deliver_at(began.plus(ms(1250)), Current, &message("clock", "tick")),
+                "{is_former_first}"
+            );
         }
     }
 
     #[tokio::test]
-    async fn what_is_not_published_is_no_repetition() {
+    async fn invalidations_and_keyspace_notifications_are_not_deduplicated() {
         let (mut overlap, now) = (Overlap::default(), boot_now());
         let invalidation = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n";
-        for sender in [Former, Present] {
-            assert!(overlap.is_next_at(now, sender, invalidation), "{sender:?}");
-            assert!(overlap.is_next_at(now, sender, &message("__keyevent@0__:expired", "k")), "{sender:?}");
+        for sender in [Former, Current] {
+            assert!(overlap.should_deliver_at(now, sender, invalidation), "{sender:?}");
+            assert!(overlap.should_deliver_at(now, sender, &message("__keyevent@0__:expired", "k")), "{sender:?}");
         }
     }
 }

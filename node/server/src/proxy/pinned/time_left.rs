@@ -27,23 +27,23 @@ impl Unit {
 
 /// The deadline of a request that blocks now. `None` if it does not block, or blocks forever.
 pub(super) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
-    let (place, unit) = timeout_of(args)?;
-    let timeout: f64 = std::str::from_utf8(args.get(place)?).ok()?.parse().ok()?;
+    let (index, unit) = timeout_of(args)?;
+    let timeout: f64 = std::str::from_utf8(args.get(index)?).ok()?.parse().ok()?;
     let seconds = if let Unit::Seconds = unit { timeout } else { timeout / 1_000.0 };
-    let span = Duration::try_from_secs_f64(seconds).ok().filter(|span| !span.is_zero())?;
-    Some(now.plus(span))
+    let duration = Duration::try_from_secs_f64(seconds).ok().filter(|duration| !duration.is_zero())?;
+    Some(now.plus(duration))
 }
 
 /// Rewrites the encoded `request` so that it times out at `until`. Returns `None` if it does not block.
-pub(super) fn ending_at(until: Mono, now: Mono, request: &[u8], limits: &ParseLimits) -> Option<Requests> {
+pub(super) fn with_deadline(until: Mono, now: Mono, request: &[u8], limits: &ParseLimits) -> Option<Requests> {
     let mut parser = RequestParser::new();
     let Ok(ParseStatus::Complete { .. }) = parser.advance(request, limits) else { return None };
     let mut args: Vec<&[u8]> = parser.args(request).collect();
-    let (place, unit) = timeout_of(&args)?;
+    let (index, unit) = timeout_of(&args)?;
     // 0 would mean for ever.
     let left_ms = until.since(now).as_micros().div_ceil(1_000).max(1);
     let left = unit.format(left_ms);
-    *args.get_mut(place)? = left.as_bytes();
+    *args.get_mut(index)? = left.as_bytes();
     let mut request = Requests::default();
     request.add(&args);
     Some(request)
@@ -83,14 +83,14 @@ mod tests {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let until = end_of_wait(&args, Mono::ZERO)?;
         let (now, line) = (Mono::ZERO.plus(Duration::from_millis(1_500)), format!("{request}\r\n"));
-        let sent = ending_at(until, now, line.as_bytes(), &ParseLimits::AUTHENTICATED)?;
+        let sent = with_deadline(until, now, line.as_bytes(), &ParseLimits::AUTHENTICATED)?;
         let sent = String::from_utf8(sent.wire().to_vec()).unwrap();
         Some(sent.lines().filter(|line| !line.starts_with(['*', '$'])).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
     fn a_request_asks_for_the_time_that_is_left() {
-        for (request, due) in [
+        for (request, expected) in [
             ("BLPOP a b 30", Some("BLPOP a b 28.500")),
             ("brpoplpush a b 1.6", Some("brpoplpush a b 0.100")),
             ("BLMOVE a b LEFT LEFT 1", Some("BLMOVE a b LEFT LEFT 0.001")),
@@ -109,7 +109,7 @@ mod tests {
             ("BLPOP a inf", None),
             ("LPOP a 5", None),
         ] {
-            assert_eq!(later(request).as_deref(), due, "{request}");
+            assert_eq!(later(request).as_deref(), expected, "{request}");
         }
     }
 }

@@ -37,28 +37,31 @@ pub(crate) struct KeyspaceCommand {
 
 /// A shard of the source that has some of our slots.
 #[derive(Clone, Copy)]
-pub(super) struct Share {
+pub(super) struct SourceShard {
     /// The source shard's first slot.
     pub(super) slot: Slot,
     /// All of its slots are ours.
-    is_whole: bool,
+    is_all_ours: bool,
 }
 
-pub(super) fn shares_of(topology: &SourceTopology, ours: &[SlotRange]) -> Vec<Share> {
+pub(super) fn overlapping_shards(topology: &SourceTopology, ours: &[SlotRange]) -> Vec<SourceShard> {
     let all = topology.shards.iter().map(|shard| &shard.slots);
     all.filter(|theirs| theirs.iter().any(|range| ours.iter().any(|our| our.overlaps(range))))
         .filter_map(|theirs| {
-            Some(Share { slot: theirs.first()?.first, is_whole: SlotRange::difference(theirs, ours).is_empty() })
+            Some(SourceShard {
+                slot: theirs.first()?.first,
+                is_all_ours: SlotRange::difference(theirs, ours).is_empty(),
+            })
         })
         .collect()
 }
 
 impl KeyspaceCommand {
     pub(super) async fn run(&self, router: &mut Router, context: Context<'_>) -> Answer {
-        let shares = shares_of(&context.servers().await?.topology, &self.slots);
+        let shards = overlapping_shards(&context.servers().await?.topology, &self.slots);
         let args: Vec<&[u8]> = self.args.iter().map(Vec::as_slice).collect();
         let merge = match self.action {
-            Action::Scan => return self.scan(router, context, &shares, &args).await,
+            Action::Scan => return self.scan(router, context, &shards, &args).await,
             Action::Count => Merge::Sum,
             Action::List => Merge::Concat,
             Action::Random => Merge::Random,
@@ -66,8 +69,8 @@ impl KeyspaceCommand {
             Action::FlushDatabase | Action::FlushAll | Action::ChangeFunctions => Merge::Same,
         };
         let mut replies = Vec::new();
-        for share in shares {
-            match self.at_shard(router, context, share, &args).await {
+        for source in shards {
+            match self.at_shard(router, context, source, &args).await {
                 Ok(reply) | Err(Failure::Error(reply)) => replies.push(reply),
                 unknown => return unknown,
             }
@@ -84,38 +87,38 @@ impl KeyspaceCommand {
         })
     }
 
-    async fn at_shard(&self, router: &mut Router, context: Context<'_>, share: Share, args: &[&[u8]]) -> Answer {
-        let Share { slot, is_whole } = share;
+    async fn at_shard(&self, router: &mut Router, context: Context<'_>, source: SourceShard, args: &[&[u8]]) -> Answer {
+        let SourceShard { slot, is_all_ours } = source;
         let read = Request::read(slot, args);
         match self.action {
             // Counting by slot would take a scan. One of our shards reports all keys of the server, so the sum is
             // right.
             Action::Count if !self.has(slot) => Ok(integer(0)),
-            Action::Count => router.ask(context, &read).await,
-            Action::List => Ok(self.filter(&router.ask(context, &read).await?)),
+            Action::Count => router.call(context, &read).await,
+            Action::List => Ok(self.filter(&router.call(context, &read).await?)),
             Action::Random => {
                 for _ in 0..DRAWS {
-                    let key = router.ask(context, &read).await?;
+                    let key = router.call(context, &read).await?;
                     if is_null(&key) || self.has(Slot::of_key(text(&key))) {
                         return Ok(key);
                     }
                 }
                 Ok(encode(context.protocol, ReplyBuf::null))
             }
-            Action::FlushDatabase | Action::FlushAll if !is_whole => self.flush(router, context, slot, args).await,
-            Action::ChangeFunctions if !is_whole => change_shared_functions(router, context, slot, args).await,
-            _ => router.ask(context, &Request::write(slot, args)).await,
+            Action::FlushDatabase | Action::FlushAll if !is_all_ours => self.flush(router, context, slot, args).await,
+            Action::ChangeFunctions if !is_all_ours => change_shared_functions(router, context, slot, args).await,
+            _ => router.call(context, &Request::write(slot, args)).await,
         }
     }
 
-    async fn scan(&self, router: &mut Router, context: Context<'_>, shares: &[Share], args: &[&[u8]]) -> Answer {
+    async fn scan(&self, router: &mut Router, context: Context<'_>, shards: &[SourceShard], args: &[&[u8]]) -> Answer {
         let [name, cursor, options @ ..] = args else { return Err(syntax_error()) };
         let Cursor { shard, position } = Cursor::parse(cursor).map_err(|why| Failure::Error(error(why)))?;
-        let Some(share) = shares.get(shard) else { return Ok(Cursor::default().reply(&self.filter(&[]))) };
-        let request = Request::read(share.slot, &[&[*name, position.to_string().as_bytes()], options].concat());
-        let reply = router.ask(context, &request).await?;
+        let Some(source) = shards.get(shard) else { return Ok(Cursor::default().reply(&self.filter(&[]))) };
+        let request = Request::read(source.slot, &[&[*name, position.to_string().as_bytes()], options].concat());
+        let reply = router.call(context, &request).await?;
         let (position, found) = page(&reply).ok_or(Failure::UnknownOutcome)?;
-        let shard = if position == 0 { (shard + 1) % shares.len() } else { shard };
+        let shard = if position == 0 { (shard + 1) % shards.len() } else { shard };
         Ok(Cursor { shard, position }.reply(&self.filter(found)))
     }
 
@@ -129,13 +132,13 @@ impl KeyspaceCommand {
         // Probe with invalid arguments. A source that has disabled the command must keep its keys, and any other source
         // only rejects the arguments.
         let probe = Request::read(slot, &[args.first().copied().unwrap_or_default(), b"dry", b"run"]);
-        match router.ask(context, &probe).await {
+        match router.call(context, &probe).await {
             Err(Failure::Error(why)) if why.starts_with(b"-ERR syntax") || why.starts_with(b"-ERR wrong number") => {}
             other => return other,
         }
         let mut databases = vec![context.db];
         if self.action == Action::FlushAll {
-            let info = router.ask(context, &Request::read(slot, &[b"INFO", b"keyspace"])).await?;
+            let info = router.call(context, &Request::read(slot, &[b"INFO", b"keyspace"])).await?;
             let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<u8>().ok();
             databases = String::from_utf8_lossy(text(&info)).lines().filter_map(number).collect();
         }
@@ -148,11 +151,11 @@ impl KeyspaceCommand {
     async fn delete_keys(&self, router: &mut Router, context: Context<'_>, slot: Slot) -> Result<(), Failure> {
         let mut cursor = b"0".to_vec();
         loop {
-            let reply = router.ask(context, &Request::read(slot, &[b"SCAN", &cursor, b"COUNT", b"1000"])).await?;
+            let reply = router.call(context, &Request::read(slot, &[b"SCAN", &cursor, b"COUNT", b"1000"])).await?;
             let [next, found] = elements(&reply)[..] else { return Err(Failure::UnknownOutcome) };
             let unlink = |key| Request::write(Slot::of_key(key), &[b"UNLINK", key]);
             let requests: Vec<_> = elements(&self.filter(found)).into_iter().map(text).map(unlink).collect();
-            for answer in router.ask_all(context, &requests.iter().collect::<Vec<_>>()).await {
+            for answer in router.call_all(context, &requests.iter().collect::<Vec<_>>()).await {
                 answer?;
             }
             cursor = text(next).to_vec();
@@ -177,7 +180,7 @@ impl KeyspaceCommand {
 /// Applies a change to the source's functions. Several of our shards send the same change to this server, so it also
 /// succeeds if it is already applied.
 async fn change_shared_functions(router: &mut Router, context: Context<'_>, slot: Slot, args: &[&[u8]]) -> Answer {
-    let answer = router.ask(context, &Request::write(slot, args)).await;
+    let answer = router.call(context, &Request::write(slot, args)).await;
     let (Err(Failure::Error(refusal)), Some(code)) = (&answer, args.last()) else { return answer };
     if refusal.starts_with(b"-ERR Library not found") {
         return Ok(OK.to_vec());
@@ -186,7 +189,7 @@ async fn change_shared_functions(router: &mut Router, context: Context<'_>, slot
         return answer;
     };
     let list = Request::read(slot, &[b"FUNCTION", b"LIST", b"WITHCODE", b"LIBRARYNAME", name.as_bytes()]);
-    let libraries = router.ask(context, &list).await?;
+    let libraries = router.call(context, &list).await?;
     let is_loaded = elements(&libraries).into_iter().flat_map(elements).any(|field| text(field) == *code);
     if is_loaded { Ok(bulk(name.as_bytes())) } else { answer }
 }

@@ -16,10 +16,10 @@ use crate::net::requests::Requests;
 
 const READ_BYTES: usize = 4 << 10;
 /// The input buffer is freed after a reply that is longer than this.
-const KEPT_BYTES_MAX: usize = 64 << 10;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
 pub(super) const REPLY_TOO_LARGE: io::ErrorKind = io::ErrorKind::QuotaExceeded;
 
-pub(super) struct Link {
+pub(super) struct SourceConnection {
     stream: Stream,
     output: BytesMut,
     input: BytesMut,
@@ -29,7 +29,7 @@ pub(super) struct Link {
     reply_bytes_max: usize,
 }
 
-impl Link {
+impl SourceConnection {
     pub(super) fn new(stream: Stream, reply_bytes_max: usize) -> Self {
         let (output, input, frames) = Default::default();
         Self { stream, output, input, frames, framed: 0, reply_bytes_max }
@@ -80,7 +80,7 @@ impl Link {
                 self.framed += piece.len;
                 if piece.ends {
                     let reply = self.input.split_to(std::mem::take(&mut self.framed));
-                    if reply.len() > KEPT_BYTES_MAX {
+                    if reply.len() > RETAINED_BYTES_MAX {
                         self.input = BytesMut::from(&*self.input);
                     }
                     return Poll::Ready(Ok(reply.into()));

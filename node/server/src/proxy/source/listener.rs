@@ -16,13 +16,13 @@ use ringmaster_ring::Slot;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::link::Link;
+use super::link::SourceConnection;
 use super::request::is_null;
 use crate::proxy::merge::{elements, is_error, text};
 use crate::routing::is_primary;
 use crate::state::following::Servers;
 use crate::state::pubsub::mirror::{OnDrop, Update};
-use crate::state::pubsub::{Kind, View, is_about_keys};
+use crate::state::pubsub::{Kind, View, is_keyspace_channel};
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
 use crate::state::tracking::{Audience, Batch};
@@ -50,7 +50,7 @@ pub(super) async fn run(thread: &Rc<Thread>, mut updates: UnboundedReceiver<Upda
             for shard in &servers.topology.shards {
                 tasks.entry(shard.primary.clone()).or_insert_with(|| {
                     let (task, updates) = unbounded_channel();
-                    tokio::task::spawn_local(keep_listening(Rc::clone(thread), shard.primary.clone(), updates));
+                    tokio::task::spawn_local(listen_to_primary(Rc::clone(thread), shard.primary.clone(), updates));
                     task
                 });
             }
@@ -66,7 +66,7 @@ pub(super) async fn run(thread: &Rc<Thread>, mut updates: UnboundedReceiver<Upda
 }
 
 /// Connects to one primary as soon as a client subscribes or tracks keys, and reconnects after each failure.
-async fn keep_listening(thread: Rc<Thread>, address: String, mut updates: UnboundedReceiver<Update>) {
+async fn listen_to_primary(thread: Rc<Thread>, address: String, mut updates: UnboundedReceiver<Update>) {
     let shared = &thread.shared;
     while !updates.is_closed() && shared.pubsub.mirror.is_on() {
         if shared.tracking.clients() == 0 && Kind::ALL.into_iter().all(|kind| shared.pubsub.count(kind) == 0) {
@@ -101,19 +101,19 @@ struct Listener<'a> {
     thread: &'a Thread,
     address: &'a str,
     servers: Arc<Servers>,
-    link: Link,
+    connection: SourceConnection,
     speaks_resp3: bool,
     subscribed: BTreeSet<(Kind, Box<[u8]>)>,
     wants_tracking: bool,
     is_tracking: bool,
     /// The commands that await a reply. Each gets exactly one.
-    awaited: VecDeque<Awaited>,
+    awaited: VecDeque<PendingCommand>,
     /// The server has refused or ended a subscription that is still needed.
-    needs_review: bool,
+    needs_reconcile: bool,
     has_warned: bool,
 }
 
-enum Awaited {
+enum PendingCommand {
     Subscribe(Kind, Box<[u8]>),
     Unsubscribe(Box<[u8]>),
     Tracking(bool),
@@ -124,21 +124,21 @@ impl<'a> Listener<'a> {
     async fn connect(thread: &'a Thread, address: &'a str) -> io::Result<Self> {
         let servers = thread.shared.following.servers().await.map_err(io::Error::other)?;
         let stream = servers.source.open(address).await.map_err(io::Error::other)?;
-        let mut link = Link::new(stream, thread.limits().messages.hard_bytes());
-        link.queue(&[b"HELLO", b"3"]);
-        let speaks_resp3 = !is_error(&timeout(TICK * DEAD_TICKS, link.reply()).await??);
-        let (subscribed, awaited, wants_tracking, is_tracking, needs_review, has_warned) = Default::default();
+        let mut connection = SourceConnection::new(stream, thread.limits().messages.hard_bytes());
+        connection.queue(&[b"HELLO", b"3"]);
+        let speaks_resp3 = !is_error(&timeout(TICK * DEAD_TICKS, connection.reply()).await??);
+        let (subscribed, awaited, wants_tracking, is_tracking, needs_reconcile, has_warned) = Default::default();
         Ok(Self {
             thread,
             address,
             servers,
-            link,
+            connection,
             speaks_resp3,
             subscribed,
             wants_tracking,
             is_tracking,
             awaited,
-            needs_review,
+            needs_reconcile,
             has_warned,
         })
     }
@@ -147,22 +147,22 @@ impl<'a> Listener<'a> {
         let (mut ticks, mut silent_ticks) = (interval(TICK), 0);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
-        self.review_all();
+        self.reconcile_all();
         while silent_ticks < DEAD_TICKS {
             tokio::select! {
                 update = updates.recv() => match update {
                     None => return Ok(()),
-                    Some(Update::Name(kind, name)) => self.review(kind, name),
-                    Some(Update::Tracking) => self.review_tracking(),
+                    Some(Update::Name(kind, name)) => self.reconcile(kind, name),
+                    Some(Update::Tracking) => self.reconcile_tracking(),
                     Some(Update::Sync(sync)) => self.ping(Some(sync)),
                     Some(Update::Topology) => {
                         self.servers = self.thread.shared.following.servers().await.map_err(io::Error::other)?;
-                        self.review_all();
+                        self.reconcile_all();
                     }
                 },
-                frame = self.link.reply() => {
+                frame = self.connection.reply() => {
                     silent_ticks = 0;
-                    self.take(&frame?);
+                    self.handle_frame(&frame?);
                 }
                 _ = ticks.tick() => {
                     silent_ticks += 1;
@@ -180,60 +180,61 @@ impl<'a> Listener<'a> {
         if !self.is_tracking || silent_ticks >= SUSPECT_TICKS {
             flush_caches(self.thread);
         }
-        if std::mem::take(&mut self.needs_review) {
-            self.review_all();
+        if std::mem::take(&mut self.needs_reconcile) {
+            self.reconcile_all();
         }
     }
 
     fn ping(&mut self, _sync: Option<Arc<OnDrop>>) {
-        self.link.queue(&[b"PING"]);
-        self.awaited.push_back(Awaited::Pong { _sync });
+        self.connection.queue(&[b"PING"]);
+        self.awaited.push_back(PendingCommand::Pong { _sync });
     }
 
-    fn review_all(&mut self) {
+    fn reconcile_all(&mut self) {
         let mut names = self.subscribed.clone();
         for kind in Kind::ALL {
             names.extend(self.thread.shared.pubsub.names(OWN, kind, None).into_iter().map(|name| (kind, name)));
         }
-        names.into_iter().for_each(|(kind, name)| self.review(kind, name));
-        self.review_tracking();
+        names.into_iter().for_each(|(kind, name)| self.reconcile(kind, name));
+        self.reconcile_tracking();
     }
 
-    fn review(&mut self, kind: Kind, name: Box<[u8]>) {
+    fn reconcile(&mut self, kind: Kind, name: Box<[u8]>) {
         let owns = |slot| self.servers.topology.shard_of(slot).is_some_and(|shard| shard.primary == self.address);
-        let is_heard_here = match kind {
+        let is_responsible = match kind {
             Kind::ShardChannel => owns(Slot::of_key(&name)),
             // A cluster sends published messages to all of its servers, but each sends keyspace notifications only for
             // its own keys.
-            Kind::Channel | Kind::Pattern => owns(Slot::FIRST) || is_about_keys(&name),
+            Kind::Channel | Kind::Pattern => owns(Slot::FIRST) || is_keyspace_channel(&name),
         };
-        let is_wanted = is_heard_here && self.thread.shared.pubsub.subscribers(OWN, kind, &name) > 0;
+        let is_wanted = is_responsible && self.thread.shared.pubsub.subscribers(OWN, kind, &name) > 0;
         let (subscribe, unsubscribe) = kind.confirmations();
         if is_wanted && self.subscribed.insert((kind, name.clone())) {
-            self.link.queue(&[subscribe.as_bytes(), &name]);
-            self.awaited.push_back(Awaited::Subscribe(kind, name));
+            self.connection.queue(&[subscribe.as_bytes(), &name]);
+            self.awaited.push_back(PendingCommand::Subscribe(kind, name));
         } else if !is_wanted && self.subscribed.remove(&(kind, name.clone())) {
-            self.link.queue(&[unsubscribe.as_bytes(), &name]);
-            self.awaited.push_back(Awaited::Unsubscribe(name));
+            self.connection.queue(&[unsubscribe.as_bytes(), &name]);
+            self.awaited.push_back(PendingCommand::Unsubscribe(name));
         }
     }
 
-    fn review_tracking(&mut self) {
+    fn reconcile_tracking(&mut self) {
         let is_wanted = self.speaks_resp3 && self.thread.shared.tracking.clients() > 0;
         if std::mem::replace(&mut self.wants_tracking, is_wanted) != is_wanted {
-            self.link.queue(if is_wanted {
+            self.connection.queue(if is_wanted {
                 &[b"CLIENT", b"TRACKING", b"ON", b"BCAST"]
             } else {
                 &[b"CLIENT", b"TRACKING", b"OFF"]
             });
-            self.awaited.push_back(Awaited::Tracking(is_wanted));
+            self.awaited.push_back(PendingCommand::Tracking(is_wanted));
         }
     }
 
-    fn take(&mut self, frame: &[u8]) {
+    fn handle_frame(&mut self, frame: &[u8]) {
         let parts = if matches!(frame, [b'>' | b'*', ..]) { elements(frame) } else { Vec::new() };
         let words: Vec<_> = parts.iter().copied().map(text).collect();
-        let is_awaited = |name: &[u8]| matches!(self.awaited.front(), Some(Awaited::Unsubscribe(it)) if **it == *name);
+        let is_awaited =
+            |name: &[u8]| matches!(self.awaited.front(), Some(PendingCommand::Unsubscribe(it)) if **it == *name);
         match words[..] {
             [b"message", channel, payload] => self.deliver(Kind::Channel, channel, channel, payload),
             [b"smessage", channel, payload] => self.deliver(Kind::ShardChannel, channel, channel, payload),
@@ -241,11 +242,11 @@ impl<'a> Listener<'a> {
             [b"invalidate", _] => self.invalidate(parts.last().copied().unwrap_or_default()),
             // The channel's slot has moved.
             [b"sunsubscribe", name, _] if !is_awaited(name) => self.retry_later(Kind::ShardChannel, name.into()),
-            _ => self.take_reply(frame),
+            _ => self.handle_reply(frame),
         }
     }
 
-    fn take_reply(&mut self, reply: &[u8]) {
+    fn handle_reply(&mut self, reply: &[u8]) {
         if is_error(reply) && !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 address = self.address,
@@ -255,8 +256,10 @@ impl<'a> Listener<'a> {
         }
         let is_permanent = reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR");
         match self.awaited.pop_front() {
-            Some(Awaited::Subscribe(kind, name)) if is_error(reply) && !is_permanent => self.retry_later(kind, name),
-            Some(Awaited::Tracking(is_on)) => {
+            Some(PendingCommand::Subscribe(kind, name)) if is_error(reply) && !is_permanent => {
+                self.retry_later(kind, name)
+            }
+            Some(PendingCommand::Tracking(is_on)) => {
                 self.is_tracking = is_on && !is_error(reply);
                 // Clients may have read keys before the source tracked them.
                 flush_caches(self.thread);
@@ -266,7 +269,7 @@ impl<'a> Listener<'a> {
     }
 
     fn retry_later(&mut self, kind: Kind, name: Box<[u8]>) {
-        self.needs_review |= self.subscribed.remove(&(kind, name));
+        self.needs_reconcile |= self.subscribed.remove(&(kind, name));
         self.thread.shared.following.rediscover.notify_one();
     }
 

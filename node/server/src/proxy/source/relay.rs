@@ -11,8 +11,8 @@ use super::keyspace::KeyspaceCommand;
 use super::request::Request;
 use super::router::{Answer, Context, Failure, Router};
 use super::waits::{ReplicaWait, resolve_stream_ends};
-use crate::proxy::exchange::Exchange;
-use crate::proxy::pool::Terms;
+use crate::proxy::exchange::ProxiedRequest;
+use crate::proxy::pool::ClientSettings;
 use crate::state::Shared;
 use crate::state::following::Permit;
 use crate::state::thread::Thread;
@@ -40,7 +40,7 @@ pub(crate) struct Job {
     /// `None` if the job touches no data, so that the pause for the cut-over need not wait for it.
     pub(crate) permit: Option<Permit>,
     /// The proxied request whose only part receives the reply.
-    pub(crate) exchange: Rc<Exchange>,
+    pub(crate) proxied: Rc<ProxiedRequest>,
 }
 
 /// The handle of a relay task. Once it is dropped, the task finishes its non-blocking jobs and exits.
@@ -66,7 +66,7 @@ impl Relay {
 
     pub(crate) fn send(&self, job: Job) {
         if let Err(unsent) = self.jobs.send(job) {
-            unsent.0.exchange.lose(0, false);
+            unsent.0.proxied.mark_lost(0, false);
         }
     }
 }
@@ -80,8 +80,8 @@ impl Job {
     }
 
     /// The settings and epoch that the jobs of one pipeline must share. `None` if the job cannot be pipelined.
-    fn pipeline(&self) -> Option<(&Terms, Option<ShardEpoch>)> {
-        self.pipelined().and(self.permit.as_ref()).map(|permit| (&*self.exchange.terms, permit.epoch))
+    fn pipeline(&self) -> Option<(&ClientSettings, Option<ShardEpoch>)> {
+        self.pipelined().and(self.permit.as_ref()).map(|permit| (&*self.proxied.settings, permit.epoch))
     }
 
     fn blocks(&self) -> bool {
@@ -108,7 +108,7 @@ async fn run(
             // Drop each batch's permits when it ends, because a WAIT after it may block forever.
             let batch: Vec<_> = jobs.drain(..count).collect();
             let Some(last) = batch.last() else { continue };
-            let Terms { db, protocol, .. } = *last.exchange.terms;
+            let ClientSettings { db, protocol, .. } = *last.proxied.settings;
             let context = Context { shared: &shared, permit: last.permit.as_ref(), db, protocol, reply_bytes_max };
             let answers = tokio::select! {
                 biased;
@@ -119,8 +119,8 @@ async fn run(
             let is_in_time = context.is_permitted();
             for (job, answer) in batch.iter().zip(answers) {
                 match answer {
-                    Ok(reply) | Err(Failure::Error(reply)) if is_in_time => job.exchange.give(0, reply),
-                    _ => return job.exchange.lose(0, false),
+                    Ok(reply) | Err(Failure::Error(reply)) if is_in_time => job.proxied.set_reply(0, reply),
+                    _ => return job.proxied.mark_lost(0, false),
                 }
             }
         }
@@ -129,10 +129,10 @@ async fn run(
 
 async fn execute(router: &mut Router, context: Context<'_>, batch: &[Job]) -> Vec<Answer> {
     let [only] = batch else {
-        return router.ask_all(context, &batch.iter().filter_map(Job::pipelined).collect::<Vec<_>>()).await;
+        return router.call_all(context, &batch.iter().filter_map(Job::pipelined).collect::<Vec<_>>()).await;
     };
     vec![match &only.operation {
-        Operation::Request(request) => router.ask(context, request).await,
+        Operation::Request(request) => router.call(context, request).await,
         Operation::Keyspace(command) => Box::pin(command.run(router, context)).await,
         Operation::ResolveStreamEnds { args, streams } => resolve_stream_ends(router, context, args, *streams).await,
         Operation::Wait(wait) => Box::pin(wait.run(router, context)).await,

@@ -22,7 +22,7 @@ use crate::state::Shared;
 use crate::state::following::{Permit, Servers};
 
 /// How long requests are retried while none of them gets a reply.
-const PATIENCE: Duration = Duration::from_secs(3);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a retry grows by this much each time.
 const PAUSE_STEP: Duration = Duration::from_millis(5);
 
@@ -64,7 +64,7 @@ pub(super) struct Router {
 }
 
 /// A request without an answer.
-struct Pending<'a> {
+struct PendingRequest<'a> {
     index: usize,
     request: &'a Request,
     redirect: Option<Redirect>,
@@ -73,21 +73,25 @@ struct Pending<'a> {
 }
 
 impl Router {
-    pub(super) async fn ask(&mut self, context: Context<'_>, request: &Request) -> Answer {
-        self.ask_all(context, &[request]).await.pop().unwrap_or(Err(Failure::UnknownOutcome))
+    pub(super) async fn call(&mut self, context: Context<'_>, request: &Request) -> Answer {
+        self.call_all(context, &[request]).await.pop().unwrap_or(Err(Failure::UnknownOutcome))
     }
 
     /// Sends requests as a pipeline, and returns an answer for each.
-    pub(super) async fn ask_all(&mut self, context: Context<'_>, requests: &[&Request]) -> Vec<Answer> {
-        requests.iter().for_each(|request| self.note_watch(request));
+    pub(super) async fn call_all(&mut self, context: Context<'_>, requests: &[&Request]) -> Vec<Answer> {
+        requests.iter().for_each(|request| self.record_watch(request));
         let mut answers = vec![Err(Failure::UnknownOutcome); requests.len()];
         let mut answer = |index: usize, given| {
             if let Some(answer) = answers.get_mut(index) {
                 *answer = given;
             }
         };
-        let new =
-            |(index, request)| Pending { index, request, redirect: None, why: "this member lost its lease".into() };
+        let new = |(index, request)| PendingRequest {
+            index,
+            request,
+            redirect: None,
+            why: "this member lost its lease".into(),
+        };
         let mut pending: Vec<_> = requests.iter().copied().enumerate().map(new).collect();
         let (mut progress_at, mut pause) = (boot_now(), Duration::ZERO);
         while !pending.is_empty() && context.is_permitted() {
@@ -98,7 +102,7 @@ impl Router {
             }
             if pending.len() < before {
                 (progress_at, pause) = (boot_now(), Duration::ZERO);
-            } else if boot_now().since(progress_at) < PATIENCE {
+            } else if boot_now().since(progress_at) < RETRY_TIMEOUT {
                 tokio::time::sleep(pause).await;
                 pause += PAUSE_STEP;
             } else {
@@ -109,7 +113,7 @@ impl Router {
         answers
     }
 
-    fn note_watch(&mut self, request: &Request) {
+    fn record_watch(&mut self, request: &Request) {
         if request.watch == Watch::First {
             self.watched.clear();
             self.servers.values_mut().for_each(Server::forget_watches);
@@ -124,17 +128,17 @@ impl Router {
         &mut self,
         context: Context<'_>,
         servers: &Servers,
-        mut pending: Vec<Pending<'a>>,
+        mut pending: Vec<PendingRequest<'a>>,
         answer: &mut impl FnMut(usize, Answer),
-    ) -> Vec<Pending<'a>> {
+    ) -> Vec<PendingRequest<'a>> {
         let is_cluster = servers.topology.is_cluster;
         let unsent = pending.split_off(if is_cluster { safe_to_pipeline(&pending) } else { pending.len() });
         let mut outcomes = self.send(context, servers, pending).await.into_iter();
-        let (mut again, mut is_lost) = (Vec::<Pending<'a>>::new(), false);
+        let (mut again, mut is_lost) = (Vec::<PendingRequest<'a>>::new(), false);
         while let Some((pending, outcome)) = outcomes.next() {
-            let Pending { index, request, .. } = pending;
-            let conflicts = |other: &Pending<'_>| !is_cluster || !request.keys.is_disjoint(&other.request.keys);
-            let overtakes = |(later, outcome): &(Pending<'_>, Outcome)| {
+            let PendingRequest { index, request, .. } = pending;
+            let conflicts = |other: &PendingRequest<'_>| !is_cluster || !request.keys.is_disjoint(&other.request.keys);
+            let overtakes = |(later, outcome): &(PendingRequest<'_>, Outcome)| {
                 later.request.writes && !matches!(outcome, Outcome::Retry { .. }) && conflicts(later)
             };
             let (why, redirect) =
@@ -159,7 +163,7 @@ impl Router {
             }
             match outcomes.as_slice().iter().any(overtakes) {
                 true => answer(index, Err(not_executed(&why))),
-                false => again.push(Pending { index, request, redirect, why }),
+                false => again.push(PendingRequest { index, request, redirect, why }),
             }
         }
         // An unknown outcome closes the client's connection, so retry nothing.
@@ -171,9 +175,9 @@ impl Router {
         &mut self,
         context: Context<'_>,
         servers: &Servers,
-        pending: Vec<Pending<'a>>,
-    ) -> Vec<(Pending<'a>, Outcome)> {
-        let (mut by_server, mut outcomes) = (BTreeMap::<String, Vec<Pending<'a>>>::new(), Vec::new());
+        pending: Vec<PendingRequest<'a>>,
+    ) -> Vec<(PendingRequest<'a>, Outcome)> {
+        let (mut by_server, mut outcomes) = (BTreeMap::<String, Vec<PendingRequest<'a>>>::new(), Vec::new());
         for pending in pending {
             match self.address_for(servers, &pending) {
                 Ok(address) => by_server.entry(address).or_default().push(pending),
@@ -196,8 +200,8 @@ impl Router {
         outcomes
     }
 
-    fn address_for(&self, servers: &Servers, pending: &Pending<'_>) -> Result<String, &'static str> {
-        let Pending { request, redirect, .. } = pending;
+    fn address_for(&self, servers: &Servers, pending: &PendingRequest<'_>) -> Result<String, &'static str> {
+        let PendingRequest { request, redirect, .. } = pending;
         let owner =
             |slot: Option<Slot>| servers.topology.shard_of(slot.unwrap_or(Slot::FIRST)).map(|shard| &shard.primary);
         let watched = if request.watch == Watch::WatchedExec { self.watched.as_slice() } else { &[] };
@@ -219,7 +223,7 @@ impl Router {
 
 /// How many requests can go to a cluster together. While a slot migrates, a request with several keys may be refused
 /// although a later one with one of those keys is executed.
-fn safe_to_pipeline(pending: &[Pending<'_>]) -> usize {
+fn safe_to_pipeline(pending: &[PendingRequest<'_>]) -> usize {
     let mut at_risk = BTreeSet::new();
     let is_safe = |request: &&Request| match request.keys.len() {
         0 | 1 => request.keys.iter().all(|key| !at_risk.contains(key)),

@@ -9,7 +9,7 @@ use ringmaster_replica::Mono;
 use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_runtime::env::boot_now;
 
-use super::keyspace::shares_of;
+use super::keyspace::overlapping_shards;
 use super::request::{Request, bulk, integer};
 use super::router::{Answer, Context, Failure, Router};
 use crate::proxy::merge::{array, elements, text};
@@ -32,7 +32,7 @@ pub(super) async fn resolve_stream_ends(
             continue;
         }
         let request = Request::read(Slot::of_key(key), &[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]);
-        let entries = router.ask(context, &request).await?;
+        let entries = router.call(context, &request).await?;
         let last = elements(&entries).first().and_then(|entry| elements(entry).first().copied());
         resolved.push(bulk(last.map_or(b"0-0", text)));
     }
@@ -54,8 +54,8 @@ pub(crate) struct ReplicaWait {
 impl ReplicaWait {
     pub(super) async fn run(&self, router: &mut Router, context: Context<'_>) -> Answer {
         let mut counts = Vec::new();
-        for share in shares_of(&context.servers().await?.topology, &self.slots) {
-            counts.push(self.at_shard(router, context, share.slot).await?);
+        for shard in overlapping_shards(&context.servers().await?.topology, &self.slots) {
+            counts.push(self.at_shard(router, context, shard.slot).await?);
         }
         Ok(integer(counts.into_iter().min().and_then(|least| least.try_into().ok()).unwrap_or(0)))
     }
@@ -63,7 +63,7 @@ impl ReplicaWait {
     async fn at_shard(&self, router: &mut Router, context: Context<'_>, slot: Slot) -> Result<usize, Failure> {
         let (mut first_seen, mut pause) = (None, Duration::from_millis(1));
         while context.shared.is_following() {
-            let info = router.ask(context, &Request::read(slot, &[b"INFO", b"replication"])).await?;
+            let info = router.call(context, &Request::read(slot, &[b"INFO", b"replication"])).await?;
             let (offset, replicas) = offsets(&String::from_utf8_lossy(text(&info)));
             let (target, all) = *first_seen.get_or_insert((offset, replicas.len()));
             let count = replicas.iter().filter(|offset| **offset >= target).count();
@@ -75,7 +75,7 @@ impl ReplicaWait {
             }
             // A WAIT that has to block makes the source ask its replicas for their offsets.
             let request = Request::read(slot, &[b"WAIT", b"9999", pause.as_millis().to_string().as_bytes()]);
-            router.ask(context, &Request { blocks_for: Some(pause), ..request }).await?;
+            router.call(context, &Request { blocks_for: Some(pause), ..request }).await?;
             pause = SLICE.min(pause * 2);
         }
         Ok(self.own_replicas)

@@ -18,13 +18,13 @@ struct Entry {
 struct Catalog {
     entries: Vec<Entry>,
     /// The id for each row of the command table.
-    of_rows: Vec<CommandId>,
+    ids_by_row: Vec<CommandId>,
 }
 
 static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
-    let mut catalog = Catalog { entries: Vec::new(), of_rows: Vec::new() };
+    let mut catalog = Catalog { entries: Vec::new(), ids_by_row: Vec::new() };
     for spec in commands() {
-        catalog.of_rows.push(CommandId(u16::try_from(catalog.entries.len()).unwrap_or(u16::MAX)));
+        catalog.ids_by_row.push(CommandId(u16::try_from(catalog.entries.len()).unwrap_or(u16::MAX)));
         catalog.entries.push(Entry { name: spec.name.to_owned(), spec, subcommand: None });
         catalog.entries.extend(spec.subcommands().map(|subcommand| Entry {
             name: format!("{}|{subcommand}", spec.name),
@@ -68,7 +68,7 @@ impl CommandId {
     }
 
     fn of_command(spec: &'static CommandSpec) -> Self {
-        CATALOG.of_rows.get(row_of(spec)).copied().unwrap_or(Self(u16::MAX))
+        CATALOG.ids_by_row.get(row_of(spec)).copied().unwrap_or(Self(u16::MAX))
     }
 
     /// Looks up a name such as `get` or `config|get`, ignoring case.
@@ -86,9 +86,9 @@ impl CommandId {
 
     /// Empty for a subcommand.
     pub(crate) fn subcommands(self) -> impl Iterator<Item = Self> {
-        let behind = self.0.saturating_add(1)..u16::try_from(CATALOG.entries.len()).unwrap_or(u16::MAX);
+        let following = self.0.saturating_add(1)..u16::try_from(CATALOG.entries.len()).unwrap_or(u16::MAX);
         let is_command = self.subcommand().is_none();
-        behind.map(Self).take_while(move |id| is_command && id.subcommand().is_some())
+        following.map(Self).take_while(move |id| is_command && id.subcommand().is_some())
     }
 
     pub(super) fn has_subcommands(self) -> bool {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_known_by_its_subcommand() {
+    fn a_request_is_identified_by_its_subcommand() {
         let named = |words: &str| {
             let args: Vec<&[u8]> = words.split(' ').map(str::as_bytes).collect();
             CommandId::of_request(lookup(args[0]).unwrap(), &args).name()

@@ -18,7 +18,7 @@ use super::user::{PasswordDigest, User, digest};
 use super::{Acl, merge_parentheses};
 use crate::state::Shared;
 
-const READ_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the users could not be loaded or saved. They remain unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -37,12 +37,12 @@ pub enum UserFileError {
 /// The optional files that users are loaded from.
 #[derive(Debug, Default)]
 pub struct UserFiles {
-    acl: Option<Watched>,
-    passwords: Option<Watched>,
+    acl: Option<WatchedFile>,
+    passwords: Option<WatchedFile>,
 }
 
 #[derive(Debug)]
-struct Watched {
+struct WatchedFile {
     path: PathBuf,
     /// The content that was last read and applied.
     text: Option<Vec<u8>>,
@@ -77,7 +77,7 @@ impl UserFiles {
     /// overrides that user's passwords in `acl`.
     #[must_use]
     pub fn new(acl: Option<PathBuf>, passwords: Option<PathBuf>) -> Self {
-        let watched = |path| Watched { path, text: None };
+        let watched = |path| WatchedFile { path, text: None };
         Self { acl: acl.map(watched), passwords: passwords.map(watched) }
     }
 
@@ -86,10 +86,10 @@ impl UserFiles {
     /// # Errors
     /// A file is unreadable or invalid. The users remain unchanged.
     pub fn read_into(&mut self, acl: &Acl) -> Result<bool, UserFileError> {
-        let users = self.acl.as_ref().map(Watched::read).transpose()?;
-        let passwords = self.passwords.as_ref().map(Watched::read).transpose()?;
+        let users = self.acl.as_ref().map(WatchedFile::read).transpose()?;
+        let passwords = self.passwords.as_ref().map(WatchedFile::read).transpose()?;
         let is_new =
-            |watched: &Option<Watched>, text: &Option<Vec<u8>>| watched.as_ref().is_some_and(|w| w.text != *text);
+            |watched: &Option<WatchedFile>, text: &Option<Vec<u8>>| watched.as_ref().is_some_and(|w| w.text != *text);
         let (new_users, new_passwords) = (is_new(&self.acl, &users), is_new(&self.passwords, &passwords));
         if !new_users && !new_passwords {
             return Ok(false);
@@ -105,13 +105,13 @@ impl UserFiles {
         };
         acl.change(|sources| {
             if let Some(users) = new_users {
-                sources.take_file(users);
+                sources.set_file_users(users);
             }
             if let Some(digests) = digests {
                 sources.set_passwords(digests);
             }
         });
-        self.note_read(users, passwords);
+        self.store_contents(users, passwords);
         Ok(true)
     }
 
@@ -119,38 +119,38 @@ impl UserFiles {
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub fn keep(mut self, shared: Arc<Shared>) -> io::Result<()> {
-        let (order, orders) = channel();
+    pub fn watch(mut self, shared: Arc<Shared>) -> io::Result<()> {
+        let (sender, requests) = channel();
         if self.acl.is_some() {
-            shared.acl().take_errands_by(order);
+            shared.acl().set_file_requests(sender);
         } else if self.passwords.is_none() {
             return Ok(());
         }
         let shared = Arc::downgrade(&shared);
-        std::thread::Builder::new().name("users".into()).spawn(move || self.run(&shared, &orders))?;
+        std::thread::Builder::new().name("users".into()).spawn(move || self.run(&shared, &requests))?;
         Ok(())
     }
 
-    fn run(&mut self, shared: &Weak<Shared>, orders: &Receiver<Arc<AclFileRequest>>) {
+    fn run(&mut self, shared: &Weak<Shared>, requests: &Receiver<Arc<AclFileRequest>>) {
         loop {
-            let order = orders.recv_timeout(READ_EVERY);
+            let received = requests.recv_timeout(RELOAD_INTERVAL);
             let Some(shared) = shared.upgrade() else { return };
-            match order {
-                Ok(errand) => {
-                    let outcome = match errand.kind {
+            match received {
+                Ok(request) => {
+                    let outcome = match request.kind {
                         AclFileAction::Load => self.load(shared.acl()),
                         AclFileAction::Save => self.save(shared.acl()),
                     };
                     if outcome.is_ok() {
                         shared.users_changed(&[]);
                     }
-                    *errand.outcome.lock() = Some(outcome);
+                    *request.outcome.lock() = Some(outcome);
                     shared.hub.wake();
                     continue;
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 // Without an ACL file there is no sender.
-                Err(RecvTimeoutError::Disconnected) => std::thread::sleep(READ_EVERY),
+                Err(RecvTimeoutError::Disconnected) => std::thread::sleep(RELOAD_INTERVAL),
             }
             match self.read_into(shared.acl()) {
                 Ok(true) => {
@@ -176,12 +176,12 @@ impl UserFiles {
         let Some(file) = &mut self.acl else { return Ok(()) };
         let mut text = acl.describe().join(&b'\n');
         text.push(b'\n');
-        write_anew(&file.path, &text).map_err(UserFileError::Unwritable)?;
+        replace_file(&file.path, &text).map_err(UserFileError::Unwritable)?;
         file.text = Some(text);
         Ok(())
     }
 
-    fn note_read(&mut self, users: Option<Vec<u8>>, passwords: Option<Vec<u8>>) {
+    fn store_contents(&mut self, users: Option<Vec<u8>>, passwords: Option<Vec<u8>>) {
         if let Some(file) = &mut self.acl {
             file.text = users;
         }
@@ -191,14 +191,14 @@ impl UserFiles {
     }
 }
 
-impl Watched {
+impl WatchedFile {
     fn read(&self) -> Result<Vec<u8>, UserFileError> {
         std::fs::read(&self.path)
             .map_err(|error| UserFileError::Unreadable { path: self.path.display().to_string(), error })
     }
 }
 
-fn write_anew(path: &Path, text: &[u8]) -> io::Result<()> {
+fn replace_file(path: &Path, text: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.tmp", std::process::id()));
     let next = path.with_file_name(name);
@@ -226,24 +226,24 @@ fn parse_passwords(text: &[u8], path: &Path) -> Result<Vec<PasswordDigest>, User
 /// it has all permissions.
 fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>, UserFileError> {
     let mut users = BTreeMap::new();
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
         let line = line.trim_ascii();
         if line.is_empty() {
             continue;
         }
-        let place = format!("{}:{}", path.display(), index.saturating_add(1));
+        let location = format!("{}:{}", path.display(), index.saturating_add(1));
         match parse_user(line) {
             Ok(user) if users.contains_key(&user.name) => {
                 let name = String::from_utf8_lossy(&user.name).into_owned();
-                wrong.push(format!("WARNING: Duplicate user '{name}' found on line {}.", index.saturating_add(1)));
+                errors.push(format!("WARNING: Duplicate user '{name}' found on line {}.", index.saturating_add(1)));
             }
             Ok(user) => drop(users.insert(user.name.clone(), Arc::new(user))),
-            Err(why) => wrong.push(format!("{place}{why}.")),
+            Err(why) => errors.push(format!("{location}{why}.")),
         }
     }
-    if !wrong.is_empty() {
-        return Err(UserFileError::Wrong(wrong.join(" ")));
+    if !errors.is_empty() {
+        return Err(UserFileError::Wrong(errors.join(" ")));
     }
     users.entry(super::DEFAULT.to_vec()).or_insert_with(|| Arc::new(User::default_user()));
     Ok(users)
@@ -292,7 +292,7 @@ mod tests {
             self.directory.join(name)
         }
 
-        fn says(&self, name: &str, text: &str) {
+        fn write(&self, name: &str, text: &str) {
             std::fs::write(self.path(name), text).unwrap();
         }
 
@@ -312,7 +312,7 @@ mod tests {
         let test = Files::new("passwords");
         let mut files = UserFiles::new(None, Some(test.path("passwords")));
         let mut read = |text: &str| {
-            test.says("passwords", text);
+            test.write("passwords", text);
             files.read_into(&test.acl)
         };
         assert!(read("first\n").unwrap() && test.admits("default", "first"));
@@ -327,11 +327,11 @@ mod tests {
     }
 
     #[test]
-    fn users_come_from_the_file_and_go_with_it() {
+    fn users_are_added_and_removed_with_the_file() {
         let test = Files::new("users");
         let mut files = UserFiles::new(Some(test.path("acl")), Some(test.path("passwords")));
-        test.says("passwords", "secret\n");
-        test.says("acl", "user default on nopass ~* &* +@all\nuser ann on >pw ~a* +get (+set ~b*)\n\n");
+        test.write("passwords", "secret\n");
+        test.write("acl", "user default on nopass ~* &* +@all\nuser ann on >pw ~a* +get (+set ~b*)\n\n");
         assert!(files.read_into(&test.acl).unwrap());
         assert!(test.admits("ann", "pw") && test.admits("default", "secret"));
         assert!(!test.admits("default", "other"), "the file of passwords decides for the default user");
@@ -339,7 +339,7 @@ mod tests {
         assert!(!files.read_into(&test.acl).unwrap() && test.acl.user(b"bob").is_some(), "the file is as it was");
         files.save(&test.acl).unwrap();
         assert!(!files.read_into(&test.acl).unwrap(), "it was written by itself");
-        test.says("acl", "user ann on >new +@all\n");
+        test.write("acl", "user ann on >new +@all\n");
         assert!(files.read_into(&test.acl).unwrap());
         assert!(test.acl.user(b"bob").is_none() && test.admits("ann", "new") && !test.admits("ann", "pw"));
         files.load(&test.acl).unwrap();
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_mistakes_changes_nothing_and_says_where_they_are() {
+    fn a_file_with_errors_changes_nothing_and_reports_their_lines() {
         let path = Path::new("users.acl");
         let error = |text: &str| parse_users(text.as_bytes(), path).unwrap_err().to_string();
         let end = " WARNING: ACL errors detected, no change to the previously active ACL rules was performed";

@@ -6,7 +6,7 @@ const LEN_MAX_DEFAULT: usize = 128;
 /// A new entry is compared with at most this many of the newest ones, so that a long log does not slow refusals down.
 const COMPARED_MAX: usize = 128;
 /// A refusal that repeats within this time increments the existing entry's count.
-const SAME_WITHIN_MS: u64 = 60_000;
+const MERGE_WINDOW_MS: u64 = 60_000;
 /// Longer strings in an entry are truncated, because clients choose them and no memory limit covers the log.
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
@@ -69,7 +69,7 @@ impl Log {
                 && other.context == entry.context
                 && other.object == entry.object
                 && other.user == entry.user
-                && entry.updated_ms.saturating_sub(other.updated_ms) <= SAME_WITHIN_MS
+                && entry.updated_ms.saturating_sub(other.updated_ms) <= MERGE_WINDOW_MS
         };
         if let Some(same) =
             self.entries.iter().take(COMPARED_MAX).position(is_same).and_then(|at| self.entries.remove(at))
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_again_soon_is_counted() {
+    fn a_repeated_refusal_is_counted_in_one_entry() {
         let mut log = Log::default();
         log.add(entry("a", 1_000));
         log.add(entry("b", 2_000));

@@ -40,7 +40,7 @@ pub enum RuleError {
 
 /// Why a request is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Denied {
+pub(crate) enum Denial {
     Command {
         name: String,
     },
@@ -58,7 +58,7 @@ pub(crate) enum Denied {
     },
 }
 
-impl Denied {
+impl Denial {
     /// How far the request got through the checks. The denial that got furthest is reported.
     fn progress(&self) -> (u8, usize) {
         match self {
@@ -76,7 +76,7 @@ impl Denied {
 
 /// The parts of a request that ACL checks need.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct AccessRequest<'a> {
     pub(crate) spec: &'static CommandSpec,
     pub(crate) args: &'a [&'a [u8]],
     pub(crate) db: Database,
@@ -103,7 +103,7 @@ pub(super) struct Selector {
 struct CommandRule {
     allows: bool,
     /// `get`, `config|get`, `select|0` or `@read`.
-    what: String,
+    target: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,12 +148,12 @@ impl Selector {
             b"nocommands" | b"-@all" => self.set_all_commands(false),
             b"alldbs" => self.databases = None,
             b"resetdbs" => self.databases = Some(BTreeSet::new()),
-            _ => return self.apply_particular(rule),
+            _ => return self.apply_with_argument(rule),
         }
         Ok(())
     }
 
-    fn apply_particular(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+    fn apply_with_argument(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         if let Some(ids) = strip_word(rule, b"db=") {
             self.databases = Some(parse_databases(ids).ok_or(RuleError::Syntax)?);
             return Ok(());
@@ -163,9 +163,9 @@ impl Selector {
             [b'%', rest @ ..] if self.all_keys && !rest.is_empty() => Err(RuleError::AfterAllKeys),
             [b'%', rest @ ..] => self.add_keys(parse_key_pattern(rest).ok_or(RuleError::Syntax)?),
             [b'&', pattern @ ..] => self.add_channels(pattern),
-            [sign @ (b'+' | b'-'), what @ ..] => {
-                let what = std::str::from_utf8(what).map_err(|_| RuleError::UnknownCommand)?;
-                self.apply_command_rule(*sign == b'+', &what.to_ascii_lowercase())
+            [sign @ (b'+' | b'-'), target @ ..] => {
+                let target = std::str::from_utf8(target).map_err(|_| RuleError::UnknownCommand)?;
+                self.apply_command_rule(*sign == b'+', &target.to_ascii_lowercase())
             }
             _ => Err(RuleError::Syntax),
         }
@@ -205,27 +205,27 @@ impl Selector {
         Ok(())
     }
 
-    fn apply_command_rule(&mut self, allows: bool, what: &str) -> Result<(), RuleError> {
-        if let Some(category) = what.strip_prefix('@') {
+    fn apply_command_rule(&mut self, allows: bool, target: &str) -> Result<(), RuleError> {
+        if let Some(category) = target.strip_prefix('@') {
             if !ACL_CATEGORIES.contains(&category) {
                 return Err(RuleError::UnknownCommand);
             }
             self.commands.set_category(category, allows);
-        } else if let Some(id) = CommandId::find(what) {
+        } else if let Some(id) = CommandId::find(target) {
             self.commands.set_all_of(id, allows);
             self.first_args.remove(&id);
-        } else if !is_valkey_command(what) {
-            self.allow_first_arg(allows, what)?;
+        } else if !is_valkey_command(target) {
+            self.allow_first_arg(allows, target)?;
         }
         // A Valkey command that does not exist here cannot be allowed or denied, but rules written for Valkey may name
         // it.
-        self.keep_rule(CommandRule { allows, what: what.to_owned() });
+        self.store_rule(CommandRule { allows, target: target.to_owned() });
         Ok(())
     }
 
     /// Handles a rule such as `+select|0`, which allows the command only with this first argument.
-    fn allow_first_arg(&mut self, allows: bool, what: &str) -> Result<(), RuleError> {
-        let (command, first) = what.split_once('|').ok_or(RuleError::UnknownCommand)?;
+    fn allow_first_arg(&mut self, allows: bool, target: &str) -> Result<(), RuleError> {
+        let (command, first) = target.split_once('|').ok_or(RuleError::UnknownCommand)?;
         let id =
             lookup(command.as_bytes()).and_then(|spec| CommandId::find(spec.name)).ok_or(RuleError::UnknownCommand)?;
         if let Some((subcommand, _)) = first.split_once('|')
@@ -248,39 +248,39 @@ impl Selector {
 
     /// Stores a rule, and removes those that it overrides: rules for the same target, and for a command's subcommands
     /// or first arguments.
-    fn keep_rule(&mut self, rule: CommandRule) {
-        let parts = format!("{}|", rule.what);
-        self.command_rules.retain(|other| other.what != rule.what && !other.what.starts_with(&parts));
+    fn store_rule(&mut self, rule: CommandRule) {
+        let parts = format!("{}|", rule.target);
+        self.command_rules.retain(|other| other.target != rule.target && !other.target.starts_with(&parts));
         self.command_rules.push(rule);
     }
 
     /// Checks that this selector permits the whole request.
-    pub(super) fn check(&self, asked: &Asked<'_>) -> Result<(), Denied> {
-        self.check_database(asked)?;
-        let Asked { spec, args, .. } = *asked;
+    pub(super) fn check(&self, request: &AccessRequest<'_>) -> Result<(), Denial> {
+        self.check_database(request)?;
+        let AccessRequest { spec, args, .. } = *request;
         let id = CommandId::of_request(spec, args);
         let allowed = self.all_commands && self.command_rules.is_empty()
             || spec.flags.has(Flags::NO_AUTH)
             || self.commands.has(id)
             || self.allows_first_arg(id, args);
         if !allowed {
-            return Err(Denied::Command { name: id.name().to_owned() });
+            return Err(Denial::Command { name: id.name().to_owned() });
         }
         for (at, (key, used)) in spec.key_uses(args).enumerate() {
             if !self.permits_key(key, used) {
-                return Err(Denied::Key { at, key: key.to_vec() });
+                return Err(Denial::Key { at, key: key.to_vec() });
             }
         }
         // A key pattern, as in SORT BY, can expand to any key name.
         if let Some(pattern) = spec.key_pattern(args)
             && !(self.all_keys || self.keys.iter().any(|known| known.reads && *known.pattern == *b"*"))
         {
-            return Err(Denied::Key { at: args.len(), key: pattern.to_vec() });
+            return Err(Denial::Key { at: args.len(), key: pattern.to_vec() });
         }
         if let Some(channels) = spec.channels(args) {
             for (at, channel) in args.get(channels.args).unwrap_or_default().iter().enumerate() {
                 if !self.permits_channel(channel, channels.are_patterns) {
-                    return Err(Denied::Channel { at, channel: channel.to_vec() });
+                    return Err(Denial::Channel { at, channel: channel.to_vec() });
                 }
             }
         }
@@ -310,10 +310,10 @@ impl Selector {
                 .any(|known| if is_pattern { **known == *channel } else { matches_glob(known, channel) })
     }
 
-    fn check_database(&self, asked: &Asked<'_>) -> Result<(), Denied> {
+    fn check_database(&self, request: &AccessRequest<'_>) -> Result<(), Denial> {
         let Some(databases) = &self.databases else { return Ok(()) };
-        let Asked { spec, args, db } = *asked;
-        let denied = |object: String| Err(Denied::Database { object });
+        let AccessRequest { spec, args, db } = *request;
+        let denied = |object: String| Err(Denial::Database { object });
         if spec.name == "flushall" {
             return denied(spec.name.to_owned());
         }
@@ -376,9 +376,9 @@ impl Selector {
 
     pub(super) fn describe_commands(&self) -> String {
         let mut text = if self.all_commands { "+@all".to_owned() } else { "-@all".to_owned() };
-        for CommandRule { allows, what } in &self.command_rules {
+        for CommandRule { allows, target } in &self.command_rules {
             text.push_str(if *allows { " +" } else { " -" });
-            text.push_str(what);
+            text.push_str(target);
         }
         text
     }

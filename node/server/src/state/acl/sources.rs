@@ -39,7 +39,7 @@ impl Default for Sources {
 }
 
 impl Sources {
-    pub(super) fn in_force(&self) -> UsersByName {
+    pub(super) fn effective_users(&self) -> UsersByName {
         let mut users = self.own.clone();
         if self.has_acl_file {
             return users;
@@ -65,23 +65,23 @@ impl Sources {
     }
 
     /// Whether a user is the same on all members: it is in the ring, or it is the unchanged `default`.
-    pub(super) fn is_everywhere(&self, name: &[u8]) -> bool {
-        let mut first = User::default_user();
+    pub(super) fn is_on_all_members(&self, name: &[u8]) -> bool {
+        let mut initial = User::default_user();
         if let Some(passwords) = &self.passwords {
-            first.set_passwords(passwords.clone());
+            initial.set_passwords(passwords.clone());
         }
-        let is_first = || name == DEFAULT && self.own.get(name).is_some_and(|user| **user == first);
-        self.shared.contains_key(name) || is_first()
+        let is_initial = || name == DEFAULT && self.own.get(name).is_some_and(|user| **user == initial);
+        self.shared.contains_key(name) || is_initial()
     }
 
     /// The users that clients created or changed on this member only. If there is a password file, `default` is
     /// included only if it has exactly that file's passwords.
-    pub(super) fn left_behind(&self) -> Vec<Arc<User>> {
+    pub(super) fn local_only_users(&self) -> Vec<Arc<User>> {
         let has_passwords_of_file = |user: &User| {
             let of_file = self.passwords.as_ref().filter(|_| user.name == DEFAULT);
             of_file.is_none_or(|passwords| user.passwords == *passwords)
         };
-        let own = self.own.values().filter(|user| !self.is_everywhere(&user.name) && has_passwords_of_file(user));
+        let own = self.own.values().filter(|user| !self.is_on_all_members(&user.name) && has_passwords_of_file(user));
         if self.has_acl_file { Vec::new() } else { own.cloned().collect() }
     }
 
@@ -103,13 +103,13 @@ impl Sources {
     }
 
     /// Replaces the local users with those from the ACL file.
-    pub(super) fn take_file(&mut self, users: UsersByName) {
+    pub(super) fn set_file_users(&mut self, users: UsersByName) {
         self.own = users;
         self.has_acl_file = true;
     }
 
     /// Applies the users from the ring.
-    pub(super) fn take_shared(&mut self, users: &ringmaster_ring::Users) {
+    pub(super) fn set_ring_users(&mut self, users: &ringmaster_ring::Users) {
         // There may be thousands of users, and most are unchanged, so reuse the parsed ones.
         let mut former = std::mem::take(&mut self.shared);
         let read = |(name, user): (&String, &RingUser)| {
@@ -144,7 +144,7 @@ fn read(name: &str, rules: &UserRules) -> User {
         }
         match user.apply(&rule) {
             Ok(()) => {}
-            Err(error) if says_nothing(&rule, error) => {}
+            Err(error) if can_ignore(&rule, error) => {}
             Err(error) => {
                 tracing::warn!(user = name, %error, "a user of the ring may do nothing here: its rules are those of a later version");
                 return nobody;
@@ -157,13 +157,13 @@ fn read(name: &str, rules: &UserRules) -> User {
 fn read_selector(rules: &[u8]) -> Result<Selector, RuleError> {
     let mut selector = Selector::nothing();
     for rule in rules.split(u8::is_ascii_whitespace).filter(|rule| !rule.is_empty()) {
-        selector.apply(rule).or_else(|error| if says_nothing(rule, error) { Ok(()) } else { Err(error) })?;
+        selector.apply(rule).or_else(|error| if can_ignore(rule, error) { Ok(()) } else { Err(error) })?;
     }
     Ok(selector)
 }
 
 /// Whether an unknown rule can be ignored: it allows something unknown, or denies a command that cannot be run anyway.
-fn says_nothing(rule: &[u8], error: RuleError) -> bool {
+fn can_ignore(rule: &[u8], error: RuleError) -> bool {
     let cannot_be_run = |denied: &[u8]| {
         let command = std::str::from_utf8(denied).unwrap_or_default().split('|').next().unwrap_or_default();
         // A rule that denies a first argument looks like one for a subcommand, but the command can be run with that
@@ -196,7 +196,7 @@ fn split(rules: &str) -> Result<Vec<Vec<u8>>, Vec<u8>> {
 }
 
 /// A user's name and rules as the ring stores them. `None` if they would not parse back to the same user.
-pub(super) fn as_shared(user: &User) -> Option<(String, UserRules)> {
+pub(super) fn to_ring_user(user: &User) -> Option<(String, UserRules)> {
     let name = String::from_utf8(user.name.clone()).ok()?;
     let rules = UserRules(String::from_utf8(user.rules()).ok()?);
     (read(&name, &rules).rules() == user.rules()).then_some((name, rules))
@@ -216,39 +216,39 @@ mod tests {
     }
 
     fn admits(sources: &Sources, name: &str, password: &str) -> bool {
-        sources.in_force().get(name.as_bytes()).is_some_and(|user| user.admits(password.as_bytes()))
+        sources.effective_users().get(name.as_bytes()).is_some_and(|user| user.admits(password.as_bytes()))
     }
 
     #[test]
-    fn the_ring_comes_before_what_one_member_was_told() {
+    fn ring_users_take_precedence_over_local_ones() {
         let mut sources = Sources::default();
         sources.put_own(User::new(b"ann"));
         sources.put_own(User::new(b"bob"));
-        sources.take_shared(&shared(&[("ann", "on nopass", Author::Client)]));
+        sources.set_ring_users(&shared(&[("ann", "on nopass", Author::Client)]));
         assert!(admits(&sources, "ann", "") && !admits(&sources, "bob", ""));
-        sources.take_shared(&Users::default());
-        let left = sources.in_force();
+        sources.set_ring_users(&Users::default());
+        let left = sources.effective_users();
         assert_eq!(left.keys().collect::<Vec<_>>(), [b"bob".as_slice(), DEFAULT], "she went with the ring's word");
     }
 
     #[test]
-    fn whom_only_this_member_knows_is_left_behind() {
+    fn users_that_only_this_member_has_are_listed_as_local() {
         let left = |sources: &Sources| -> Vec<String> {
-            sources.left_behind().iter().map(|user| String::from_utf8_lossy(&user.name).into_owned()).collect()
+            sources.local_only_users().iter().map(|user| String::from_utf8_lossy(&user.name).into_owned()).collect()
         };
         let mut sources = Sources::default();
         sources.set_passwords(vec![digest(b"file")]);
         ["ann", "bob"].into_iter().for_each(|name| sources.put_own(User::new(name.as_bytes())));
         assert_eq!(left(&sources), ["ann", "bob"]);
-        sources.take_shared(&shared(&[("ann", "on nopass", Author::Client)]));
-        let mut default = User::clone(&sources.in_force()[DEFAULT]);
+        sources.set_ring_users(&shared(&[("ann", "on nopass", Author::Client)]));
+        let mut default = User::clone(&sources.effective_users()[DEFAULT]);
         default.apply(b"-flushall").unwrap();
         sources.put_own(default.clone());
         assert_eq!(left(&sources), ["bob", "default"]);
         default.apply(b">of-this-member").unwrap();
         sources.put_own(default);
         assert_eq!(left(&sources), ["bob"], "the ring takes no password of default beside a file");
-        sources.take_file(BTreeMap::from([(b"cy".to_vec(), Arc::new(User::new(b"cy")))]));
+        sources.set_file_users(BTreeMap::from([(b"cy".to_vec(), Arc::new(User::new(b"cy")))]));
         assert!(left(&sources).is_empty());
     }
 
@@ -256,21 +256,22 @@ mod tests {
     fn the_passwords_of_default_are_those_of_their_file_unless_the_resource_names_it() {
         let mut sources = Sources::default();
         sources.set_passwords(vec![digest(b"file")]);
-        sources.take_shared(&shared(&[("default", "on nopass ~* &* +@all -flushall", Author::Client)]));
+        sources.set_ring_users(&shared(&[("default", "on nopass ~* &* +@all -flushall", Author::Client)]));
         assert!(admits(&sources, "default", "file") && !admits(&sources, "default", "other"));
         let rules = format!("on #{} ~* &* +@all", crate::state::acl::user::hex(&digest(b"resource")));
-        sources.take_shared(&shared(&[("default", &rules, Author::Resource)]));
+        sources.set_ring_users(&shared(&[("default", &rules, Author::Resource)]));
         assert!(admits(&sources, "default", "resource") && !admits(&sources, "default", "file"));
-        sources.take_shared(&Users::default());
+        sources.set_ring_users(&Users::default());
         assert!(admits(&sources, "default", "file"));
     }
 
     #[test]
-    fn a_member_with_an_acl_file_has_its_users_alone() {
+    fn a_member_with_an_acl_file_has_only_that_files_users() {
         let mut sources = Sources::default();
-        sources.take_file(BTreeMap::from([(b"ann".to_vec(), Arc::new(User::new(b"ann")))]));
-        sources.take_shared(&shared(&[("ann", "on nopass", Author::Resource), ("bob", "on nopass", Author::Resource)]));
-        assert!(!admits(&sources, "ann", "") && sources.in_force().len() == 1);
+        sources.set_file_users(BTreeMap::from([(b"ann".to_vec(), Arc::new(User::new(b"ann")))]));
+        sources
+            .set_ring_users(&shared(&[("ann", "on nopass", Author::Resource), ("bob", "on nopass", Author::Resource)]));
+        assert!(!admits(&sources, "ann", "") && sources.effective_users().len() == 1);
     }
 
     #[test]
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_author_of_a_resource_is_told_what_is_wrong() {
+    fn invalid_users_in_a_resource_are_explained() {
         assert_eq!(user_problem("ann", "~shop:* +@read (~other:* +get)"), None);
         assert_eq!(user_problem("ann", "+gte").as_deref(), Some("+gte: Unknown command or category name in ACL"));
         assert_eq!(user_problem("ann", "shop:*").as_deref(), Some("shop:*: Syntax error"));
@@ -301,14 +302,14 @@ mod tests {
     }
 
     #[test]
-    fn only_what_means_the_same_in_the_ring_goes_there() {
+    fn only_users_that_round_trip_are_stored_in_the_ring() {
         let mut user = User::new(b"ann");
         for rule in [&b">pw"[..], b"on", b"%R~a*", b"&c", b"+@all", b"-config|set", b"(~b +get)", b"db=1"] {
             user.apply(rule).unwrap();
         }
-        let (name, rules) = as_shared(&user).unwrap();
+        let (name, rules) = to_ring_user(&user).unwrap();
         assert_eq!((&*name, read(&name, &rules)), ("ann", user.clone()));
         user.apply(b"~\xff").unwrap();
-        assert_eq!(as_shared(&user), None);
+        assert_eq!(to_ring_user(&user), None);
     }
 }

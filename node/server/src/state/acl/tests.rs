@@ -25,12 +25,12 @@ fn described(user: &User) -> String {
 fn refused_in(user: &User, db: u8, request: &str) -> String {
     let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    match user.check(&Asked { spec: lookup(args[0]).unwrap(), args: &args, db: Database::from_byte(db) }) {
+    match user.check(&AccessRequest { spec: lookup(args[0]).unwrap(), args: &args, db: Database::from_byte(db) }) {
         Ok(()) => String::new(),
-        Err(Denied::Command { name }) => format!("command {name}"),
-        Err(Denied::Key { key, .. }) => format!("key {}", text(&key)),
-        Err(Denied::Channel { channel, .. }) => format!("channel {}", text(&channel)),
-        Err(Denied::Database { object }) => format!("database {object}"),
+        Err(Denial::Command { name }) => format!("command {name}"),
+        Err(Denial::Key { key, .. }) => format!("key {}", text(&key)),
+        Err(Denial::Channel { channel, .. }) => format!("channel {}", text(&channel)),
+        Err(Denial::Database { object }) => format!("database {object}"),
     }
 }
 
@@ -39,7 +39,7 @@ fn refused(user: &User, request: &str) -> String {
 }
 
 #[test]
-fn users_are_described_by_the_rules_that_would_make_them_again() {
+fn users_are_described_by_rules_that_recreate_them() {
     for (rules, description) in [
         ("", "off resetchannels -@all"),
         ("on nopass ~* &* +@all", "on nopass ~* &* +@all"),
@@ -73,8 +73,8 @@ fn users_are_described_by_the_rules_that_would_make_them_again() {
         // Commands for replicas and modules, as Valkey's manual uses them in such users.
         ("+psync +replconf +ping -module|load", "off resetchannels -@all +psync +replconf +ping -module|load"),
     ] {
-        let made = user(rules);
-        assert_eq!(described(&made), description, "{rules}");
+        let created = user(rules);
+        assert_eq!(described(&created), description, "{rules}");
         assert_eq!(described(&user(description)), description, "{description}");
     }
     let digest = "a1fce4363854ff888cff4b8e7875d600c2682390412a8cf79b37d0b11148b0fa";
@@ -83,8 +83,8 @@ fn users_are_described_by_the_rules_that_would_make_them_again() {
 }
 
 #[test]
-fn what_is_no_rule_is_refused_and_changes_nothing() {
-    let unmade = user("on ~a +get");
+fn an_invalid_rule_is_refused_and_changes_nothing() {
+    let original = user("on ~a +get");
     for (rule, error) in [
         ("foo", RuleError::Syntax),
         (")", RuleError::Syntax),
@@ -111,9 +111,9 @@ fn what_is_no_rule_is_refused_and_changes_nothing() {
         ("(>x)", RuleError::Syntax),
         ("(+nosuch)", RuleError::UnknownCommand),
     ] {
-        let mut changed = unmade.clone();
+        let mut changed = original.clone();
         assert_eq!(changed.apply(rule.as_bytes()), Err(error), "{rule}");
-        assert_eq!(changed, unmade, "{rule}");
+        assert_eq!(changed, original, "{rule}");
     }
     let mut all = user("allkeys allchannels");
     assert_eq!(all.apply(b"~y"), Err(RuleError::AfterAllKeys));
@@ -186,7 +186,7 @@ fn keys_are_permitted_for_what_a_command_does_with_them() {
 }
 
 #[test]
-fn channels_are_permitted_by_pattern_and_patterns_as_they_are() {
+fn channels_are_matched_by_glob_and_patterns_literally() {
     let user = user("+@pubsub &ch1 &ch2*");
     assert_eq!(refused(&user, "publish ch1 x"), "");
     assert_eq!(refused(&user, "publish zz x"), "channel zz");
@@ -195,7 +195,9 @@ fn channels_are_permitted_by_pattern_and_patterns_as_they_are() {
     assert_eq!(refused(&user, "psubscribe ch2*"), "");
     assert_eq!(refused(&user, "psubscribe ch2a*"), "channel ch2a*");
     assert_eq!(refused(&user, "unsubscribe zz"), "");
-    assert!(user.may_hear(b"ch2x", false) && !user.may_hear(b"ch2x", true) && user.may_hear(b"ch2*", true));
+    assert!(
+        user.can_subscribe(b"ch2x", false) && !user.can_subscribe(b"ch2x", true) && user.can_subscribe(b"ch2*", true)
+    );
 }
 
 #[test]
@@ -246,7 +248,7 @@ fn one_set_of_permissions_must_permit_all_of_a_request() {
 }
 
 #[test]
-fn only_who_is_on_and_has_the_password_is_let_in() {
+fn only_an_enabled_user_with_the_right_password_authenticates() {
     let acl = Acl::default();
     let admits = |name: &str, password: &str| acl.authenticate(name.as_bytes(), password.as_bytes()).is_some();
     assert!(!acl.is_authentication_required() && admits("default", "anything"));
@@ -268,7 +270,7 @@ fn only_who_is_on_and_has_the_password_is_let_in() {
 }
 
 #[test]
-fn a_user_who_may_do_everything_is_known_as_such() {
+fn an_unrestricted_user_is_recognized() {
     assert!(User::default_user().permits_everything());
     assert!(user("allkeys allchannels allcommands").permits_everything());
     for rules in ["~* &* +@all -get", "~k &* +@all", "~* +@all", "~* &* +@all db=0", "~* &* -@all +@read +@write"] {

@@ -4,7 +4,7 @@ use ringmaster_ring::Database;
 use sha2::{Digest, Sha256};
 
 use super::buckets::OwnBucket;
-use super::selector::{Asked, Denied, RuleError, Selector};
+use super::selector::{AccessRequest, Denial, RuleError, Selector};
 
 /// SHA-256 of a password. Passwords themselves are never kept.
 pub(super) type PasswordDigest = [u8; 32];
@@ -24,7 +24,7 @@ pub(crate) struct User {
 }
 
 /// A user as `ACL GETUSER` shows it.
-pub(crate) struct Shown {
+pub(crate) struct UserInfo {
     pub(crate) flags: Vec<&'static str>,
     pub(crate) passwords: Vec<String>,
     /// The field names and values of the root selector, then of each additional one.
@@ -95,12 +95,12 @@ impl User {
             b"sanitize-payload" | b"skip-sanitize-payload" => {}
             b"reset" => *self = Self::new(&self.name),
             b"clearselectors" => self.selectors.clear(),
-            _ => return self.apply_particular(rule),
+            _ => return self.apply_with_argument(rule),
         }
         Ok(())
     }
 
-    fn apply_particular(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+    fn apply_with_argument(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
             [b'>', password @ ..] => self.add_password(digest(password)),
             [b'#', hash @ ..] => self.add_password(parse_hash(hash).ok_or(RuleError::BadHash)?),
@@ -145,16 +145,16 @@ impl User {
 
     /// Checks that one of the user's selectors permits the whole request. The error comes from the selector whose
     /// checks got furthest.
-    pub(crate) fn check(&self, asked: &Asked<'_>) -> Result<(), Denied> {
-        if self.bucket_db().is_some_and(|db| db != asked.db.with_number(0)) {
-            return Err(Denied::Database { object: asked.db.number().to_string() });
+    pub(crate) fn check(&self, request: &AccessRequest<'_>) -> Result<(), Denial> {
+        if self.bucket_db().is_some_and(|db| db != request.db.with_number(0)) {
+            return Err(Denial::Database { object: request.db.number().to_string() });
         }
-        let mut denied = match self.root.check(asked) {
+        let mut denied = match self.root.check(request) {
             Ok(()) => return Ok(()),
             Err(denied) => denied,
         };
         for selector in &self.selectors {
-            match selector.check(asked) {
+            match selector.check(request) {
                 Ok(()) => return Ok(()),
                 Err(other) => denied = denied.further(other),
             }
@@ -163,12 +163,12 @@ impl User {
     }
 
     /// Whether the user may be subscribed to this channel or pattern.
-    pub(crate) fn may_hear(&self, channel: &[u8], is_pattern: bool) -> bool {
+    pub(crate) fn can_subscribe(&self, channel: &[u8], is_pattern: bool) -> bool {
         std::iter::once(&self.root).chain(&self.selectors).any(|selector| selector.permits_channel(channel, is_pattern))
     }
 
     /// The fields of `ACL GETUSER`.
-    pub(crate) fn shown(&self) -> Shown {
+    pub(crate) fn info(&self) -> UserInfo {
         let flags = [if self.on { "on" } else { "off" }].into_iter().chain(self.no_password.then_some("nopass"));
         let fields = |selector: &Selector| {
             vec![
@@ -178,7 +178,7 @@ impl User {
                 ("databases", selector.describe_databases().into_bytes()),
             ]
         };
-        Shown {
+        UserInfo {
             flags: flags.collect(),
             passwords: self.passwords.iter().map(hex).collect(),
             selectors: std::iter::once(&self.root).chain(&self.selectors).map(fields).collect(),

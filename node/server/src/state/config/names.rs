@@ -3,14 +3,14 @@
 //! The values are Valkey's defaults, or the ones that apply on every member. `config` substitutes the values that
 //! depend on the member.
 
-use super::Form::{self, Bytes, Integer, OneOf, Text, YesNo};
+use super::ValueType::{self, Bytes, Integer, OneOf, Text, YesNo};
 
 const MAX: i64 = i64::MAX;
 
 /// Settings for Valkey's internals: storage, expiry, eviction, persistence, replication, failure detection and logging.
 /// Members implement these differently, and no application depends on the settings for correctness, so every valid
 /// value is accepted and shown.
-pub(super) const WITHOUT_EFFECT: &[(&str, &str, Form)] = &[
+pub(super) const WITHOUT_EFFECT: &[(&str, &str, ValueType)] = &[
     ("active-defrag-cycle-max", "25", Integer(1, 99)),
     ("active-defrag-cycle-min", "1", Integer(1, 99)),
     ("active-defrag-cycle-us", "500", Integer(0, 100_000)),

@@ -64,8 +64,8 @@ impl Subscriptions {
     }
 
     /// Whether any subscription is for keyspace notifications.
-    pub(crate) fn hear_of_keys(&self) -> bool {
-        self.mine.keys().any(|(_, name)| is_about_keys(name))
+    pub(crate) fn has_keyspace_subscription(&self) -> bool {
+        self.mine.keys().any(|(_, name)| is_keyspace_channel(name))
     }
 
     pub(crate) fn names(&self, kind: Kind) -> Vec<Box<[u8]>> {
@@ -96,14 +96,14 @@ impl Subscriptions {
 
     fn change_count(&mut self, kind: Kind, change: impl Fn(usize) -> usize) {
         let [channels, patterns, shard_channels] = &mut self.counts;
-        let shown = &self.client.shown;
-        let (count, place) = match kind {
+        let shown = &self.client.info;
+        let (count, counter) = match kind {
             Kind::Channel => (channels, &shown.channels),
             Kind::Pattern => (patterns, &shown.patterns),
             Kind::ShardChannel => (shard_channels, &shown.shard_channels),
         };
         *count = change(*count);
-        place.store(*count, Ordering::Relaxed);
+        counter.store(*count, Ordering::Relaxed);
     }
 }
 
@@ -121,11 +121,11 @@ fn topic_of(kind: Kind, name: &[u8]) -> Option<Topic> {
     match kind {
         Kind::ShardChannel => Some(Topic::ShardMessages),
         Kind::Pattern if b"__key".starts_with(literal) => Some(Topic::Notifications),
-        Kind::Channel | Kind::Pattern => is_about_keys(name).then_some(Topic::Notifications),
+        Kind::Channel | Kind::Pattern => is_keyspace_channel(name).then_some(Topic::Notifications),
     }
 }
 
 /// Whether a channel or pattern is for keyspace notifications.
-pub(crate) fn is_about_keys(name: &[u8]) -> bool {
+pub(crate) fn is_keyspace_channel(name: &[u8]) -> bool {
     name.starts_with(b"__key")
 }

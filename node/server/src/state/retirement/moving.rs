@@ -58,9 +58,9 @@ impl Notifications {
 
 /// Whether a connection should still get the push.
 #[derive(Debug, Default)]
-pub(crate) struct Moving(Mutex<Notifications>);
+pub(crate) struct MovingState(Mutex<Notifications>);
 
-impl Moving {
+impl MovingState {
     pub(crate) fn set(&self, notifications: Notifications) {
         *self.0.lock() = notifications;
     }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use ringmaster_ring::{Author, Command, ConfigChange, Ring};
 
-use super::{Proposal, RingConfig, Standing};
+use super::{ChangeStatus, Proposal, RingConfig};
 use crate::state::Shared;
 use crate::state::notifications::Classes;
 use crate::state::registry::Client;
 
 pub(super) const PREFIX: &str = "bucket-events-";
 
-pub(super) fn take(shared: &Shared, ring: &Ring) {
+pub(super) fn apply_ring(shared: &Shared, ring: &Ring) {
     shared.notifications.set_buckets(|number| {
         let bucket = ring.buckets.buckets.values().find(|bucket| bucket.db == number)?;
         let (uid, letters) = ring.config.settings.get(&format!("{PREFIX}{number}"))?.value.rsplit_once(' ')?;
@@ -30,23 +30,23 @@ impl RingConfig {
         shared: &Shared,
         (number, letters): (u8, &str),
         client: &Arc<Client>,
-        under_way: &mut Option<Arc<Proposal>>,
-    ) -> Standing {
-        let mut in_force = self.in_force.lock();
-        if let Some(standing) = in_force.standing(client, under_way) {
+        in_flight: &mut Option<Arc<Proposal>>,
+    ) -> ChangeStatus {
+        let mut in_force = self.applied.lock();
+        if let Some(standing) = in_force.status(client, in_flight) {
             return standing;
         }
         let bucket = in_force.buckets.buckets.values().find(|bucket| bucket.db == number);
         let Some(bucket) = bucket.filter(|_| shared.control().accepts_proposals()) else {
-            return Standing::Refused("the bucket belongs to no cluster".to_owned());
+            return ChangeStatus::Refused("the bucket belongs to no cluster".to_owned());
         };
         let settings = [(format!("{PREFIX}{number}"), format!("{} {letters}", bucket.uid))].into();
         if in_force.config.is_unchanged_by(Author::Client, &settings) {
-            return Standing::Holds;
+            return ChangeStatus::Applied;
         }
         let change = ConfigChange { if_version: in_force.config.version, author: Author::Client, settings };
         drop(in_force);
-        *under_way = Some(shared.propose(Command::Config(change), client));
-        Standing::UnderWay
+        *in_flight = Some(shared.propose(Command::Config(change), client));
+        ChangeStatus::InProgress
     }
 }

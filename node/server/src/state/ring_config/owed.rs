@@ -11,66 +11,66 @@ use ringmaster_ring::{Author, Command, ConfigChange, Rejection, Ring};
 use ringmaster_runtime::control_plane::ProposalOutcome;
 use tokio::sync::oneshot;
 
-use super::{InForce, RingConfig, Standing, WITHOUT_LEADER};
+use super::{AppliedState, ChangeStatus, RETRY_INTERVAL, RingConfig};
 use crate::state::Shared;
 use crate::state::config::Change;
 use crate::state::options::ServeConfig;
 use crate::state::thread::Thread;
 
 impl RingConfig {
-    pub(crate) fn owes_any(&self, changes: &[Change]) -> bool {
-        let in_force = self.in_force.lock();
-        changes.iter().any(|change| in_force.owed.contains_key(change.name))
+    pub(crate) fn is_any_pending(&self, changes: &[Change]) -> bool {
+        let in_force = self.applied.lock();
+        changes.iter().any(|change| in_force.pending.contains_key(change.name))
     }
 
     /// Applies changes here, and proposes them to the ring afterwards. Never returns `InProgress`.
-    pub(crate) fn change_at_once(
+    pub(crate) fn change_now(
         &self,
         shared: &Shared,
         config: &ServeConfig,
         ring: &Ring,
         changes: &[Change],
-    ) -> Standing {
-        let mut in_force = self.in_force.lock();
-        let settings = match in_force.news(shared, config, changes) {
-            Ok(settings) if settings.is_empty() => return Standing::Holds,
+    ) -> ChangeStatus {
+        let mut in_force = self.applied.lock();
+        let settings = match in_force.diff(shared, config, changes) {
+            Ok(settings) if settings.is_empty() => return ChangeStatus::Applied,
             Ok(settings) => settings,
-            Err(rejection) => return Standing::Refused(rejection.to_string()),
+            Err(rejection) => return ChangeStatus::Refused(rejection.to_string()),
         };
         // Validate now, because a later rejection could not be reported to the client.
         let trial =
             ConfigChange { if_version: ring.config.version, author: Author::Client, settings: settings.clone() };
         if let Err(rejection) = ring.apply(&Command::Config(trial)) {
-            return Standing::Refused(rejection.to_string());
+            return ChangeStatus::Refused(rejection.to_string());
         }
         for change in changes.iter().filter(|change| settings.contains_key(change.name)) {
-            in_force.make(shared, config, change);
+            in_force.apply(shared, config, change);
         }
-        in_force.owed.extend(settings);
-        self.owes_more.notify_one();
-        Standing::Holds
+        in_force.pending.extend(settings);
+        self.has_pending.notify_one();
+        ChangeStatus::Applied
     }
 
-    fn owed(&self) -> Option<ConfigChange> {
-        let in_force = self.in_force.lock();
-        let (if_version, settings) = (in_force.config.version, in_force.owed.clone());
+    fn pending_change(&self) -> Option<ConfigChange> {
+        let in_force = self.applied.lock();
+        let (if_version, settings) = (in_force.config.version, in_force.pending.clone());
         (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
     }
 
     /// Makes settings follow the ring again after it has accepted or rejected them, unless another value is pending by
     /// now.
     fn release(&self, thread: &Thread, proposed: &BTreeMap<String, String>) {
-        let mut in_force = self.in_force.lock();
+        let mut in_force = self.applied.lock();
         for (name, value) in proposed {
-            if in_force.owed.get(name) == Some(value) {
-                in_force.owed.remove(name);
+            if in_force.pending.get(name) == Some(value) {
+                in_force.pending.remove(name);
                 in_force.follow_ring(&thread.shared, &thread.config, name);
             }
         }
     }
 }
 
-impl InForce {
+impl AppliedState {
     /// Removes the pending settings that the ring now has or that the resource has set, and returns their names. Call
     /// this only after the ring's settings have changed: until then an earlier proposal of another value may still be
     /// committed.
@@ -78,21 +78,21 @@ impl InForce {
         let is_settled = |(name, value): &(&String, &String)| {
             self.config.settings.get(*name).is_some_and(|set| set.author == Author::Resource || set.value == **value)
         };
-        let settled: Vec<String> = self.owed.iter().filter(is_settled).map(|(name, _)| name.clone()).collect();
-        self.owed.retain(|name, _| !settled.contains(name));
+        let settled: Vec<String> = self.pending.iter().filter(is_settled).map(|(name, _)| name.clone()).collect();
+        self.pending.retain(|name, _| !settled.contains(name));
         settled
     }
 }
 
 /// Proposes this member's pending settings to the ring, for as long as the thread lives.
-pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
+pub(crate) async fn propose_pending_settings(thread: Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     let ring_config = &thread.shared.ring_config;
     loop {
         rings.mark_unchanged();
-        super::take_newest(&thread);
-        let Some(change) = ring_config.owed().filter(|_| thread.shared.control().accepts_proposals()) else {
-            ring_config.owes_more.notified().await;
+        super::apply_newest(&thread);
+        let Some(change) = ring_config.pending_change().filter(|_| thread.shared.control().accepts_proposals()) else {
+            ring_config.has_pending.notified().await;
             continue;
         };
         let (answered, answer) = oneshot::channel();
@@ -108,7 +108,7 @@ pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
                         return;
                     }
                 }
-                super::take_newest(&thread);
+                super::apply_newest(&thread);
                 ring_config.release(&thread, &change.settings);
             }
             Ok(ProposalOutcome::Rejected(Rejection::StaleVersion { .. })) => {
@@ -120,7 +120,7 @@ pub(crate) async fn hand_over_settings(thread: Rc<Thread>) {
                 tracing::warn!(%rejection, "what a transaction has set with CONFIG SET is taken back");
                 ring_config.release(&thread, &change.settings);
             }
-            Ok(ProposalOutcome::Unknown) | Err(_) => tokio::time::sleep(WITHOUT_LEADER).await,
+            Ok(ProposalOutcome::Unknown) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }

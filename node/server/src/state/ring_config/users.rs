@@ -8,7 +8,7 @@ use ringmaster_ring::{Author, Command, Feature, Rejection, Ring, Users, UsersCha
 use ringmaster_runtime::control_plane::ProposalOutcome;
 use tokio::sync::oneshot;
 
-use super::{InForce, Proposal, RingConfig, Standing, WITHOUT_LEADER};
+use super::{AppliedState, ChangeStatus, Proposal, RETRY_INTERVAL, RingConfig};
 use crate::state::Shared;
 use crate::state::acl::DEFAULT;
 use crate::state::registry::Client;
@@ -30,47 +30,47 @@ impl RingConfig {
         &self,
         shared: &Shared,
         client: &Arc<Client>,
-        under_way: &mut Option<Arc<Proposal>>,
+        in_flight: &mut Option<Arc<Proposal>>,
         decide: impl FnOnce(&Users) -> Result<Option<UsersChange>, String>,
-    ) -> Standing {
-        let mut in_force = self.in_force.lock();
-        if let Some(standing) = in_force.standing(client, under_way) {
+    ) -> ChangeStatus {
+        let mut in_force = self.applied.lock();
+        if let Some(standing) = in_force.status(client, in_flight) {
             return standing;
         }
         let change = match decide(&in_force.users) {
             // Propose a deletion even if the ring lacks the user, because a proposal that adds it may be in flight.
             Ok(Some(change)) if !change.deleted.is_empty() || !in_force.users.is_unchanged_by(&change) => change,
-            Ok(_) => return Standing::Holds,
-            Err(why) => return Standing::Refused(why),
+            Ok(_) => return ChangeStatus::Applied,
+            Err(why) => return ChangeStatus::Refused(why),
         };
         let deletes = !change.deleted.is_empty();
         let proposal = shared.propose(Command::Users(change), client);
         if deletes {
             in_force.deleting.push((client.id, Arc::downgrade(&proposal)));
         }
-        *under_way = Some(proposal);
-        Standing::UnderWay
+        *in_flight = Some(proposal);
+        ChangeStatus::InProgress
     }
 
     /// The command that adds to the ring the users that clients created here before it supported users.
-    fn handover_of_users(&self, thread: &Thread) -> Option<Command> {
+    fn local_users_command(&self, thread: &Thread) -> Option<Command> {
         let (topology, acl) = (thread.rings.newest()?, &thread.shared.acl);
-        let if_version = self.in_force.lock().users.version;
-        let users =
-            Some(acl.left_behind()).filter(|users| !users.is_empty() && thread.shared.shares_users(&topology.ring))?;
+        let if_version = self.applied.lock().users.version;
+        let users = Some(acl.local_only_users())
+            .filter(|users| !users.is_empty() && thread.shared.shares_users(&topology.ring))?;
         Some(Command::Users(UsersChange { if_version, author: Author::Client, users, deleted: BTreeSet::new() }))
     }
 }
 
 /// Proposes the users that clients created here before the ring supported users, for as long as the thread lives. Other
 /// members do the same. Each proposes only users that the newest ring lacks, so the first proposal for a name wins.
-pub(crate) async fn hand_over_users(thread: Rc<Thread>) {
+pub(crate) async fn propose_local_users(thread: Rc<Thread>) {
     let Some(mut rings) = thread.shared.rings.get().cloned() else { return };
     loop {
-        super::take_newest(&thread);
+        super::apply_newest(&thread);
         let ring_config = &thread.shared.ring_config;
         if let Some(command) =
-            ring_config.handover_of_users(&thread).filter(|_| thread.shared.control().accepts_proposals())
+            ring_config.local_users_command(&thread).filter(|_| thread.shared.control().accepts_proposals())
         {
             let (answered, answer) = oneshot::channel();
             thread.shared.control().propose(command, Box::new(move |proposed| drop(answered.send(proposed))));
@@ -81,7 +81,7 @@ pub(crate) async fn hand_over_users(thread: Rc<Thread>) {
                     return;
                 }
                 Ok(ProposalOutcome::Unknown) | Err(_) => {
-                    tokio::time::sleep(WITHOUT_LEADER).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             }
@@ -99,22 +99,22 @@ impl Proposal {
     }
 }
 
-impl InForce {
+impl AppliedState {
     /// Applies the ring's users. `is_first` means that this is the first ring that this member applies.
-    pub(super) fn take_users(&mut self, shared: &Shared, users: &Arc<Users>, is_first: bool) {
+    pub(super) fn apply_users(&mut self, shared: &Shared, users: &Arc<Users>, is_first: bool) {
         if self.users == *users {
             return;
         }
         let was_open = !shared.acl.is_authentication_required();
-        shared.acl.take_shared(users);
+        shared.acl.set_ring_users(users);
         self.users = Arc::clone(users);
         self.deleting.retain(|(_, proposal)| proposal.strong_count() > 0);
         let deleting: Vec<u64> = self.deleting.iter().map(|(id, _)| *id).collect();
         shared.users_changed(&deleting);
         // Clients that connected before this member or the ring required a password have not authenticated, so close
         // them. But if a client set the password, existing connections stay open, as in Redis.
-        let by_whom = users.users.get("default").map(|user| user.author);
-        if was_open && shared.acl.is_authentication_required() && (is_first || by_whom == Some(Author::Resource)) {
+        let author = users.users.get("default").map(|user| user.author);
+        if was_open && shared.acl.is_authentication_required() && (is_first || author == Some(Author::Resource)) {
             let without_password =
                 shared.registry.all().into_iter().filter(|client| client.names.lock().user == DEFAULT);
             without_password.for_each(|client| client.ask_to_close());

@@ -103,7 +103,7 @@ impl Tracker {
     }
 
     fn send(&self, keys: Option<&[Box<[u8]>]>) {
-        let speaks_resp3 = |client: &Client| client.shown.resp.load(Ordering::Relaxed) == 3;
+        let speaks_resp3 = |client: &Client| client.info.resp.load(Ordering::Relaxed) == 3;
         let (target, message) = match (self.target(), self.options.redirect) {
             (Some(target), _) if speaks_resp3(&target) => (target, invalidation(&[b"invalidate"], keys, b"_\r\n")),
             (Some(target), Some(_)) if target.is_subscriber() => {

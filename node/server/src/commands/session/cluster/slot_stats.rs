@@ -33,7 +33,7 @@ pub(super) fn slot_stats(call: &Call<'_>, reply: &mut ReplyBuf) {
 
 fn select(call: &Call<'_>, metrics: &[&str]) -> Result<Vec<Row>, String> {
     match call.args_from(2) {
-        [word, first, last] if is(word, "slotsrange") => {
+        [word, first, last] if is_word(word, "slotsrange") => {
             let slot = |arg| number(arg).and_then(Slot::new).ok_or("ERR Invalid or out of range slot");
             let (first, last) = (slot(first)?, slot(last)?);
             if first > last {
@@ -41,8 +41,8 @@ fn select(call: &Call<'_>, metrics: &[&str]) -> Result<Vec<Row>, String> {
             }
             read(call, SlotRange { first, last })
         }
-        [word, metric, options @ ..] if is(word, "orderby") => {
-            let metric = metrics.iter().position(|name| is(metric, name));
+        [word, metric, options @ ..] if is_word(word, "orderby") => {
+            let metric = metrics.iter().position(|name| is_word(metric, name));
             let metric = metric.ok_or("ERR Unrecognized sort metric for ORDERBY.")?;
             let (limit, is_ascending) = limit_and_direction(options)?;
             let mut rows = read(call, SlotRange::ALL)?;
@@ -59,11 +59,11 @@ fn limit_and_direction(options: &[&[u8]]) -> Result<(u16, bool), &'static str> {
     const BAD_LIMIT: &str = "ERR Limit has to lie in between 1 and 16384 (maximum number of slots).";
     let (mut limit, mut is_ascending, mut words) = (None, None, options.iter());
     while let Some(word) = words.next() {
-        let is_repeated = if is(word, "limit") {
+        let is_repeated = if is_word(word, "limit") {
             let given = number(words.next().ok_or(SYNTAX)?).filter(|given| (1..=SLOT_COUNT).contains(given));
             limit.replace(given.ok_or(BAD_LIMIT)?).is_some()
-        } else if is(word, "asc") || is(word, "desc") {
-            is_ascending.replace(is(word, "asc")).is_some()
+        } else if is_word(word, "asc") || is_word(word, "desc") {
+            is_ascending.replace(is_word(word, "asc")).is_some()
         } else {
             return Err(SYNTAX);
         };
@@ -84,7 +84,7 @@ fn read(call: &Call<'_>, range: SlotRange) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-fn is(arg: &[u8], word: &str) -> bool {
+fn is_word(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }
 

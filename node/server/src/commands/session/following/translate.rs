@@ -12,7 +12,7 @@ use crate::commands::session::{Call, subcommand};
 use crate::proxy::source::cursor::Cursor;
 use crate::proxy::source::keyspace::Action;
 use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request};
-use crate::state::acl::Asked;
+use crate::state::acl::AccessRequest;
 use crate::state::permits;
 use crate::state::pubsub::Kind;
 
@@ -22,7 +22,7 @@ const NO_CLUSTERSCAN: &str = "FOLLOWING CLUSTERSCAN is not available until the c
 const NO_SCRIPTS: &str =
     "NOPERM Until the cut-over, scripts need access to all keys, because the source cannot check this user's rules";
 
-pub(in crate::commands::session) enum Class {
+pub(in crate::commands::session) enum CommandClass {
     /// The command is about the connection or this member.
     Local,
     /// Like `Local`, but the command passes through the gate, which refuses all other commands during a restore.
@@ -38,60 +38,60 @@ pub(in crate::commands::session) enum Class {
 pub(in crate::commands::session) fn classify(
     call: &Call<'_>,
     command @ TxnCommand { spec, args }: TxnCommand<'_>,
-) -> Class {
+) -> CommandClass {
     use SessionCommand::{Clusterscan, Exec, Flushtag, Function, Publish, Pubsub, Script, Spublish, Wait, Watch};
     let class = match spec.handler {
         Handler::Data(_) => classify_data(call, command),
         Handler::Session(name) => match name {
-            Clusterscan => Class::Refused(NO_CLUSTERSCAN),
-            Flushtag => Class::Refused(NO_EXTENSIONS),
-            Function | Pubsub if subcommand(args) == "HELP" => Class::Local,
-            Function | Script if subcommand(args) == "KILL" => Class::Keyspace(Action::Kill),
-            Function if command.changes_scripts() => Class::Keyspace(Action::ChangeFunctions),
-            Script => Class::LocalInEngine,
+            Clusterscan => CommandClass::Refused(NO_CLUSTERSCAN),
+            Flushtag => CommandClass::Refused(NO_EXTENSIONS),
+            Function | Pubsub if subcommand(args) == "HELP" => CommandClass::Local,
+            Function | Script if subcommand(args) == "KILL" => CommandClass::Keyspace(Action::Kill),
+            Function if command.changes_scripts() => CommandClass::Keyspace(Action::ChangeFunctions),
+            Script => CommandClass::LocalInEngine,
             // Cluster clients add up the answers of all members themselves.
-            Pubsub if call.sees_cluster() || subcommand(args).starts_with("SHARD") => Class::Local,
-            Watch if call.session.is_queueing() => Class::Local,
-            Function | Publish | Pubsub | Spublish | Watch => Class::Single,
-            Exec => Class::Exec,
-            Wait => Class::Wait,
-            _ if spec.flags.has(Flags::SCRIPT) => Class::Single,
-            _ => Class::Local,
+            Pubsub if call.is_cluster_client() || subcommand(args).starts_with("SHARD") => CommandClass::Local,
+            Watch if call.session.is_queueing() => CommandClass::Local,
+            Function | Publish | Pubsub | Spublish | Watch => CommandClass::Single,
+            Exec => CommandClass::Exec,
+            Wait => CommandClass::Wait,
+            _ if spec.flags.has(Flags::SCRIPT) => CommandClass::Single,
+            _ => CommandClass::Local,
         },
     };
-    let uses_bucket = spec.flags.has(Flags::PUBSUB) || !matches!(class, Class::Local | Class::Exec);
-    if uses_bucket && call.session.db.bucket().is_some() { Class::Refused(NO_BUCKETS) } else { class }
+    let uses_bucket = spec.flags.has(Flags::PUBSUB) || !matches!(class, CommandClass::Local | CommandClass::Exec);
+    if uses_bucket && call.session.db.bucket().is_some() { CommandClass::Refused(NO_BUCKETS) } else { class }
 }
 
-fn classify_data(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> Class {
+fn classify_data(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> CommandClass {
     let has_option = |from: usize, name: &str| {
         let is = |at: usize, name: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
         (from..args.len()).any(|at| is(at, name) && (at == from || !is(at - 1, "ifeq") && !is(at - 1, "ifne")))
     };
-    let refusal_of_db = |db: Option<&&[u8]>| call.shared().engine.select(call.session.db, db?).err();
+    let db_error = |db: Option<&&[u8]>| call.shared().engine.select(call.session.db, db?).err();
     match spec.name {
-        "dbsize" => Class::Keyspace(Action::Count),
-        "keys" => Class::Keyspace(Action::List),
-        "scan" => Class::Keyspace(Action::Scan),
-        "randomkey" => Class::Keyspace(Action::Random),
-        "flushdb" => Class::Keyspace(Action::FlushDatabase),
-        "flushall" => Class::Keyspace(Action::FlushAll),
+        "dbsize" => CommandClass::Keyspace(Action::Count),
+        "keys" => CommandClass::Keyspace(Action::List),
+        "scan" => CommandClass::Keyspace(Action::Scan),
+        "randomkey" => CommandClass::Keyspace(Action::Random),
+        "flushdb" => CommandClass::Keyspace(Action::FlushDatabase),
+        "flushall" => CommandClass::Keyspace(Action::FlushAll),
         // The migration would stop if the source got a key in a database that this cluster does not have.
-        "move" => refusal_of_db(args.get(2)).map_or(Class::Single, Class::Refused),
-        "swapdb" => refusal_of_db(args.get(1)).or(refusal_of_db(args.get(2))).map_or(Class::Single, Class::Refused),
+        "move" => db_error(args.get(2)).map_or(CommandClass::Single, CommandClass::Refused),
+        "swapdb" => db_error(args.get(1)).or(db_error(args.get(2))).map_or(CommandClass::Single, CommandClass::Refused),
         "copy" => {
             let db = args.iter().skip(3).skip_while(|arg| !arg.eq_ignore_ascii_case(b"db")).nth(1);
-            refusal_of_db(db).map_or(Class::Single, Class::Refused)
+            db_error(db).map_or(CommandClass::Single, CommandClass::Refused)
         }
-        "set" if has_option(3, "tags") || has_option(3, "iftoken") => Class::Refused(NO_EXTENSIONS),
+        "set" if has_option(3, "tags") || has_option(3, "iftoken") => CommandClass::Refused(NO_EXTENSIONS),
         "sort" | "sort_ro" if call.thread.config.cluster_mode => {
-            sort_refusal_in_cluster(args).map_or(Class::Single, Class::Refused)
+            sort_refusal_in_cluster(args).map_or(CommandClass::Single, CommandClass::Refused)
         }
-        "getex" if has_option(2, "fill") => Class::Refused(NO_EXTENSIONS),
-        _ if spec.group == Group::Memcached => Class::Refused(NO_EXTENSIONS),
-        _ if spec.flags.has(Flags::WRITE) => Class::Single,
-        _ if spec.keys_of(args).is_ok_and(|mut keys| keys.next().is_none()) => Class::LocalInEngine,
-        _ => Class::Single,
+        "getex" if has_option(2, "fill") => CommandClass::Refused(NO_EXTENSIONS),
+        _ if spec.group == Group::Memcached => CommandClass::Refused(NO_EXTENSIONS),
+        _ if spec.flags.has(Flags::WRITE) => CommandClass::Single,
+        _ if spec.keys_of(args).is_ok_and(|mut keys| keys.next().is_none()) => CommandClass::LocalInEngine,
+        _ => CommandClass::Single,
     }
 }
 
@@ -120,11 +120,11 @@ pub(in crate::commands::session) fn append(
     request.keys.extend(keys().map(Box::from));
     request.needs_one_shard |= spec.name == "swapdb";
     request.writes |= !is_repeatable(command);
-    call.session.note_forwarded(call.thread, (spec, args), protocol);
-    Ok(edit_of(call, command))
+    call.session.track_at_source(call.thread, (spec, args), protocol);
+    Ok(reply_edit(call, command))
 }
 
-fn edit_of(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> Edit {
+fn reply_edit(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> Edit {
     let add_uncounted = |kind, channel| Edit::Add(call.shared().pubsub.uncounted(kind, channel));
     match (spec.name, args) {
         ("scan" | "hscan" | "sscan" | "zscan", _) => Edit::MarkCursor,
@@ -174,7 +174,8 @@ fn may_use_all_keys(call: &mut Call<'_>, only_reads: bool) -> bool {
     const ANY_KEY: &[u8] = b"\0\x01\0";
     let Some(rights) = call.session.rights(&call.thread.shared) else { return true };
     let permits = |name: &[u8]| {
-        lookup(name).is_some_and(|spec| rights.permits(&Asked { spec, args: &[name, ANY_KEY], db: call.session.db }))
+        lookup(name)
+            .is_some_and(|spec| rights.permits(&AccessRequest { spec, args: &[name, ANY_KEY], db: call.session.db }))
     };
     permits(b"get") && (only_reads || permits(b"del"))
 }

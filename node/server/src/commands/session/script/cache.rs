@@ -7,10 +7,10 @@ use ringmaster_replica::Access;
 use ringmaster_script::{Interpreter, Script};
 
 use super::NO_SCRIPT;
-use crate::commands::detours::detour_without_keys;
+use crate::commands::detours::keyless_forward_slot;
 use crate::commands::dispatch::{self, Moment};
 use crate::commands::session::{Call, RequestOutcome, Session, client};
-use crate::state::scripts::{NotKilled, Slices};
+use crate::state::scripts::{KillError, TimeSlices};
 use crate::state::thread::Thread;
 
 const BUCKET_BODY_BYTES_MAX: usize = 1 << 20;
@@ -30,7 +30,7 @@ pub(super) fn compile(
     interpreter: &Interpreter,
     bucket: Option<BucketId>,
     (id, body): (&ScriptId, &[u8]),
-    slices: &Slices<'_>,
+    slices: &TimeSlices<'_>,
 ) -> Result<Rc<Script>, String> {
     if bucket.is_some() && body.len() > BUCKET_BODY_BYTES_MAX {
         return Err("ERR a bucket's script may be at most 1 MiB long".into());
@@ -42,28 +42,28 @@ pub(super) fn compile(
 pub(in crate::commands::session) fn script(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let mark = reply.len();
     let thread = call.thread;
-    let Some((bucket, wanted)) =
-        answer_or_change(thread, call.session, call.args, &mut Slices::new(&thread.shared), reply)
+    let Some((bucket, update)) =
+        answer_or_change(thread, call.session, call.args, &mut TimeSlices::new(&thread.shared), reply)
     else {
         return RequestOutcome::Replied;
     };
     let engine = &thread.shared.engine;
     // A former primary forwards this client's scripts to the new primary, which must therefore get the change too.
-    if call.asks_copy() && detour_without_keys(thread, call.session).is_none() {
+    if call.targets_replica() && keyless_forward_slot(thread, call.session).is_none() {
         // Clients send the command to every member in turn. Only the primary changes the shard's replicated cache.
-        if let CacheChange::Insert { body, .. } = wanted {
+        if let CacheChange::Insert { body, .. } = update {
             engine.cache_script_locally(bucket, body);
         }
         return RequestOutcome::Replied;
     }
     // Discard the reply for now, since the change may not be permitted.
     reply.truncate(mark);
-    change(call, reply, |ctx, reply| {
-        match wanted {
+    apply_change(call, reply, |ctx, reply| {
+        match update {
             CacheChange::Insert { body, .. } => reply.bulk(hex(&script_id(body)).as_bytes()),
             CacheChange::Flush => reply.ok(),
         }
-        engine.change_script_cache(bucket, wanted, ctx).into()
+        engine.change_script_cache(bucket, update, ctx).into()
     })
 }
 
@@ -72,7 +72,7 @@ pub(super) fn answer_or_change<'a>(
     thread: &Thread,
     session: &Session,
     args: &'a [&'a [u8]],
-    slices: &mut Slices<'_>,
+    slices: &mut TimeSlices<'_>,
     reply: &mut ReplyBuf,
 ) -> Option<(Option<BucketId>, CacheChange<'a>)> {
     let bucket = bucket_of(thread, session).inspect_err(|error| reply.error(error)).ok()?;
@@ -94,9 +94,9 @@ pub(super) fn answer_or_change<'a>(
             reply.bulk(hex(&id).as_bytes());
             return Some((bucket, CacheChange::Insert { body, is_pinned: true }));
         }
-        (b"EXISTS", asked) => {
-            reply.array(asked.len());
-            for id in asked {
+        (b"EXISTS", ids) => {
+            reply.array(ids.len());
+            for id in ids {
                 let known = parse_id(id).is_some_and(|id| thread.shared.engine.script(bucket, &id).is_some());
                 reply.integer(known.into());
             }
@@ -127,8 +127,8 @@ pub(super) fn answer_or_change<'a>(
 pub(in crate::commands::session) fn kill(thread: &Thread, reply: &mut ReplyBuf) {
     match thread.shared.scripts.kill() {
         Ok(()) => reply.ok(),
-        Err(NotKilled::NoneRuns) => reply.error("NOTBUSY No scripts in execution right now."),
-        Err(NotKilled::HasWritten) => reply.error(
+        Err(KillError::NotBusy) => reply.error("NOTBUSY No scripts in execution right now."),
+        Err(KillError::HasWritten) => reply.error(
             "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
              the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.",
         ),
@@ -136,16 +136,16 @@ pub(in crate::commands::session) fn kill(thread: &Thread, reply: &mut ReplyBuf) 
 }
 
 /// Changes the script cache or the libraries. This passes through the gate like any other write.
-pub(in crate::commands::session) fn change(
+pub(in crate::commands::session) fn apply_change(
     call: &mut Call<'_>,
     reply: &mut ReplyBuf,
-    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> dispatch::Gated,
+    execute: impl FnOnce(&Ctx<'_>, &mut ReplyBuf) -> dispatch::GatedOutcome,
 ) -> RequestOutcome {
     let moment = Moment { now: call.now, wall: call.wall };
     // For a single-shard bucket the proxy sends the change only to that shard, so it must be routed by the bucket's
     // slot.
     let slot = call.session.db.slot().filter(|_| call.session.is_proxied && call.thread.config.cluster_mode);
-    dispatch::gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
+    dispatch::run_gated(call.thread, call.session, Access::Write, slot, moment, reply, execute)
 }
 
 pub(in crate::commands::session) fn parse_id(hex: &[u8]) -> Option<ScriptId> {

@@ -4,11 +4,11 @@
 use ringmaster_engine::{CallOutcome, CommandSpec, Keys, ScriptTxn};
 use ringmaster_script::OUT_OF_MEMORY;
 
-use super::Wanted;
+use super::ScriptRequest;
 use crate::state::thread::Thread;
 
 const TOO_LARGE: &str = "OOM the script exceeded its memory limit, and was rolled back";
-const NO_ROOM: &str = "OOM the script's writes do not fit into the bucket, and were rolled back";
+const BUCKET_FULL: &str = "OOM the script's writes do not fit into the bucket, and were rolled back";
 const KEYLESS: &str = "ERR on this port a script without keys cannot use any, and it changed nothing: pass them in KEYS \
     with one {tag}, or use a bucket with placement OneShard";
 
@@ -24,13 +24,13 @@ pub(super) struct Confinement {
 
 impl Confinement {
     /// Sets a savepoint if the script may have to be rolled back.
-    pub(super) fn begin(thread: &Thread, wanted: &Wanted<'_>, txn: &mut ScriptTxn<'_, '_>) -> Self {
-        let write_bytes_max = wanted.bucket.map(|_| thread.shared.scripts.bucket_memory_bytes_max());
-        let is_partial = wanted.is_proxied && !wanted.script.uses_declared_keys_alone() && !txn.sees_all_keys();
-        if is_partial || wanted.bucket.is_some() {
+    pub(super) fn begin(thread: &Thread, request: &ScriptRequest<'_>, txn: &mut ScriptTxn<'_, '_>) -> Self {
+        let write_bytes_max = request.bucket.map(|_| thread.shared.scripts.bucket_memory_bytes_max());
+        let is_partial = request.is_proxied && !request.script.uses_declared_keys_alone() && !txn.sees_all_keys();
+        if is_partial || request.bucket.is_some() {
             txn.set_savepoint();
         }
-        Self { write_bytes_max, is_partial, has_keys: !wanted.keys.is_empty(), violation: None }
+        Self { write_bytes_max, is_partial, has_keys: !request.keys.is_empty(), violation: None }
     }
 
     /// Whether the script may call a data command. If not, it has to stop.
@@ -51,10 +51,10 @@ impl Confinement {
     }
 
     /// Checks the memory limits. Call after each write or published message.
-    pub(super) fn note_write(&mut self, called: CallOutcome, txn: &ScriptTxn<'_, '_>, published_bytes: usize) {
+    pub(super) fn check_limits(&mut self, called: CallOutcome, txn: &ScriptTxn<'_, '_>, published_bytes: usize) {
         let Some(bytes_max) = self.write_bytes_max else { return };
         if called == CallOutcome::OutOfMemory {
-            self.violation = Some(NO_ROOM.into());
+            self.violation = Some(BUCKET_FULL.into());
         } else if txn.added_bytes().saturating_add(published_bytes) > bytes_max {
             self.violation = Some(TOO_LARGE.into());
         }
@@ -65,11 +65,11 @@ impl Confinement {
     }
 
     /// The error for a script that has to be rolled back. `abort_reason` is set if the interpreter stopped the script.
-    pub(super) fn verdict(&mut self, txn: &ScriptTxn<'_, '_>, ended: Option<&str>) -> Option<String> {
-        let error = self.violation.take().or_else(|| match self.write_bytes_max.and(ended)? {
+    pub(super) fn rollback_error(&mut self, txn: &ScriptTxn<'_, '_>, abort_reason: Option<&str>) -> Option<String> {
+        let error = self.violation.take().or_else(|| match self.write_bytes_max.and(abort_reason)? {
             OUT_OF_MEMORY => Some(TOO_LARGE.into()),
             why => Some(format!("ERR {}, and was rolled back", why.trim_end_matches('.'))),
         });
-        error.or_else(|| txn.has_overfilled_bucket().then(|| NO_ROOM.into()))
+        error.or_else(|| txn.has_overfilled_bucket().then(|| BUCKET_FULL.into()))
     }
 }

@@ -7,14 +7,14 @@ use ringmaster_engine::{Handler, Protocol, ReplyBuf, TxnCommand};
 use ringmaster_replica::Access;
 use ringmaster_ring::ShardEpoch;
 
-use super::{Transaction, deny, run};
+use super::{Transaction, recheck_permissions, run_session_command};
 use crate::commands::dispatch::{self, Moment};
-use crate::commands::session::following::translate::{Class, append, classify};
-use crate::commands::session::following::{NotSent, SourceWait, Then, access_of, admit, send};
+use crate::commands::session::following::translate::{CommandClass, append, classify};
+use crate::commands::session::following::{NextStep, SendError, SourceWait, access_of, admit, send};
 use crate::commands::session::{Call, RequestOutcome, Session};
 use crate::proxy::source::relay::Operation;
 use crate::proxy::source::request::{Edit, NEEDS_ONE_SHARD, Request, Watch, error};
-use crate::proxy::upstream::MOVED_ON;
+use crate::proxy::upstream::NOT_PRIMARY;
 
 impl Session {
     /// Records a WATCH that the source executes.
@@ -34,16 +34,19 @@ pub(in crate::commands::session) fn is_executable(call: &Call<'_>) -> bool {
     !at_proxy_port && !has_lost_watch && transaction.as_ref().is_some_and(|it| !it.refused && !it.crosses_slots)
 }
 
-pub(in crate::commands::session) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+pub(in crate::commands::session) fn exec(
+    call: &mut Call<'_>,
+    reply: &mut ReplyBuf,
+) -> Result<RequestOutcome, SendError> {
     let transaction = call.session.transaction.take().unwrap_or_default();
     let sent = match forward(call, &transaction, reply) {
-        Err(NotSent::Diverted(RequestOutcome::Forward(Some(slot)))) if !transaction.may_be_lent() => {
-            Err(NotSent::Diverted(dispatch::redirect(call.thread, &call.session.client, slot, reply)))
+        Err(SendError::Diverted(RequestOutcome::Forward(Some(slot)))) if !transaction.can_forward() => {
+            Err(SendError::Diverted(dispatch::redirect(call.thread, &call.session.client, slot, reply)))
         }
         sent => sent,
     };
     match sent {
-        Err(NotSent::Diverted(RequestOutcome::Parked | RequestOutcome::Forward(_))) => {
+        Err(SendError::Diverted(RequestOutcome::Parked | RequestOutcome::Forward(_))) => {
             call.session.transaction = Some(transaction)
         }
         _ => call.session.abort_transaction(),
@@ -51,7 +54,7 @@ pub(in crate::commands::session) fn exec(call: &mut Call<'_>, reply: &mut ReplyB
     sent
 }
 
-fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf) -> Result<RequestOutcome, NotSent> {
+fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf) -> Result<RequestOutcome, SendError> {
     let (args, protocol) = (transaction.args(), reply.protocol());
     let mut queued = transaction.queued(&args);
     let needs = |access: &Access| queued.iter().any(|command| access_of(call, *command) == Some(*access));
@@ -61,15 +64,15 @@ fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf)
     let mut request = Request { watch, selects: transaction.db.is_some(), ..Request::default() };
     for command in &queued {
         match classify(call, *command) {
-            Class::Refused(error) => return Err(error.into()),
-            Class::Keyspace(_) if call.topology().is_some_and(|it| it.is_sharded()) => {
+            CommandClass::Refused(error) => return Err(error.into()),
+            CommandClass::Keyspace(_) if call.topology().is_some_and(|it| it.is_sharded()) => {
                 return Err(NEEDS_ONE_SHARD.into());
             }
-            Class::Keyspace(_) => request.needs_one_shard = true,
+            CommandClass::Keyspace(_) => request.needs_one_shard = true,
             _ => {}
         }
     }
-    let mut denials = deny(call.thread, call.session, &mut queued);
+    let mut denials = recheck_permissions(call.thread, call.session, &mut queued);
     let selected = queued.iter().rev().find_map(|it| call.session.selected_by(call.thread, it.spec, it.args));
     request.commands.add(&[b"MULTI"]);
     let edits = queued.iter().enumerate().map(|(at, command)| match denials.remove(&at) {
@@ -78,10 +81,10 @@ fn forward(call: &mut Call<'_>, transaction: &Transaction, reply: &mut ReplyBuf)
     });
     request.edit = Edit::Elements(edits.collect());
     request.commands.add(&[b"EXEC"]);
-    let exchange = send(call, Operation::Request(request), Some(permit), protocol);
+    let proxied = send(call, Operation::Request(request), Some(permit), protocol);
     Ok(match selected {
-        Some(db) => RequestOutcome::AtSource(Box::new(SourceWait { exchange, then: Then::Select(db) })),
-        None => RequestOutcome::Asked(exchange),
+        Some(db) => RequestOutcome::AtSource(Box::new(SourceWait { proxied, next: NextStep::Select(db) })),
+        None => RequestOutcome::Proxied(proxied),
     })
 }
 
@@ -92,19 +95,19 @@ fn add(
     protocol: Protocol,
     request: &mut Request,
 ) -> Edit {
-    if matches!(classify(call, command), Class::Single | Class::Keyspace(_))
+    if matches!(classify(call, command), CommandClass::Single | CommandClass::Keyspace(_))
         || matches!(spec.handler, Handler::Data(_))
         || call.session.selected_by(call.thread, spec, args).is_some()
     {
-        call.session.note_reads(call.thread, (spec, args), protocol, false);
-        call.session.note_reads(call.thread, (spec, args), protocol, true);
+        call.session.track_reads(call.thread, (spec, args), protocol, false);
+        call.session.track_reads(call.thread, (spec, args), protocol, true);
         return append(call, command, protocol, request).unwrap_or_else(|refusal| Edit::Insert(error(refusal)));
     }
     let mut answer = ReplyBuf::new(protocol);
     (call.session.in_transaction, call.session.ignores_restore) = (true, spec.name == "script");
-    run(call.thread, call.session, &command, Moment { now: call.now, wall: call.wall }, &mut answer);
+    run_session_command(call.thread, call.session, &command, Moment { now: call.now, wall: call.wall }, &mut answer);
     (call.session.in_transaction, call.session.ignores_restore) = (false, false);
-    if answer.is_empty() || answer.as_bytes() == MOVED_ON {
+    if answer.is_empty() || answer.as_bytes() == NOT_PRIMARY {
         return Edit::Insert(error("TRYAGAIN the shard's primary is changing, and this command was not executed"));
     }
     Edit::Insert(answer.take())

@@ -3,20 +3,22 @@
 use ringmaster_engine::{CommandSpec, Flags, Handler, Protocol, Routing, TxnCommand};
 use ringmaster_ring::{Database, Slot};
 
-use super::{COMMANDS_IN_ONE_GO, Transaction};
+use super::{Transaction, UNSLICED_COMMANDS_MAX};
 use crate::commands::proxying::{Transport, is_repeatable};
 use crate::commands::session::Session;
 use crate::proxy::exchange::{Part, Target};
 use crate::proxy::merge::Join;
 use crate::proxy::split;
-use crate::routing::{CROSS_SLOT, Entry, Route, route, slot_of};
+use crate::routing::{CROSS_SLOT, ClientMode, Route, route, slot_of};
 use crate::state::config::splits_transactions;
 use crate::state::thread::Thread;
 
-const SEVERAL_SLOTS: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
-const COVERS_ALL: &str = "ERR this command covers all shards, and cannot be a part of a transaction on this port";
-const NOT_ABOUT_DATA: &str = "ERR on this port a transaction can only change data and publish messages";
-const SELECTS: &str = "ERR on this port a transaction cannot use SELECT after WATCH: select the database first";
+const TRANSACTION_CROSS_SLOT: &str = "CROSSSLOT A transaction can only use keys of one slot: give them the same {tag}";
+const COVERS_ALL_SHARDS: &str =
+    "ERR this command covers all shards, and cannot be a part of a transaction on this port";
+const NOT_DATA_COMMAND: &str = "ERR on this port a transaction can only change data and publish messages";
+const SELECT_AFTER_WATCH: &str =
+    "ERR on this port a transaction cannot use SELECT after WATCH: select the database first";
 
 /// Checks whether a request can be queued at the proxy port. Returns its slot if it has exactly one.
 pub(super) fn slot_to_queue(
@@ -26,34 +28,33 @@ pub(super) fn slot_to_queue(
     args: &[&[u8]],
 ) -> Result<Option<Slot>, &'static str> {
     let db = session.db;
-    match route(Entry::Proxy { is_sharded: true }, db, spec, args) {
+    match route(ClientMode::Proxy { is_sharded: true }, db, spec, args) {
         Route::Refused(error) => Err(error),
-        Route::AllShards(_) | Route::AllMembers(_) => Err(COVERS_ALL),
+        Route::AllShards(_) | Route::AllMembers(_) => Err(COVERS_ALL_SHARDS),
         Route::Split if splits_transactions(&thread.shared) => Ok(None),
         _ if db.slot().is_some() => Ok(db.slot()),
-        _ if spec.routing(args) == Some(Routing::Cursor) => Err(COVERS_ALL),
+        _ if spec.routing(args) == Some(Routing::Cursor) => Err(COVERS_ALL_SHARDS),
         _ => slot_of(db, spec, args, true).map_err(|_| CROSS_SLOT),
     }
 }
 
 impl Session {
     /// How EXEC is sent to the primaries. `Local` if its reply is already known.
-    pub(in crate::commands) fn transport_of_transaction(&self, thread: &Thread) -> Transport {
+    pub(in crate::commands) fn exec_transport(&self, thread: &Thread) -> Transport {
         let Some(transaction) = &self.transaction else { return Transport::Local };
-        if transaction.refused || self.refusal_by_proxy(thread, transaction).is_some() || self.detoured.has_lost_watch()
-        {
+        if transaction.refused || self.proxy_error(thread, transaction).is_some() || self.forwarding.has_lost_watch() {
             return Transport::Local;
         }
         let args = transaction.args();
-        let (commands, watched) = (transaction.queued(&args), self.detoured.watched());
+        let (commands, watched) = (transaction.queued(&args), self.forwarding.watched());
         if transaction.crosses_slots {
             let (parts, join) = split::transaction(&commands);
             return Transport::Pooled(parts, join);
         }
         let slot = transaction.slot.or(watched).or(self.db.slot()).unwrap_or(Slot::FIRST);
-        let needs_own =
+        let needs_pinning =
             |command: &TxnCommand<'_>| command.spec.flags.has(Flags::SCRIPT) || command.spec.name == "select";
-        if watched.is_some() || commands.len() > COMMANDS_IN_ONE_GO || commands.iter().any(needs_own) {
+        if watched.is_some() || commands.len() > UNSLICED_COMMANDS_MAX || commands.iter().any(needs_pinning) {
             return Transport::Pinned(slot);
         }
         let mut requests = transaction.as_requests();
@@ -63,26 +64,26 @@ impl Session {
     }
 
     /// Whether the open transaction publishes a message.
-    pub(in crate::commands) fn queues_message(&self) -> bool {
+    pub(in crate::commands) fn has_queued_publish(&self) -> bool {
         self.transaction
             .as_ref()
             .is_some_and(|it| it.commands.iter().any(|command| command.spec.flags.has(Flags::PUBSUB)))
     }
 
     /// The error for a transaction that cannot be proxied.
-    pub(super) fn refusal_by_proxy(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
-        let (watched, specs) = (self.detoured.watched(), || transaction.commands.iter().map(|command| command.spec));
+    pub(super) fn proxy_error(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
+        let (watched, specs) = (self.forwarding.watched(), || transaction.commands.iter().map(|command| command.spec));
         let may_split = || {
             watched.is_none() && specs().all(|spec| spec.flags.has(Flags::WRITE)) && splits_transactions(&thread.shared)
         };
         let watches_other = transaction.slot.zip(watched).is_some_and(|(slot, watched)| slot != watched);
         if watches_other || transaction.crosses_slots && !may_split() {
-            return Some(SEVERAL_SLOTS);
+            return Some(TRANSACTION_CROSS_SLOT);
         }
         if !specs().all(runs_at_primary) {
-            return Some(NOT_ABOUT_DATA);
+            return Some(NOT_DATA_COMMAND);
         }
-        (watched.is_some() && transaction.db.is_some()).then_some(SELECTS)
+        (watched.is_some() && transaction.db.is_some()).then_some(SELECT_AFTER_WATCH)
     }
 
     /// The database that the open transaction selects, if it has a SELECT.
@@ -91,13 +92,13 @@ impl Session {
     }
 
     /// Tracks the keys that the queued commands are about to read at their primary.
-    pub(crate) fn note_queued_reads(&mut self, thread: &Thread, protocol: Protocol) {
+    pub(crate) fn track_queued_reads(&mut self, thread: &Thread, protocol: Protocol) {
         let is_tracked = self.is_tracked();
         let Some(transaction) = self.transaction.take_if(|_| is_tracked) else { return };
         for TxnCommand { spec, args } in transaction.queued(&transaction.args()) {
-            self.note_reads(thread, (spec, args), protocol, false);
+            self.track_reads(thread, (spec, args), protocol, false);
             // Any invalidation that this call causes is queued behind the reply.
-            self.note_reads(thread, (spec, args), protocol, true);
+            self.track_reads(thread, (spec, args), protocol, true);
         }
         self.transaction = Some(transaction);
     }

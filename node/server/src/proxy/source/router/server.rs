@@ -8,15 +8,15 @@ use ringmaster_engine::{Protocol, ReplyBuf, text_of};
 use ringmaster_source::address_of;
 use tokio::time::timeout;
 
-use super::{Context, Pending};
+use super::{Context, PendingRequest};
 use crate::proxy::merge::is_error;
-use crate::proxy::source::link::{Link, REPLY_TOO_LARGE};
+use crate::proxy::source::link::{REPLY_TOO_LARGE, SourceConnection};
 use crate::proxy::source::request::{Request, Watch, encode};
 use crate::state::following::Servers;
 
 /// The reply timeout in seconds, and the shorter timeout for a server that is no longer a primary.
-const SILENCE_S_MAX: u32 = 60;
-const DEPOSED_SILENCE_S_MAX: u32 = 3;
+const REPLY_TIMEOUT_S: u32 = 60;
+const DEPOSED_TIMEOUT_S: u32 = 3;
 /// How long after a blocked command's timeout a PING is sent to wake the server.
 const WAKE_AFTER: Duration = Duration::from_millis(2);
 const ABORTED: &[u8] = b"-EXECABORT Transaction discarded because of: ";
@@ -57,7 +57,7 @@ pub(super) struct Server {
 }
 
 struct Connection {
-    link: Link,
+    inner: SourceConnection,
     address: String,
     db: Option<u8>,
     protocol: Protocol,
@@ -82,7 +82,7 @@ impl Server {
         &mut self,
         context: Context<'_>,
         servers: &Servers,
-        batch: &[Pending<'_>],
+        batch: &[PendingRequest<'_>],
         watches: usize,
     ) -> Vec<Outcome> {
         let mut connection = match self.connect(context, servers).await {
@@ -93,7 +93,7 @@ impl Server {
         if matches!(batch, [only] if only.request.watch == Watch::WatchedExec) && connection.watches != Some(watches) {
             // Keys were watched on another connection, so a change may have gone unnoticed.
             outcomes.push(Outcome::Replied(encode(context.protocol, ReplyBuf::null_array)));
-        } else if let Err(error) = connection.exchange(context, batch, &mut outcomes).await {
+        } else if let Err(error) = connection.send_batch(context, batch, &mut outcomes).await {
             context.shared.following.rediscover.notify_one();
             // A repeated read would get the same reply.
             if error.kind() == REPLY_TOO_LARGE && batch.get(outcomes.len()).is_some_and(|it| !it.request.writes) {
@@ -113,14 +113,14 @@ impl Server {
 
     /// Reuses or opens the connection, and switches it to the client's protocol and database.
     async fn connect(&mut self, context: Context<'_>, servers: &Servers) -> Result<Connection, Outcome> {
-        self.connection.take_if(|connection| connection.link.is_closed());
+        self.connection.take_if(|connection| connection.inner.is_closed());
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => {
                 let stream = servers.source.open(&self.address).await;
                 let stream = stream.map_err(|error| Outcome::Retry { why: error.to_string(), redirect: None })?;
-                let (link, address) = (Link::new(stream, context.reply_bytes_max), self.address.clone());
-                Connection { link, address, db: Some(0), protocol: Protocol::Resp2, watches: None }
+                let (inner, address) = (SourceConnection::new(stream, context.reply_bytes_max), self.address.clone());
+                Connection { inner, address, db: Some(0), protocol: Protocol::Resp2, watches: None }
             }
         };
         let version = if context.protocol == Protocol::Resp3 { 3 } else { 2 };
@@ -128,7 +128,7 @@ impl Server {
         let select = (connection.db != Some(context.db)).then_some(("SELECT", context.db));
         // The requests wait for these replies: after a failed SELECT they would change the wrong database.
         for (name, number) in hello.into_iter().chain(select) {
-            connection.link.queue(&[name.as_bytes(), number.to_string().as_bytes()]);
+            connection.inner.queue(&[name.as_bytes(), number.to_string().as_bytes()]);
             let reply = connection.reply(context).await.map_err(|error| self.broken(&error))?;
             if is_error(&reply) {
                 return Err(outcome_of(reply, &self.address, false));
@@ -143,14 +143,14 @@ impl Server {
 }
 
 impl Connection {
-    async fn exchange(
+    async fn send_batch(
         &mut self,
         context: Context<'_>,
-        batch: &[Pending<'_>],
+        batch: &[PendingRequest<'_>],
         outcomes: &mut Vec<Outcome>,
     ) -> io::Result<()> {
         let preludes: Vec<usize> = batch.iter().map(|pending| self.queue(pending)).collect();
-        for (Pending { request, .. }, prelude) in batch.iter().zip(preludes) {
+        for (PendingRequest { request, .. }, prelude) in batch.iter().zip(preludes) {
             for _ in 0..prelude {
                 self.reply(context).await?;
             }
@@ -162,12 +162,12 @@ impl Connection {
         }
         // Verify a script's redirection with a probe. A script could forge one, to have the source's password sent to
         // any address.
-        for (Pending { request, .. }, outcome) in batch.iter().zip(outcomes) {
+        for (PendingRequest { request, .. }, outcome) in batch.iter().zip(outcomes) {
             if let (Outcome::Replied(reply), Some(key)) = (&*outcome, request.keys.first())
                 && (reply.starts_with(b"-MOVED ") || reply.starts_with(b"-ASK "))
             {
                 let reply = std::mem::replace(outcome, Outcome::Unknown);
-                self.link.queue(&[b"EXISTS", key]);
+                self.inner.queue(&[b"EXISTS", key]);
                 let probe = outcome_of(self.reply(context).await?, &self.address, true);
                 *outcome = if matches!(probe, Outcome::Retry { .. }) { probe } else { reply };
             }
@@ -176,24 +176,24 @@ impl Connection {
     }
 
     /// Queues a request, and returns the number of commands that were inserted before it (UNWATCH, ASKING).
-    fn queue(&mut self, Pending { request, redirect, .. }: &Pending<'_>) -> usize {
+    fn queue(&mut self, PendingRequest { request, redirect, .. }: &PendingRequest<'_>) -> usize {
         let unwatches = matches!(request.watch, Watch::First | Watch::UnwatchedExec) && self.watches.take().is_some();
         let asks = redirect.as_ref().is_some_and(|redirect| redirect.is_ask);
         if unwatches {
-            self.link.queue(&[b"UNWATCH"]);
+            self.inner.queue(&[b"UNWATCH"]);
         }
         if asks {
-            self.link.queue(&[b"ASKING"]);
+            self.inner.queue(&[b"ASKING"]);
         }
-        self.link.queue_all(&request.commands);
+        self.inner.queue_all(&request.commands);
         self.watches.take_if(|_| request.watch == Watch::WatchedExec);
         self.db.take_if(|_| request.selects);
         usize::from(unwatches) + usize::from(asks)
     }
 
     async fn reply_to(&mut self, context: Context<'_>, request: &Request) -> io::Result<Vec<u8>> {
-        if let Some(span) = request.blocks_for {
-            return self.reply_to_blocking(context, span).await;
+        if let Some(duration) = request.blocks_for {
+            return self.reply_to_blocking(context, duration).await;
         }
         let mut refusal = None;
         for _ in 1..request.commands.replies() {
@@ -206,11 +206,11 @@ impl Connection {
 
     /// Waits for the reply to a blocking command. An idle server notices a timeout up to 100 ms late, which would
     /// prolong the pause for the cut-over. Any input wakes the server, so this sends a PING.
-    async fn reply_to_blocking(&mut self, context: Context<'_>, span: Duration) -> io::Result<Vec<u8>> {
-        if let Ok(reply) = timeout(span + WAKE_AFTER, self.link.reply()).await {
+    async fn reply_to_blocking(&mut self, context: Context<'_>, duration: Duration) -> io::Result<Vec<u8>> {
+        if let Ok(reply) = timeout(duration + WAKE_AFTER, self.inner.reply()).await {
             return reply;
         }
-        self.link.queue(&[b"PING"]);
+        self.inner.queue(&[b"PING"]);
         let reply = self.reply(context).await?;
         self.reply(context).await?;
         Ok(reply)
@@ -218,12 +218,12 @@ impl Connection {
 
     async fn reply(&mut self, context: Context<'_>) -> io::Result<Vec<u8>> {
         let mut deposed_s = 0;
-        for _ in 0..SILENCE_S_MAX {
-            if let Ok(reply) = timeout(Duration::from_secs(1), self.link.reply()).await {
+        for _ in 0..REPLY_TIMEOUT_S {
+            if let Ok(reply) = timeout(Duration::from_secs(1), self.inner.reply()).await {
                 return reply;
             }
             deposed_s += u32::from(!context.servers().await.is_ok_and(|servers| servers.is_primary(&self.address)));
-            if deposed_s >= DEPOSED_SILENCE_S_MAX || !context.is_permitted() {
+            if deposed_s >= DEPOSED_TIMEOUT_S || !context.is_permitted() {
                 break;
             }
         }
