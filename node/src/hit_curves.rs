@@ -6,11 +6,11 @@ use ringmaster_engine::{Engine, UnixMs};
 use ringmaster_ring::{HitCurve, Ring};
 use ringmaster_server::Shared;
 
-const UPDATE_EVERY_MS: u64 = 1_000;
+const UPDATE_INTERVAL_MS: u64 = 1_000;
 
 /// Updates the estimates if an update is due. `updated_at` is the time of the last update.
 pub(crate) fn update(engine: &Engine, server: &Shared, updated_at: &mut UnixMs, now: UnixMs) {
-    if now.0.abs_diff(updated_at.0) >= UPDATE_EVERY_MS {
+    if now.0.abs_diff(updated_at.0) >= UPDATE_INTERVAL_MS {
         *updated_at = now;
         engine.update_hit_curves(now, |bucket| server.lookups(bucket));
     }

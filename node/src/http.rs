@@ -35,34 +35,34 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of rings in one response of `/v1/rings`.
 const RINGS_MAX: usize = 16;
 /// How many requests may be queued for the control plane.
-pub const ORDERS_MAX: usize = 256;
+pub const CONTROL_REQUESTS_MAX: usize = 256;
 
 /// A request from an HTTP handler to the control plane.
 #[derive(Debug)]
-pub enum HttpOrder {
+pub enum ControlRequest {
     Propose(Command, oneshot::Sender<ProposalOutcome>),
     Form(Box<Formation>, oneshot::Sender<Result<ProposalOutcome, String>>),
     Disband(oneshot::Sender<()>),
     /// Leave the ring but keep the data, and restart for a generation that has yet to be formed.
-    BeginAnew(Generation, oneshot::Sender<Result<(), String>>),
+    Restart(Generation, oneshot::Sender<Result<(), String>>),
     Succeed(Box<Succession>, oneshot::Sender<Result<ProposalOutcome, String>>),
 }
 
 #[derive(Clone)]
-struct Http {
+struct HttpState {
     reporter: Arc<Reporter>,
     secrets: Secrets,
-    orders: mpsc::Sender<HttpOrder>,
+    requests: mpsc::Sender<ControlRequest>,
     /// The last result of `/readyz`. Without a ring leader it does not change.
     ready: Arc<AtomicBool>,
-    digesting: digests::Turns,
+    digest_queue: digests::Queue,
     backups: Arc<backup::Backups>,
     bridge: bridge::LastReport,
 }
 
-impl Http {
+impl HttpState {
     /// Runs `read` on a blocking thread, so that waiting for the data does not delay other requests.
-    async fn aside<T: Send + 'static>(
+    async fn blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Reporter) -> T + Send + 'static,
     ) -> Result<T, Response> {
@@ -73,14 +73,14 @@ impl Http {
 }
 
 /// Builds the routes of a member's HTTP port.
-pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<HttpOrder>) -> Router {
-    let digesting = digests::Turns::default();
-    let http = Http {
+pub fn router(reporter: Arc<Reporter>, secrets: Secrets, requests: mpsc::Sender<ControlRequest>) -> Router {
+    let digest_queue = digests::Queue::default();
+    let http = HttpState {
         reporter,
         secrets,
-        orders,
+        requests,
         ready: Arc::default(),
-        digesting,
+        digest_queue,
         backups: Arc::default(),
         bridge: Arc::default(),
     };
@@ -101,7 +101,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
         .route("/v1/succeed", post(succeed))
         .route("/v1/snapshot", post(backup::snapshot))
         .route("/v1/restore", post(backup::restore))
-        .route("/v1/bridge", get(bridge::tell).post(bridge::keep))
+        .route("/v1/bridge", get(bridge::fetch).post(bridge::store))
         .route("/v1/export", post(export::export))
         .route("/v1/held", post(held::held))
         .route("/v1/follow", post(backup::follow))
@@ -113,7 +113,7 @@ pub fn router(reporter: Arc<Reporter>, secrets: Secrets, orders: mpsc::Sender<Ht
 }
 
 /// A member is ready if it may be offered to clients: the ring lists it as in sync, or it is a witness.
-async fn readyz(State(http): State<Http>) -> Response {
+async fn readyz(State(http): State<HttpState>) -> Response {
     let holder = http.reporter.holder();
     if let Some(ring) = http.reporter.ring() {
         http.ready.store(ring.is_ready(holder), Ordering::Release);
@@ -137,27 +137,27 @@ fn why_not_ready(ring: Option<&Ring>, holder: Holder) -> String {
     }
 }
 
-async fn metrics(State(http): State<Http>) -> Result<Response, Response> {
+async fn metrics(State(http): State<HttpState>) -> Result<Response, Response> {
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let text = http.aside(Reporter::metrics).await?;
+    let text = http.blocking(Reporter::metrics).await?;
     Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())
 }
 
 /// Returns the ring. Only callers with the ring's secret get the users and their password hashes.
-async fn ring(State(http): State<Http>, headers: HeaderMap) -> Response {
+async fn ring(State(http): State<HttpState>, headers: HeaderMap) -> Response {
     match http.reporter.ring() {
-        Some(ring) if is_known(&http, &headers) => Json(&*ring).into_response(),
+        Some(ring) if has_token(&http, &headers) => Json(&*ring).into_response(),
         Some(ring) => Json(ring.without_users()).into_response(),
         None => (StatusCode::NOT_FOUND, "this process knows no ring\n").into_response(),
     }
 }
 
 /// Only for `ringmaster recover`: see [`Control::logged_ring`](ringmaster_cluster::control::Control::logged_ring).
-async fn logged_ring(State(http): State<Http>, headers: HeaderMap) -> Result<Response, Response> {
-    if !is_known(&http, &headers) {
+async fn logged_ring(State(http): State<HttpState>, headers: HeaderMap) -> Result<Response, Response> {
+    if !has_token(&http, &headers) {
         return Err((StatusCode::UNAUTHORIZED, "this needs the ring's token\n").into_response());
     }
-    Ok(match http.aside(Reporter::logged_ring).await? {
+    Ok(match http.blocking(Reporter::logged_ring).await? {
         Some(ring) => Json(&*ring).into_response(),
         None => (StatusCode::NOT_FOUND, "this process has no ring to tell but that of /v1/ring\n").into_response(),
     })
@@ -172,64 +172,68 @@ struct RingsQuery {
 
 /// Returns the rings of recent commits, for callers that need to see every one: in batches, oldest first, without
 /// users. Non-voters return none.
-async fn rings(State(http): State<Http>, Query(query): Query<RingsQuery>) -> Response {
+async fn rings(State(http): State<HttpState>, Query(query): Query<RingsQuery>) -> Response {
     let mut rings = http.reporter.rings_after(RingEpoch(query.after));
     rings.truncate(RINGS_MAX);
     Json(rings).into_response()
 }
 
-async fn status(State(http): State<Http>) -> Result<Response, Response> {
-    Ok(Json(http.aside(Reporter::status).await?).into_response())
+async fn status(State(http): State<HttpState>) -> Result<Response, Response> {
+    Ok(Json(http.blocking(Reporter::status).await?).into_response())
 }
 
 /// Compares this primary's data with its replicas'. Responds when the check is complete, and reports for each replica
 /// whether it differs.
-async fn check(State(http): State<Http>, headers: HeaderMap) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+async fn check(State(http): State<HttpState>, headers: HeaderMap) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
     Json(http.reporter.driver().check_replicas().await).into_response()
 }
 
-async fn propose(State(http): State<Http>, headers: HeaderMap, Json(command): Json<Command>) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+async fn propose(State(http): State<HttpState>, headers: HeaderMap, Json(command): Json<Command>) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
-    let (answered, answer) = oneshot::channel();
-    if http.orders.send(HttpOrder::Propose(command, answered)).await.is_err() {
-        return unknown("this member is ending");
+    let (reply_to, answer) = oneshot::channel();
+    if http.requests.send(ControlRequest::Propose(command, reply_to)).await.is_err() {
+        return unavailable("this member is ending");
     }
     match answer.await {
         Ok(proposed) => proposed_response(&proposed),
-        Err(_) => unknown("this member is ending"),
+        Err(_) => unavailable("this member is ending"),
     }
 }
 
-async fn form(State(http): State<Http>, headers: HeaderMap, Json(formation): Json<Formation>) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+async fn form(State(http): State<HttpState>, headers: HeaderMap, Json(formation): Json<Formation>) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
-    let (answered, answer) = oneshot::channel();
-    formed(&http, HttpOrder::Form(Box::new(formation), answered), answer).await
+    let (reply_to, answer) = oneshot::channel();
+    request_formation(&http, ControlRequest::Form(Box::new(formation), reply_to), answer).await
 }
 
 /// Forms a generation that succeeds an earlier one.
-async fn succeed(State(http): State<Http>, headers: HeaderMap, Json(succession): Json<Succession>) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+async fn succeed(State(http): State<HttpState>, headers: HeaderMap, Json(succession): Json<Succession>) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
-    let (answered, answer) = oneshot::channel();
-    formed(&http, HttpOrder::Succeed(Box::new(succession), answered), answer).await
+    let (reply_to, answer) = oneshot::channel();
+    request_formation(&http, ControlRequest::Succeed(Box::new(succession), reply_to), answer).await
 }
 
-async fn formed(http: &Http, order: HttpOrder, answer: oneshot::Receiver<Result<ProposalOutcome, String>>) -> Response {
-    if http.orders.send(order).await.is_err() {
-        return unknown("this member is ending");
+async fn request_formation(
+    http: &HttpState,
+    request: ControlRequest,
+    answer: oneshot::Receiver<Result<ProposalOutcome, String>>,
+) -> Response {
+    if http.requests.send(request).await.is_err() {
+        return unavailable("this member is ending");
     }
     match answer.await {
         Ok(Ok(proposed)) => proposed_response(&proposed),
         Ok(Err(why)) => (StatusCode::CONFLICT, Json(ProposalFailure { rejection: None, message: why })).into_response(),
-        Err(_) => unknown("this member is ending"),
+        Err(_) => unavailable("this member is ending"),
     }
 }
 
@@ -239,28 +243,28 @@ struct Recovery {
 }
 
 /// Restarts this member in-process, with its data, for a generation that has yet to be formed. Idempotent.
-async fn recover(State(http): State<Http>, headers: HeaderMap, Json(wanted): Json<Recovery>) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+async fn recover(State(http): State<HttpState>, headers: HeaderMap, Json(recovery): Json<Recovery>) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
-    let (answered, answer) = oneshot::channel();
-    if http.orders.send(HttpOrder::BeginAnew(wanted.generation, answered)).await.is_err() {
-        return unknown("this member is ending");
+    let (reply_to, answer) = oneshot::channel();
+    if http.requests.send(ControlRequest::Restart(recovery.generation, reply_to)).await.is_err() {
+        return unavailable("this member is ending");
     }
     match answer.await {
         Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
         Ok(Err(why)) => (StatusCode::CONFLICT, Json(ProposalFailure { rejection: None, message: why })).into_response(),
-        Err(_) => unknown("this member is ending"),
+        Err(_) => unavailable("this member is ending"),
     }
 }
 
-async fn disband(State(http): State<Http>, headers: HeaderMap) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+async fn disband(State(http): State<HttpState>, headers: HeaderMap) -> Response {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
-    let (answered, answer) = oneshot::channel();
-    if http.orders.send(HttpOrder::Disband(answered)).await.is_err() || answer.await.is_err() {
-        return unknown("this member is ending");
+    let (reply_to, answer) = oneshot::channel();
+    if http.requests.send(ControlRequest::Disband(reply_to)).await.is_err() || answer.await.is_err() {
+        return unavailable("this member is ending");
     }
     StatusCode::NO_CONTENT.into_response()
 }
@@ -273,25 +277,25 @@ fn proposed_response(proposed: &ProposalOutcome) -> Response {
             (StatusCode::CONFLICT, Json(body)).into_response()
         }
         ProposalOutcome::Unknown => {
-            unknown("no leader of the ring answered in time; it may or may not have been applied")
+            unavailable("no leader of the ring answered in time; it may or may not have been applied")
         }
     }
 }
 
-fn unknown(message: &str) -> Response {
+fn unavailable(message: &str) -> Response {
     let body = ProposalFailure { rejection: None, message: message.to_owned() };
     (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
 }
 
 /// Whether the request carries the ring's secret as a bearer token.
-fn is_known(http: &Http, headers: &HeaderMap) -> bool {
+fn has_token(http: &HttpState, headers: &HeaderMap) -> bool {
     let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = given.and_then(|value| value.strip_prefix("Bearer "));
     token.is_some_and(|token| http.secrets.accept(token.trim().as_bytes()))
 }
 
-fn refuse_stranger(http: &Http, headers: &HeaderMap) -> Option<Response> {
-    if is_known(http, headers) {
+fn check_token(http: &HttpState, headers: &HeaderMap) -> Option<Response> {
+    if has_token(http, headers) {
         return None;
     }
     let message = "this needs the ring's secret: `Authorization: Bearer TOKEN`\n";

@@ -18,19 +18,19 @@ use ringmaster_server::Shared;
 
 /// Memory is measured so often that writers cannot fill the container between two measurements, even at this rate.
 const WRITERS_BYTES_PER_MS: u64 = 4 << 20;
-const MEASURE_EVERY_MIN: Duration = Duration::from_millis(5);
-const MEASURE_EVERY_MAX: Duration = Duration::from_millis(100);
+const MEASURE_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const MEASURE_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// How often the container's limit and the memory of its other processes are read, which is more expensive.
-const CONTAINER_EVERY: Duration = Duration::from_millis(500);
+const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A defragmentation round starts when the overhead (memory other than data) has grown by the data's size divided by
 /// this, and by at least `GROWTH_BYTES_MIN`.
 const GROWTH_DIVISOR: u64 = 32;
 const GROWTH_BYTES_MIN: u64 = 4 << 20;
 /// The minimum time between two defragmentation rounds.
-const ROUND_EVERY_MIN: Duration = Duration::from_millis(50);
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// A final round runs this long after the last needed one, for memory that was freed in between. By then, idle threads
 /// for blocking work have exited.
-const LAST_ROUND_AFTER: Duration = Duration::from_secs(2);
+const LAST_ROUND_DELAY: Duration = Duration::from_secs(2);
 /// While writers are nearly stopped, eviction waits at most this long for defragmentation.
 const DEFRAG_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Transparent huge pages are worthwhile from this much data on.
@@ -47,25 +47,25 @@ pub(crate) fn watch(driver: &Arc<Driver<RealEnv>>, shared: &Arc<Shared>) {
 }
 
 /// Runs the monitor until `has_exited` returns true. Must be called on the main thread.
-pub(crate) fn run_until(has_ended: impl Fn() -> bool) {
+pub(crate) fn run_until(has_exited: impl Fn() -> bool) {
     defrag::take_slabs();
     idle::record_activity();
     let (mut monitor, mut measure_at) = (Monitor::new(), Instant::now());
-    while !has_ended() {
+    while !has_exited() {
         if measure_at <= Instant::now() {
             let watched = WATCHED.lock().clone();
             let member = watched.and_then(|(driver, shared)| driver.upgrade().zip(shared.upgrade()));
             let pause = member.and_then(|(driver, shared)| monitor.measure(&driver, &shared));
-            measure_at = Instant::now() + pause.unwrap_or(MEASURE_EVERY_MAX);
+            measure_at = Instant::now() + pause.unwrap_or(MEASURE_INTERVAL_MAX);
         }
-        let pause = defrag::step().inspect(|_| idle::record_activity()).unwrap_or(MEASURE_EVERY_MAX);
+        let pause = defrag::step().inspect(|_| idle::record_activity()).unwrap_or(MEASURE_INTERVAL_MAX);
         idle::sleep(pause.min(measure_at.saturating_duration_since(Instant::now())));
     }
 }
 
 pub(crate) fn samples() -> [Sample; 5] {
     let gauge = |name, help, value: u64| ringmaster_runtime::stats::gauge(name, help, value as f64);
-    let (figures, limit) = (defrag::stats(), cgroup::own().and_then(cgroup::Cgroup::limit));
+    let (stats, limit) = (defrag::stats(), cgroup::own().and_then(cgroup::Cgroup::limit));
     let levels =
         "0 none, 1 defragmenting harder, 2 slowing writes, 3 evicting or refusing writes for the container's limit";
     [
@@ -74,10 +74,10 @@ pub(crate) fn samples() -> [Sample; 5] {
             "Resident memory of the process",
             ringmaster_runtime::memory::resident_bytes().unwrap_or(0),
         ),
-        gauge("memory_fragmented_bytes", "Memory that defragmentation can free", figures.fragmented_bytes),
+        gauge("memory_fragmented_bytes", "Memory that defragmentation can free", stats.fragmented_bytes),
         gauge("memory_container_limit_bytes", "Memory limit of the container; 0 for none", limit.unwrap_or(0)),
         gauge("memory_pressure", levels, level()),
-        Sample { name: "defrag_moves", help: "Allocations moved", value: SampleValue::Counter(figures.moved) },
+        Sample { name: "defrag_moves", help: "Allocations moved", value: SampleValue::Counter(stats.moved) },
     ]
 }
 
@@ -94,12 +94,12 @@ struct Monitor {
     round_began: Instant,
     is_last_round_due: bool,
     /// The lowest overhead (memory other than data) since the last round.
-    beside_data_bytes: u64,
+    overhead_bytes_min: u64,
     /// Set while a pressure decision waits for defragmentation: from this round on, defragmentation must find nothing
     /// to free.
     awaited_round: Option<(u64, Instant)>,
     /// The peak resident memory since defragmentation began to free scattered pages.
-    scattered_from_bytes: u64,
+    defrag_peak_bytes: u64,
 }
 
 impl Monitor {
@@ -114,9 +114,9 @@ impl Monitor {
             urgency: Urgency::Usual,
             round_began: Instant::now(),
             is_last_round_due: false,
-            beside_data_bytes: u64::MAX,
+            overhead_bytes_min: u64::MAX,
             awaited_round: None,
-            scattered_from_bytes: 0,
+            defrag_peak_bytes: 0,
         }
     }
 
@@ -142,19 +142,19 @@ impl Monitor {
         (self.decision, *LEVEL.lock()) = (decision, decision.level);
         driver.report_memory(decision.demand, decision.is_exhausted);
         self.begin_round_if_due(driver, shared, resident, data_bytes);
-        self.choose_pages(resident, data_bytes);
+        self.update_huge_pages(resident, data_bytes);
         let free_bytes = self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(held_bytes));
-        let is_short = decision.level > Level::None;
-        if is_short || decision.demand != Demand::default() {
+        let has_pressure = decision.level > Level::None;
+        if has_pressure || decision.demand != Demand::default() {
             idle::record_activity();
         }
-        let pause = Duration::from_millis(free_bytes / WRITERS_BYTES_PER_MS / if is_short { 4 } else { 1 });
-        Some(pause.clamp(MEASURE_EVERY_MIN, MEASURE_EVERY_MAX))
+        let pause = Duration::from_millis(free_bytes / WRITERS_BYTES_PER_MS / if has_pressure { 4 } else { 1 });
+        Some(pause.clamp(MEASURE_INTERVAL_MIN, MEASURE_INTERVAL_MAX))
     }
 
     fn read_container(&mut self, resident: Resident) {
         let Some(group) = cgroup::own() else { return };
-        if self.container_read_at.is_none_or(|at| at.elapsed() >= CONTAINER_EVERY) {
+        if self.container_read_at.is_none_or(|at| at.elapsed() >= CGROUP_POLL_INTERVAL) {
             self.limit_bytes = group.limit();
             let held = self.limit_bytes.and_then(|_| group.held_bytes()).unwrap_or(0);
             let [_, last] = self.other_bytes;
@@ -170,17 +170,17 @@ impl Monitor {
             _ if shared.defragments() => (Urgency::Usual, data_bytes / GROWTH_DIVISOR),
             _ => (Urgency::Off, data_bytes / GROWTH_DIVISOR),
         };
-        let beside_data = resident.anonymous_bytes.saturating_sub(data_bytes);
-        self.beside_data_bytes = self.beside_data_bytes.min(beside_data);
-        let has_grown = beside_data - self.beside_data_bytes >= growth_bytes.max(GROWTH_BYTES_MIN);
+        let overhead = resident.anonymous_bytes.saturating_sub(data_bytes);
+        self.overhead_bytes_min = self.overhead_bytes_min.min(overhead);
+        let has_grown = overhead - self.overhead_bytes_min >= growth_bytes.max(GROWTH_BYTES_MIN);
         let is_needed = has_grown || awaits_defrag || urgency != self.urgency;
         let since = self.round_began.elapsed();
         if !awaits_defrag {
             self.awaited_round = None;
         }
-        if is_needed && since >= ROUND_EVERY_MIN || self.is_last_round_due && since >= LAST_ROUND_AFTER {
+        if is_needed && since >= ROUND_INTERVAL_MIN || self.is_last_round_due && since >= LAST_ROUND_DELAY {
             let round = defrag::begin_round(Arc::downgrade(driver.engine()), urgency);
-            (self.urgency, self.round_began, self.beside_data_bytes) = (urgency, Instant::now(), beside_data);
+            (self.urgency, self.round_began, self.overhead_bytes_min) = (urgency, Instant::now(), overhead);
             self.is_last_round_due = is_needed;
             self.awaited_round = self.awaited_round.or(awaits_defrag.then_some((round, self.round_began)));
         }
@@ -188,13 +188,13 @@ impl Monitor {
 
     /// The kernel merges small pages into huge pages on its own, which would fill the gaps that defragmentation has
     /// freed. So huge pages are disabled until data has filled these gaps.
-    fn choose_pages(&mut self, resident: Resident, data_bytes: u64) {
+    fn update_huge_pages(&mut self, resident: Resident, data_bytes: u64) {
         if data_bytes < LARGE_PAGES_FROM_BYTES {
-            self.scattered_from_bytes = 0;
+            self.defrag_peak_bytes = 0;
         } else if defrag::stats().is_running {
-            self.scattered_from_bytes = self.scattered_from_bytes.max(resident.bytes);
+            self.defrag_peak_bytes = self.defrag_peak_bytes.max(resident.bytes);
         }
-        let has_gaps = resident.bytes < self.scattered_from_bytes - self.scattered_from_bytes / 16;
+        let has_gaps = resident.bytes < self.defrag_peak_bytes - self.defrag_peak_bytes / 16;
         heap::allow_large_pages(
             data_bytes >= LARGE_PAGES_FROM_BYTES && !has_gaps && self.decision.level == Level::None,
         );

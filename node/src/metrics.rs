@@ -19,7 +19,7 @@ use ringmaster_cluster::CheckCounters;
 use ringmaster_ring::{HitCurve, StorageCause};
 use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, TimeHistogram};
 
-pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: Labelled) -> String {
+pub(crate) fn text(samples: Vec<Sample>, check: &CheckCounters, labelled: LabelledMetrics) -> String {
     let mut registry = Registry::with_prefix("ringmaster");
     for Sample { name, help, value } in samples {
         match value {
@@ -50,26 +50,26 @@ fn register_check(registry: &mut Registry, CheckCounters { busy_ns, bytes, passe
 
 /// The metrics that have labels.
 #[derive(Debug)]
-pub(crate) struct Labelled {
+pub(crate) struct LabelledMetrics {
     pub(crate) policy: &'static str,
     pub(crate) commands: Vec<CommandTotals>,
-    pub(crate) clients: Connected,
+    pub(crate) clients: ClientCounts,
     pub(crate) storage_problem: Option<StorageCause>,
     pub(crate) hit_curves: BTreeMap<String, HitCurve>,
 }
 
 /// How many clients are connected.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Connected {
+pub(crate) struct ClientCounts {
     pub(crate) plain: u64,
     /// `None` if TLS is not enabled for clients.
     pub(crate) over_tls: Option<u64>,
 }
 
 /// A per-command metric: its name, its help text, and the function that reads its value.
-type OfCommand = (&'static str, &'static str, fn(&CommandTotals) -> f64);
+type CommandMetric = (&'static str, &'static str, fn(&CommandTotals) -> f64);
 
-const OF_COMMANDS: [OfCommand; 3] = [
+const COMMAND_METRICS: [CommandMetric; 3] = [
     ("command_calls", "Requests, by command", |command| command.calls.saturating_add(command.rejected) as f64),
     ("command_failures", "Requests answered with an error, by command", |command| {
         command.failed.saturating_add(command.rejected) as f64
@@ -77,13 +77,13 @@ const OF_COMMANDS: [OfCommand; 3] = [
     ("command_seconds", "Time spent on executing, by command, as an estimate", |command| seconds(command.timed_ns)),
 ];
 
-impl Collector for Labelled {
+impl Collector for LabelledMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("policy", self.policy)];
         let mut info = encoder.encode_descriptor("info", "What this member is", None, MetricType::Gauge)?;
         info.encode_family(&labels)?.encode_gauge(&1_i64)?;
         let mut clients = encoder.encode_descriptor("clients", "Clients connected", None, MetricType::Gauge)?;
-        let Connected { plain, over_tls } = self.clients;
+        let ClientCounts { plain, over_tls } = self.clients;
         match over_tls {
             None => clients.encode_gauge(&(plain as f64))?,
             Some(over_tls) => {
@@ -97,7 +97,7 @@ impl Collector for Labelled {
             problem.encode_family(&[("cause", format!("{cause:?}"))])?.encode_gauge(&1_i64)?;
         }
         encode_hit_curves(&mut encoder, &self.hit_curves)?;
-        for (name, help, value) in OF_COMMANDS {
+        for (name, help, value) in COMMAND_METRICS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for command in &self.commands {
                 let labels = [("command", command.name)];
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_have_their_numbers_and_one_histogram() {
+    fn each_command_has_its_own_counters_and_all_share_one_histogram() {
         let mut times = TimeHistogram::default();
         times.record(3_000, 4);
         times.record(u64::MAX, 1);
@@ -169,10 +169,10 @@ mod tests {
         let text = text(
             Vec::new(),
             &CheckCounters::default(),
-            Labelled {
+            LabelledMetrics {
                 policy: "noeviction",
                 commands,
-                clients: Connected { plain: 3, over_tls: Some(4) },
+                clients: ClientCounts { plain: 3, over_tls: Some(4) },
                 storage_problem: None,
                 hit_curves: [("shop".into(), curve(Some([0.25, 0.75, 1.0]))), ("quiet".into(), curve(None))].into(),
             },

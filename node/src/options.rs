@@ -17,7 +17,7 @@ use ringmaster_server::{ClientLimits, DebugCommand, ProtocolPort, ProxyPort, Sen
 use ringmaster_tls::{CertificateFiles, ClientCertificates, UserField};
 
 /// The default proxy port.
-const OUTSIDE_PORT: u16 = 6378;
+const PROXY_PORT: u16 = 6378;
 /// The default port of the HTTP API.
 const HTTP_API_PORT: u16 = 8080;
 
@@ -299,15 +299,15 @@ impl Options {
     /// The address to listen on.
     #[must_use]
     pub fn bind(&self) -> &str {
-        let every = if self.announce_host.contains(':') { "::" } else { "0.0.0.0" };
-        self.bind.as_deref().unwrap_or(every)
+        let wildcard = if self.announce_host.contains(':') { "::" } else { "0.0.0.0" };
+        self.bind.as_deref().unwrap_or(wildcard)
     }
 
     /// The proxy port, where the whole cluster looks like one server.
     #[must_use]
-    pub fn outside_port(&self) -> ProxyPort {
+    pub fn proxy_port(&self) -> ProxyPort {
         match self.outside_port {
-            None => ProxyPort::IfFree(OUTSIDE_PORT),
+            None => ProxyPort::IfFree(PROXY_PORT),
             Some(0) => ProxyPort::None,
             Some(port) => ProxyPort::At(port),
         }
@@ -318,7 +318,7 @@ impl Options {
     pub fn protocol_ports(&self) -> [ProtocolPort; 2] {
         let ports = [(self.memcached_port, ringmaster_ring::MEMCACHED_PORT), (self.http_api_port, HTTP_API_PORT)];
         ports.map(|port| match port {
-            (None, usual) => ProtocolPort::ForBuckets(usual),
+            (None, default) => ProtocolPort::ForBuckets(default),
             (Some(0), _) => ProtocolPort::None,
             (Some(port), _) => ProtocolPort::At(port),
         })
@@ -327,13 +327,14 @@ impl Options {
     /// The limits on the resources that clients may use.
     #[must_use]
     pub fn client_limits(&self) -> ClientLimits {
-        let together = match (self.client_memory, self.shard, self.memory_max) {
+        let total_bytes = match (self.client_memory, self.shard, self.memory_max) {
             (Some(given), ..) => given,
             (None, Some(_), 0) => 0,
             // A witness has no data, but it still runs in a pod with limited memory.
             (None, _, data) => usize::try_from(ClientLimits::default_memory(data)).unwrap_or(usize::MAX),
         };
-        let mut limits = ClientLimits { connections_max: self.connections_max, ..ClientLimits::with_memory(together) };
+        let mut limits =
+            ClientLimits { connections_max: self.connections_max, ..ClientLimits::with_memory(total_bytes) };
         for (name, value) in &self.client_limit {
             // `parse_limit` has already validated the limit.
             drop(set_limit(&mut limits, name, value));
@@ -383,18 +384,18 @@ fn with_config(args: Vec<OsString>, path: &std::path::Path, text: &str) -> Resul
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why: &str| OptionsError::ConfigLine { path: path.into(), line: index + 1, why: why.to_owned() };
-        let (option, value) = line.split_once('=').ok_or_else(|| wrong("expected `option = value`"))?;
+        let invalid = |why: &str| OptionsError::ConfigLine { path: path.into(), line: index + 1, why: why.to_owned() };
+        let (option, value) = line.split_once('=').ok_or_else(|| invalid("expected `option = value`"))?;
         let option = option.trim().to_owned();
         if lines.insert(option.clone(), value.trim().to_owned()).is_some() {
-            return Err(wrong(&format!("{option} is given twice")));
+            return Err(invalid(&format!("{option} is given twice")));
         }
     }
     let is_given = |option: &str| {
         let (flag, with_value) = (format!("--{option}"), format!("--{option}="));
         let variable = format!("RINGMASTER_{}", option.to_uppercase().replace('-', "_"));
-        let on_line = args.iter().filter_map(|a| a.to_str()).any(|a| a == flag || a.starts_with(&with_value));
-        on_line || std::env::var_os(variable).is_some()
+        let is_flag = args.iter().filter_map(|a| a.to_str()).any(|a| a == flag || a.starts_with(&with_value));
+        is_flag || std::env::var_os(variable).is_some()
     };
     let from_file = lines.iter().filter(|(option, _)| !is_given(option));
     let from_file: Vec<OsString> = from_file.map(|(option, value)| format!("--{option}={value}").into()).collect();
@@ -440,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_values_name_their_option() {
+    fn the_error_for_an_invalid_value_names_its_option() {
         for (wrong, named) in [
             ("--shard=x", "--shard"),
             ("--policy=lru", "--policy"),
@@ -459,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn one_client_may_hold_half_of_what_the_members_memory_leaves_for_all() {
+    fn one_client_may_use_half_of_the_total_client_memory() {
         let limits = |extra: &[&str]| read(extra).unwrap().client_limits();
         for small in [limits(&["--shard=0", "--memory-max=268435456"]), limits(&[])] {
             assert_eq!((small.memory_bytes_max, small.argument_bytes_max), (64 << 20, 32 << 20));
@@ -469,12 +470,12 @@ mod tests {
         let generous = limits(&["--shard=0", "--memory-max=268435456", "--client-memory=134217728"]);
         assert_eq!((generous.memory_bytes_max, generous.argument_bytes_max), (128 << 20, 64 << 20));
         let given = ["--client-limit=proto-max-bulk-len=2mb", "--client-limit=client-output-buffer-limit=pubsub 9 8 7"];
-        let told = limits(&given);
-        assert_eq!((told.argument_bytes_max, told.messages.soft_s), (2 << 20, 7));
+        let explicit = limits(&given);
+        assert_eq!((explicit.argument_bytes_max, explicit.messages.soft_s), (2 << 20, 7));
     }
 
     #[test]
-    fn the_file_fills_in_what_flags_leave_open() {
+    fn the_config_file_sets_options_that_no_flag_sets() {
         let directory = std::env::temp_dir().join(format!("ringmaster-options-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
         let file = directory.join("node.conf");

@@ -31,7 +31,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::http::{HttpOrder, ORDERS_MAX, TlsOrPlain, router};
+use crate::http::{CONTROL_REQUESTS_MAX, ControlRequest, TlsOrPlain, router};
 use crate::memory_monitor;
 use crate::options::{Options, OptionsError};
 use crate::status::Reporter;
@@ -39,27 +39,27 @@ use crate::status::Reporter;
 /// The maximum drift between two clocks, in parts per million. Leases allow for it.
 const DRIFT_PPM: u32 = 1_000;
 /// How often the housekeeper removes expired keys and evicts keys to get below the memory limit.
-const HOUSEKEEPING: Duration = Duration::from_millis(50);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(50);
 /// How many keys one round of housekeeping may process.
 const HOUSEKEEPING_KEYS: usize = 10_000;
 /// File descriptors reserved for uses other than clients: peer connections, the Raft log and HTTP requests.
-const FILES_KEPT: usize = 256;
+const FILES_RESERVED: usize = 256;
 /// How often a member checks that its serving threads are making progress.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a member that is shutting down checks whether it may exit.
-const LEAVING_LOOK: Duration = Duration::from_millis(100);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long Raft may take to stop.
-const STOPPED_WITHIN: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a member that holds data retries a failed restart.
-const BEGIN_EVERY: Duration = Duration::from_secs(1);
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an in-process restart is delayed, so that the HTTP response to the request for it can be sent.
-const ANSWER_LIMIT: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// If a serving thread is stuck for this many polls (30 seconds), the member is useless to its clients.
-const STUCK_LOOKS_MAX: u32 = 60;
+const STUCK_POLLS_MAX: u32 = 60;
 /// The stack size that Linux gives a main thread.
 const CONTROL_STACK_BYTES: usize = 8 << 20;
 /// How soon an idle thread for blocking work exits. Until then, the data that it has allocated cannot be defragmented.
-const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(250);
+const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(250);
 
 /// Refuses to start in a pod that would harm the cluster.
 fn check_pod() -> Result<(), String> {
@@ -104,16 +104,16 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     // Use colours only on a terminal: in a file, their codes are noise.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(std::io::stderr().is_terminal());
     options.log_format.install(log.with_writer(std::io::stderr));
-    allow_files();
+    raise_file_limit();
     // Only the main thread can take over the memory of threads that have exited, so the memory monitor runs on the main
     // thread.
     let control = thread::Builder::new().name("control".into()).stack_size(CONTROL_STACK_BYTES);
-    let control = control.spawn(move || live(options));
-    let ended = control.context("the control thread").and_then(|control| {
+    let control = control.spawn(move || run_generations(options));
+    let result = control.context("the control thread").and_then(|control| {
         memory_monitor::run_until(|| control.is_finished());
         control.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -123,28 +123,28 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 /// Runs the member for the life of the process, restarting it for each new generation of the ring that it joins.
-fn live(mut options: Options) -> anyhow::Result<()> {
-    let mut legacy = None;
+fn run_generations(mut options: Options) -> anyhow::Result<()> {
+    let mut carryover = None;
     let storage = options.storage();
     loop {
-        let member = match Member::start(&options, storage.as_ref(), legacy.as_ref()) {
+        let member = match Member::start(&options, storage.as_ref(), carryover.as_ref()) {
             Ok(member) => member,
             // Do not exit: this process may hold the last copy of its shard.
-            Err(error) if legacy.is_some() => {
+            Err(error) if carryover.is_some() => {
                 tracing::error!("cannot begin anew, and tries again: {error:#}");
-                thread::sleep(BEGIN_EVERY);
+                thread::sleep(RESTART_INTERVAL);
                 continue;
             }
             Err(error) => return Err(error),
         };
-        let Some((generation, stays)) = member.run() else { return Ok(()) };
+        let Some((generation, next_carryover)) = member.run() else { return Ok(()) };
         options.generation = generation;
-        legacy = Some(stays);
+        carryover = Some(next_carryover);
     }
 }
 
 /// Raises the limit on open files, and thus sockets, to the hard limit. Container runtimes set a low soft limit.
-fn allow_files() {
+fn raise_file_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If this fails, the member still works, but for fewer clients.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -153,7 +153,7 @@ fn allow_files() {
 /// Caps `wanted` by the file descriptors that the member does not need itself. A forwarded client uses two.
 fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
     let files = ringmaster_runtime::env::open_files_limit();
-    let possible = files.saturating_sub(FILES_KEPT + files / ringmaster_runtime::env::OPEN_DIVISOR)
+    let possible = files.saturating_sub(FILES_RESERVED + files / ringmaster_runtime::env::OPEN_DIVISOR)
         / if cluster_mode { 1 } else { 2 };
     if possible < wanted {
         tracing::warn!(files, "there are files for {possible} clients, not for {wanted}");
@@ -164,12 +164,12 @@ fn connections_max(wanted: usize, cluster_mode: bool) -> usize {
 /// A member whose threads have started.
 struct Member {
     control_runtime: Runtime,
-    asked_to_end: Signals,
+    signals: Signals,
     control: Arc<Control<RealEnv>>,
     serving: ServeHandle,
     shared: Arc<Shared>,
     threads: Threads,
-    orders: mpsc::Receiver<HttpOrder>,
+    requests: mpsc::Receiver<ControlRequest>,
     /// The ring that this process had before its in-process restart, if there was one.
     former: Option<FormerRing>,
     storage: Option<Storage>,
@@ -190,27 +190,31 @@ impl Signals {
 
 impl Member {
     /// After an in-process restart, `carryover` has the data and state of the previous generation.
-    fn start(options: &Options, storage: Option<&StorageConfig>, legacy: Option<&Carryover>) -> anyhow::Result<Self> {
+    fn start(
+        options: &Options,
+        storage: Option<&StorageConfig>,
+        carryover: Option<&Carryover>,
+    ) -> anyhow::Result<Self> {
         let control_runtime = Builder::new_current_thread().enable_all().build()?;
         // Register signal handlers first: PID 1 of a container ignores signals that it has no handler for, and a pod
         // may be deleted while it starts.
-        let asked_to_end = control_runtime.block_on(async { Signals::listen() })?;
+        let signals = control_runtime.block_on(async { Signals::listen() })?;
         let secrets = read_secrets(options)?;
         let boot = BootId(rand::random());
         let holder = Holder { member: options.member, boot };
         let data_dir = || format!("--data-dir {}", options.data_dir.display());
-        let of_storage = storage.iter().flat_map(|storage| [&*storage.directory, &*storage.log_directory]);
-        let of_ring = (storage.is_some() || options.storage_lasts).then_some(&*options.data_dir);
-        let _locks = DirectoryLocks::take(of_storage.chain(of_ring))?;
+        let storage_dirs = storage.iter().flat_map(|storage| [&*storage.directory, &*storage.log_directory]);
+        let raft_dir = (storage.is_some() || options.storage_lasts).then_some(&*options.data_dir);
+        let _locks = DirectoryLocks::take(storage_dirs.chain(raft_dir))?;
         let disk = RealDisk::open(&options.data_dir).with_context(data_dir)?;
-        let generation = control_runtime.block_on(settle_generation(&disk, options)).with_context(data_dir)?;
+        let generation = control_runtime.block_on(resolve_generation(&disk, options)).with_context(data_dir)?;
         let identity =
             Identity { cluster: options.cluster, generation, member: options.member, boot, secrets: secrets.clone() };
         let keys = MemberKeys::new(&secrets).context("the keys of members")?;
         let wants_tls = options.certificate_files().is_some();
         let env = RealEnv::new(options.bind(), disk).with_tls(keys.clone(), wants_tls);
         let env = env.in_namespace(options.pod_namespace.as_deref());
-        let engine = legacy.map(|legacy| Arc::clone(&legacy.engine));
+        let engine = carryover.map(|carryover| Arc::clone(&carryover.engine));
         let engine = engine.unwrap_or_else(|| Arc::new(Engine::new(engine_config(options, &secrets))));
         // Keys that are loaded from files get their idle times relative to this time.
         engine.set_now(ringmaster_engine::UnixMs(wall_now_ms()));
@@ -218,14 +222,14 @@ impl Member {
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate));
         let (wake_shared, held) = (Arc::clone(&shared), Arc::clone(&shared));
-        let graveyard = LazyFree::open(Arc::clone(&engine))?;
+        let lazy_free = LazyFree::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
             let core = MemberCore::new(MemberCoreConfig {
                 me: holder.member,
                 boot,
                 shard,
                 drift_ppm: DRIFT_PPM,
-                held: legacy.map_or_else(HeldLog::default, |legacy| legacy.held.clone()),
+                held: carryover.map_or_else(HeldLog::default, |carryover| carryover.held.clone()),
             });
             match storage {
                 Some(storage) => core.with_disk(storage.sync, options.storage_lasts),
@@ -241,7 +245,7 @@ impl Member {
             replica,
             lead: LeaderCore::default(),
             wake: Box::new(move || wake_shared.wake()),
-            hold_writes: Box::new(move |span| held.hold_writes(span)),
+            hold_writes: Box::new(move |duration| held.hold_writes(duration)),
             free_data: Box::new(lazy_free::for_discarded(Arc::clone(&gate))),
             fatal: Box::new(|why| {
                 tracing::error!(why, "this process cannot go on");
@@ -260,7 +264,7 @@ impl Member {
         shared.set_bus(bus);
         let mut threads = Threads::default();
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
-        start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, graveyard)?;
+        start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, lazy_free)?;
         memory_monitor::watch(control.driver(), &shared);
         // Load the users before the first client connects.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
@@ -273,20 +277,20 @@ impl Member {
             shared.offer_tls(tls);
         }
         let serving = serve::start(serve_config(options), Arc::clone(&shared))?;
-        let (to_control, orders) = mpsc::channel(ORDERS_MAX);
+        let (to_control, requests) = mpsc::channel(CONTROL_REQUESTS_MAX);
         let clients: Arc<Shared> = Arc::clone(&shared);
-        let former = legacy.and_then(|legacy| legacy.former.clone());
+        let former = carryover.and_then(|carryover| carryover.former.clone());
         let reporter = Reporter::new(Arc::clone(&control), clients, former.clone(), options.memory_beside_data);
         let reporter = Arc::new(reporter.with_storage(report.clone()));
         start_http(&mut threads, options, reporter, secrets, wants_tls.then_some(keys), to_control)?;
         // This must be the last step that can fail, because nothing would stop the storage thread after a later
         // failure.
         let storage = storage.zip(report).map(|(storage, report)| {
-            let (runtime, held) = (control_runtime.handle().clone(), legacy.map(|legacy| legacy.held.clone()));
+            let (runtime, held) = (control_runtime.handle().clone(), carryover.map(|carryover| carryover.held.clone()));
             Storage::start(storage, control.driver(), control.identity(), runtime, held, report)
         });
         let storage = storage.transpose()?;
-        if legacy.is_some_and(|legacy| legacy.is_leaving) {
+        if carryover.is_some_and(|carryover| carryover.is_leaving) {
             control.leave();
         }
         tracing::info!(
@@ -297,34 +301,34 @@ impl Member {
             client_port = options.client_port,
             "started"
         );
-        Ok(Self { control_runtime, asked_to_end, control, serving, shared, threads, orders, former, storage, _locks })
+        Ok(Self { control_runtime, signals, control, serving, shared, threads, requests, former, storage, _locks })
     }
 
     /// Serves until the process may exit or must restart in-process. For a restart, returns the new generation and the
     /// state to carry over.
     fn run(mut self) -> Option<(Generation, Carryover)> {
-        let next = self.control_runtime.block_on(serve_on(
+        let next = self.control_runtime.block_on(control_loop(
             &self.control,
             &self.shared,
-            &mut self.asked_to_end,
-            &mut self.orders,
+            &mut self.signals,
+            &mut self.requests,
             self.former.is_some(),
         ));
         let Self {
             control_runtime,
-            asked_to_end: _,
+            signals: _,
             control,
             serving,
             shared: _,
             threads,
-            orders: _,
+            requests: _,
             former,
             storage,
             _locks,
         } = self;
         serving.shutdown();
         // Raft's task does not stop while it waits for disk space.
-        let stopped = control_runtime.block_on(async { tokio::time::timeout(STOPPED_WITHIN, control.stop()).await });
+        let stopped = control_runtime.block_on(async { tokio::time::timeout(STOP_TIMEOUT, control.stop()).await });
         if stopped.is_err() {
             tracing::warn!("ended in the middle of a change of the ring's log");
         }
@@ -351,37 +355,37 @@ impl Member {
 }
 
 /// Handles requests and signals. Returns `None` when the process may exit, or the generation for which it must restart.
-async fn serve_on(
+async fn control_loop(
     control: &Arc<Control<RealEnv>>,
     shared: &Shared,
-    asked_to_end: &mut Signals,
-    orders: &mut mpsc::Receiver<HttpOrder>,
-    has_begun_anew: bool,
+    signals: &mut Signals,
+    requests: &mut mpsc::Receiver<ControlRequest>,
+    has_restarted: bool,
 ) -> Option<Generation> {
-    let mut watchdog = Watchdog::new(STUCK_LOOKS_MAX);
+    let mut watchdog = Watchdog::new(STUCK_POLLS_MAX);
     loop {
         tokio::select! {
             biased;
-            Some(order) = orders.recv() => match order {
-                HttpOrder::BeginAnew(generation, answer) => {
-                    if let Some(next) = begin_anew(control, generation, answer).await {
+            Some(request) = requests.recv() => match request {
+                ControlRequest::Restart(generation, answer) => {
+                    if let Some(next) = prepare_restart(control, generation, answer).await {
                         return Some(next);
                     }
                 }
-                order => take_order(control, order),
+                request => handle_request(control, request),
             },
-            _ = asked_to_end.terminate.recv() => start_leaving(control),
-            _ = asked_to_end.interrupt.recv() => start_leaving(control),
-            () = tokio::time::sleep(if control.is_leaving() { LEAVING_LOOK } else { LOOK }) => {
+            _ = signals.terminate.recv() => start_leaving(control),
+            _ = signals.interrupt.recv() => start_leaving(control),
+            () = tokio::time::sleep(if control.is_leaving() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL }) => {
                 // A ring that has not been formed yet needs this member's data.
-                let is_awaited = has_begun_anew && control.view().ring().is_none() && !control.is_disbanded();
-                if control.is_leaving() && !is_awaited && control.may_exit(shared) {
+                let is_needed = has_restarted && control.view().ring().is_none() && !control.is_disbanded();
+                if control.is_leaving() && !is_needed && control.may_exit(shared) {
                     if !control.is_disbanded() {
                         tokio::time::sleep(shared.redirect_subscribers()).await;
                     }
                     return None;
                 }
-                if shared.storage().is_some_and(|storage| storage.check_tier()) && !is_awaited {
+                if shared.storage().is_some_and(|storage| storage.check_tier()) && !is_needed {
                     tracing::error!("the tier has lost a value: this process ends, and the next one loads it from the files");
                     return None;
                 }
@@ -396,32 +400,32 @@ async fn serve_on(
 
 /// Handles a restart request. Replies with success if this process is in `generation` or is about to join it. Returns
 /// the generation if a restart is needed.
-async fn begin_anew(
+async fn prepare_restart(
     control: &Arc<Control<RealEnv>>,
     generation: Generation,
     answer: oneshot::Sender<Result<(), String>>,
 ) -> Option<Generation> {
     let is_new = generation != control.identity().generation;
     let disk = control.driver().env().disk();
-    let begins = match control.may_leave_ring(generation) {
+    let result = match control.may_leave_ring(generation) {
         // Store the generation before restarting: if that fails now, it would also fail later.
         Ok(()) if is_new => restart::store_generation(&*disk, generation).await.map_err(|error| error.to_string()),
         Ok(()) => Ok(()),
         Err(_) if !is_new => Ok(()),
         Err(error) => Err(error.to_string()),
     };
-    let next = (begins.is_ok() && is_new).then_some(generation);
+    let next = (result.is_ok() && is_new).then_some(generation);
     // The caller may have disconnected, and will then retry.
-    drop(answer.send(begins));
+    drop(answer.send(result));
     if next.is_some() {
-        tokio::time::sleep(ANSWER_LIMIT).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
     next
 }
 
 /// Returns the generation of the member on this disk. If it is later than the one that the member was created for,
 /// deletes the Raft log of any earlier generation.
-async fn settle_generation(disk: &RealDisk, options: &Options) -> anyhow::Result<Generation> {
+async fn resolve_generation(disk: &RealDisk, options: &Options) -> anyhow::Result<Generation> {
     let generation = restart::generation_of(disk, options.generation).await?;
     if restart::has_stored_generation(disk).await? {
         leave_former_generation(disk, options.cluster, generation).await?;
@@ -429,26 +433,26 @@ async fn settle_generation(disk: &RealDisk, options: &Options) -> anyhow::Result
     Ok(generation)
 }
 
-fn take_order(control: &Arc<Control<RealEnv>>, order: HttpOrder) {
+fn handle_request(control: &Arc<Control<RealEnv>>, request: ControlRequest) {
     let control = Arc::clone(control);
     tokio::spawn(async move {
         // The caller may have disconnected.
-        match order {
-            HttpOrder::Propose(command, answer) => drop(answer.send(control.propose(command).await)),
-            HttpOrder::Form(formation, answer) => {
+        match request {
+            ControlRequest::Propose(command, answer) => drop(answer.send(control.propose(command).await)),
+            ControlRequest::Form(formation, answer) => {
                 let formed = control.form(*formation).await.map_err(|error| error.to_string());
                 drop(answer.send(formed));
             }
-            HttpOrder::Succeed(succession, answer) => {
+            ControlRequest::Succeed(succession, answer) => {
                 let formed = control.succeed(*succession).await.map_err(|error| error.to_string());
                 drop(answer.send(formed));
             }
-            HttpOrder::Disband(answer) => {
+            ControlRequest::Disband(answer) => {
                 control.disband().await;
                 let _ = answer.send(());
             }
             // `control_loop` handles this request, because a restart stops all tasks: see `prepare_restart`.
-            HttpOrder::BeginAnew(..) => {}
+            ControlRequest::Restart(..) => {}
         }
     });
 }
@@ -498,7 +502,7 @@ fn serve_config(options: &Options) -> ServeConfig {
     ServeConfig {
         bind: options.bind().to_owned(),
         client_port: options.client_port,
-        proxy_port: options.outside_port(),
+        proxy_port: options.proxy_port(),
         guest_port: options.guest_port,
         memcached_port,
         http_api_port,
@@ -522,7 +526,7 @@ fn start_streams(
     outgoing: Outgoing,
     listeners: Arc<Shared>,
 ) -> anyhow::Result<()> {
-    let runtime = Builder::new_current_thread().enable_all().thread_keep_alive(BLOCKING_THREAD_IDLE).build()?;
+    let runtime = Builder::new_current_thread().enable_all().thread_keep_alive(BLOCKING_KEEP_ALIVE).build()?;
     threads.run("streams", runtime, move || async move {
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, listeners);
         // At a replica this thread allocates the data, so it also collects and defragments its heap.
@@ -537,13 +541,13 @@ fn start_http(
     reporter: Arc<Reporter>,
     secrets: Secrets,
     keys: Option<MemberKeys>,
-    orders: mpsc::Sender<HttpOrder>,
+    requests: mpsc::Sender<ControlRequest>,
 ) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let address = (options.bind().to_owned(), options.http_port);
     let listening = tokio::net::TcpListener::bind((&*address.0, address.1));
     let listener = runtime.block_on(listening).with_context(|| format!("--http-port {}", options.http_port))?;
-    let routes = router(reporter, secrets, orders);
+    let routes = router(reporter, secrets, requests);
     threads.run("http", runtime, move || async move {
         let served = match keys {
             Some(keys) => axum::serve(TlsOrPlain::new(listener, keys), routes).await,
@@ -561,35 +565,35 @@ fn start_housekeeper(
     control: Weak<Control<RealEnv>>,
     server: Arc<Shared>,
     options: &Options,
-    graveyard: LazyFree,
+    lazy_free: LazyFree,
 ) -> anyhow::Result<()> {
-    let (mut size, beside_data) = (Size(options.memory_max), options.memory_beside_data);
+    let (mut size, overhead) = (Size(options.memory_max), options.memory_beside_data);
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
         let (mut may_idle, mut curves_updated_at) = (false, ringmaster_engine::UnixMs(0));
         loop {
             if may_idle {
-                idle::sleep(HOUSEKEEPING)
+                idle::sleep(HOUSEKEEPING_INTERVAL)
             } else {
-                thread::sleep(HOUSEKEEPING)
+                thread::sleep(HOUSEKEEPING_INTERVAL)
             }
             let Some(control) = control.upgrade() else { return };
             let (driver, gate) = (control.driver(), control.driver().gate());
-            let asked = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
+            let requested = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
             let evicts = driver.engine().eviction().is_all_keys();
             let demand = driver.memory_demand();
-            let configured = size.limit(asked, evicts, || memory::room(beside_data));
+            let configured = size.limit(requested, evicts, || memory::room(overhead));
             let limit = match demand.bound(configured) {
-                wanted if wanted == configured => configured,
-                wanted => memory::step_down(driver.engine().maxmemory_bytes(), wanted, driver.engine().used_bytes()),
+                target if target == configured => configured,
+                target => memory::step_down(driver.engine().maxmemory_bytes(), target, driver.engine().used_bytes()),
             };
             driver.engine().lower_memory_limit(configured, limit);
             driver.engine().set_out_of_memory(demand.refuses_writes);
             let now = ringmaster_engine::UnixMs(wall_now_ms());
             // During a restore, do not remove keys: later pieces depend on the keys from earlier pieces.
-            let has_its_data = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
-            let permit = |access| has_its_data && serve::permits(gate, access, ringmaster_runtime::env::boot_now());
+            let is_restored = control.view().ring().is_some_and(|ring| ring.settings.restoring.is_none());
+            let permit = |access| is_restored && serve::permits(gate, access, ringmaster_runtime::env::boot_now());
             // If many keys expire at once, spend up to a quarter of the interval on them.
-            let until = Instant::now() + HOUSEKEEPING / 4;
+            let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while driver.engine().expire_cycle(now, HOUSEKEEPING_KEYS, &permit) > HOUSEKEEPING_KEYS / 10
                 && Instant::now() < until
             {}
@@ -597,16 +601,16 @@ fn start_housekeeper(
             driver.engine().retry_waiters(now, &permit);
             driver.engine().refill_cycle(now, &permit);
             crate::hit_curves::update(driver.engine(), &server, &mut curves_updated_at, now);
-            let until = Instant::now() + HOUSEKEEPING / 4;
+            let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while driver.engine().tag_cycle(HOUSEKEEPING_KEYS) && Instant::now() < until {}
             serve::maintain_buckets(driver.engine(), &|| control.view().ring(), (now, HOUSEKEEPING_KEYS), &permit);
             // A flush or a slot migration can drop gigabytes. Free them in the background, so that expiry continues
             // meanwhile.
             let dropped = driver.engine().take_garbage();
             if !dropped.is_empty() {
-                graveyard.enqueue(dropped);
+                lazy_free.enqueue(dropped);
             }
-            let until = Instant::now() + HOUSEKEEPING / 4;
+            let until = Instant::now() + HOUSEKEEPING_INTERVAL / 4;
             while defrag::step().is_some() && Instant::now() < until {}
             let wakes_at = ringmaster_engine::UnixMs(wall_now_ms() + idle::SLEEP_MAX.as_millis() as u64);
             may_idle = idle::is_idle()

@@ -13,7 +13,7 @@ use ringmaster_runtime::memory;
 use ringmaster_runtime::stats::{ClientStats, Sample, SampleValue, gauge};
 use ringmaster_server::Shared;
 
-use crate::metrics::{self, Connected, Labelled};
+use crate::metrics::{self, ClientCounts, LabelledMetrics};
 
 pub struct Reporter {
     control: Arc<Control<RealEnv>>,
@@ -95,8 +95,8 @@ impl Reporter {
     /// Metrics in the OpenMetrics text format.
     pub fn metrics(&self) -> String {
         let status = self.status();
-        let of_imports = |figure: fn(&SyncProgress) -> u64| {
-            status.imports.iter().map(|import| figure(&import.progress)).sum::<u64>() as f64
+        let sum_imports = |field: fn(&SyncProgress) -> u64| {
+            status.imports.iter().map(|import| field(&import.progress)).sum::<u64>() as f64
         };
         let mut samples = vec![
             gauge("keys", "Keys held", status.keys as f64),
@@ -107,9 +107,9 @@ impl Reporter {
             gauge("serves", "1 if it is primary and would execute a write now", one_if(status.serves)),
             gauge("lag_records", "Records behind the primary", status.lag_records as f64),
             gauge("imports", "Moves of slots to this shard under way", status.imports.len() as f64),
-            gauge("import_done_bytes", "What has arrived of these slots", of_imports(|sync| sync.bytes_done)),
-            gauge("import_size_bytes", "About how much they hold", of_imports(|sync| sync.bytes_total)),
-            gauge("import_bytes_per_second", "How fast they arrive", of_imports(|sync| sync.bytes_per_second)),
+            gauge("import_done_bytes", "What has arrived of these slots", sum_imports(|sync| sync.bytes_done)),
+            gauge("import_size_bytes", "About how much they hold", sum_imports(|sync| sync.bytes_total)),
+            gauge("import_bytes_per_second", "How fast they arrive", sum_imports(|sync| sync.bytes_per_second)),
             gauge("sequence", "Sequence of the last record held", status.position.seq.0 as f64),
             gauge("shard_epoch", "Shard epoch of the last record held", status.position.epoch.0 as f64),
             gauge("ring_epoch", "Newest ring known", status.ring_epoch.map_or(0.0, |epoch| epoch.0 as f64)),
@@ -125,17 +125,17 @@ impl Reporter {
             samples.push(counter("peer_plain_connections", "Connections with members too old for TLS", plain));
         }
         let over_tls = self.clients.clients_over_tls();
-        let labelled = Labelled {
+        let labelled = LabelledMetrics {
             policy: self.engine().eviction().name(),
             commands: self.clients.commands(),
             storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
-            clients: Connected { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
+            clients: ClientCounts { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
             hit_curves: status.hit_curves,
         };
         metrics::text(samples, self.driver().check_counters(), labelled)
     }
 }
 
-fn one_if(holds: bool) -> f64 {
-    f64::from(u8::from(holds))
+fn one_if(condition: bool) -> f64 {
+    f64::from(u8::from(condition))
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use redis::{Connection, Pipeline};
 use ringmaster_ring::{Formation, Ring, Settings, StorageState};
 
-use crate::support::nodes::{Node, PATIENCE, folder, formation, spawn, until};
+use crate::support::nodes::{Node, TIMEOUT, folder, formation, spawn, until};
 
 const MIB: u64 = 1 << 20;
 const LEVEL: &str = "ringmaster_memory_pressure";
@@ -50,7 +50,7 @@ impl Shard {
     fn connect(&self, node: usize) -> Connection {
         let client = redis::Client::open(("127.0.0.1", self.nodes[node].ports[0])).unwrap();
         let connection = client.get_connection().unwrap();
-        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         connection
     }
 
@@ -77,17 +77,17 @@ impl Shard {
     }
 
     /// Reads a size from the member's `/proc/PID/status`.
-    fn kernel_bytes(&self, node: usize, name: &str) -> u64 {
+    fn proc_bytes(&self, node: usize, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.nodes[node].process.id())).unwrap();
         let line = status.lines().find(|line| line.starts_with(name)).unwrap();
         line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
     }
 
     fn peak_bytes(&self, node: usize) -> u64 {
-        self.kernel_bytes(node, "VmHWM") - self.kernel_bytes(node, "RssFile")
+        self.proc_bytes(node, "VmHWM") - self.proc_bytes(node, "RssFile")
     }
 
-    fn limit(&self, node: usize, bytes: u64) {
+    fn set_limit(&self, node: usize, bytes: u64) {
         let file = self.folder.join(format!("{}/memory.max", node + 1));
         std::fs::write(file.with_extension("new"), bytes.to_string()).unwrap();
         std::fs::rename(file.with_extension("new"), file).unwrap();
@@ -104,11 +104,11 @@ impl Shard {
     /// MiB in partly used huge pages. Without defragmentation it would also hold the 55 MiB that were deleted.
     fn until_compact(&self, what: &str) {
         for node in [self.primary, self.replica] {
-            let beside = || self.kernel_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
+            let overhead = || self.proc_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
             until(&format!("member {node} to free the memory of {what}"), || {
-                let (beside, fragmented) = (beside(), self.metric(node, "ringmaster_memory_fragmented_bytes"));
-                println!("member {node}: {} MiB beside the data, {} MiB fragmented", beside / MIB, fragmented / MIB);
-                (beside < 48 * MIB && fragmented < 8 * MIB).then_some(())
+                let (overhead, fragmented) = (overhead(), self.metric(node, "ringmaster_memory_fragmented_bytes"));
+                println!("member {node}: {} MiB beside the data, {} MiB fragmented", overhead / MIB, fragmented / MIB);
+                (overhead < 48 * MIB && fragmented < 8 * MIB).then_some(())
             });
         }
         self.until_equal();
@@ -123,7 +123,7 @@ impl Drop for Shard {
 }
 
 #[test]
-fn both_copies_give_back_the_memory_of_every_type_when_nine_tenths_are_deleted() {
+fn both_copies_release_the_memory_of_every_type_when_nine_tenths_are_deleted() {
     let shard = Shard::new("types", &[], 20_000);
     // Each case uses about 64 MiB.
     let types = [
@@ -166,10 +166,10 @@ fn data_that_was_loaded_from_disk_is_defragmented_too_unless_that_is_switched_of
 }
 
 #[test]
-fn a_primary_evicts_for_a_replica_with_less_room_and_stops_when_that_is_resized() {
+fn a_primary_evicts_for_a_replica_with_less_memory_until_the_replica_is_resized() {
     let shard = Shard::new("smaller", &["--memory-max=209715200", "--policy=allkeys-lru"], 20_000);
     let (primary, replica, limit) = (shard.primary, shard.replica, 160 * MIB);
-    shard.limit(replica, limit);
+    shard.set_limit(replica, limit);
     for (value_bytes, count) in [(500, 300_000), (1_100, 150_000), (5_000, 40_000)] {
         shard.send(&format!("SET {value_bytes}:# *"), value_bytes, 0..count);
     }
@@ -179,7 +179,7 @@ fn a_primary_evicts_for_a_replica_with_less_room_and_stops_when_that_is_resized(
     assert!((70 * MIB..limit).contains(&kept), "{kept} bytes of data");
     assert_eq!([primary, replica].map(|node| shard.metric(node, LEVEL)), [0, 3]);
     assert_eq!(shard.metric(replica, "ringmaster_evicted_keys_total"), 0);
-    shard.limit(replica, 600 * MIB);
+    shard.set_limit(replica, 600 * MIB);
     until("the full size", || (shard.metric(primary, "ringmaster_max_bytes") == 200 * MIB).then_some(()));
 }
 
@@ -187,7 +187,7 @@ fn a_primary_evicts_for_a_replica_with_less_room_and_stops_when_that_is_resized(
 fn without_eviction_a_full_container_refuses_writes_and_keeps_all_that_were_acknowledged() {
     let shard = Shard::new("noeviction", &["--memory-max=209715200", "--policy=noeviction"], 20_000);
     let limit = 160 * MIB;
-    (0..2).for_each(|node| shard.limit(node, limit));
+    (0..2).for_each(|node| shard.set_limit(node, limit));
     let (mut connection, value) = (shard.connect(shard.primary), vec![b'v'; 10_300]);
     let mut set = |number: usize| redis::cmd("SET").arg(number).arg(&value).exec(&mut connection);
     let (written, error) = (0..).find_map(|number| set(number).err().map(|error| (number, error))).unwrap();
@@ -207,11 +207,11 @@ fn a_replica_whose_container_is_full_stays_in_sync_while_its_primary_refuses_wri
     let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
     shard.send("SET k# *", 1_000, 0..20_000);
     shard.until_equal();
-    shard.limit(replica, shard.kernel_bytes(replica, "RssAnon") / 2);
+    shard.set_limit(replica, shard.proc_bytes(replica, "RssAnon") / 2);
     until("the primary to refuse", || primary.command(&["SET", "a", "1"]).filter(|reply| reply.starts_with("-OOM")));
     assert_eq!(primary.command(&["DEL", "k1"]).as_deref(), Some(":1"));
     shard.until_equal();
-    shard.limit(replica, 600 * MIB);
+    shard.set_limit(replica, 600 * MIB);
     until("a write", || primary.command(&["SET", "a", "1"]).filter(|reply| reply == "+OK"));
 }
 
@@ -219,7 +219,7 @@ fn a_replica_whose_container_is_full_stays_in_sync_while_its_primary_refuses_wri
 fn restart_too_small(test: &str, policy: &str) -> Shard {
     let mut shard = Shard::new(test, &[policy, "--sync-bytes-per-second=40000000"], 1_000);
     shard.send("SET k# *", 1_000, 0..160_000);
-    shard.limit(shard.replica, 128 * MIB);
+    shard.set_limit(shard.replica, 128 * MIB);
     let replica = &mut shard.nodes[shard.replica];
     replica.kill();
     replica.process = spawn(&replica.arguments);
@@ -243,7 +243,7 @@ fn without_eviction_a_replica_that_cannot_fit_stays_out_of_sync_and_alive_until_
     // Without the memory limit, a full sync would have finished in this time.
     std::thread::sleep(std::time::Duration::from_secs(3));
     assert!(!shard.nodes[replica].status().in_sync && shard.peak_bytes(replica) < 128 * MIB);
-    shard.limit(replica, 600 * MIB);
+    shard.set_limit(replica, 600 * MIB);
     shard.until_equal();
     assert_eq!(primary.status().keys, 180_001);
 }

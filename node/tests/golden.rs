@@ -55,13 +55,13 @@ fn formation() -> Formation {
     }
 }
 
-fn news() -> RingUpdate {
+fn ring_update() -> RingUpdate {
     RingUpdate { ring: Arc::new(Ring::form(&formation()).unwrap()), leader: Some(HOLDER.member) }
 }
 
 fn requests() -> Vec<Request> {
     vec![
-        Request::News(news()),
+        Request::News(ring_update()),
         Request::Pull { known: Some((Generation(1), RingEpoch(5))) },
         Request::Propose(Command::Leave(HOLDER)),
         Request::AskLease(LeaseRequest { shard: ShardId(0), epoch: ShardEpoch(2), holder: HOLDER }),
@@ -76,7 +76,7 @@ fn responses() -> Vec<Response> {
     let position = Position { epoch: ShardEpoch(2), seq: Seq(99) };
     vec![
         Response::Done,
-        Response::News(Some(news())),
+        Response::News(Some(ring_update())),
         Response::News(None),
         Response::Proposed(ProposalOutcome::Applied(RingEpoch(6))),
         Response::Proposed(ProposalOutcome::Rejected(Rejection::NotFormed)),
@@ -91,7 +91,7 @@ fn responses() -> Vec<Response> {
 }
 
 /// The Raft log on disk stores entries in the same encoding.
-fn to_voters() -> Vec<VoterRequest> {
+fn voter_requests() -> Vec<VoterRequest> {
     let log_id = |index| LogId::new(CommittedLeaderId::new(3, 7), index);
     let entry = |index, payload| Entry { log_id: log_id(index), payload };
     let proposal = Proposal { command: Command::Form(Box::new(formation())), if_term: Some(3) };
@@ -106,7 +106,7 @@ fn to_voters() -> Vec<VoterRequest> {
 }
 
 /// Asserts that the golden file decodes to `sample`.
-fn is_read<T: Serialize + DeserializeOwned + Debug>(name: &str, sample: &T) {
+fn assert_decodes<T: Serialize + DeserializeOwned + Debug>(name: &str, sample: &T) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         std::fs::write(&path, wire::encode(sample).unwrap()).unwrap();
@@ -118,43 +118,46 @@ fn is_read<T: Serialize + DeserializeOwned + Debug>(name: &str, sample: &T) {
 }
 
 #[test]
-fn the_requests_of_a_member_of_0_1_are_read() {
-    is_read("requests-0.1.msgpack", &requests());
+fn requests_of_release_0_1_still_decode() {
+    assert_decodes("requests-0.1.msgpack", &requests());
 }
 
 #[test]
-fn the_answers_of_a_member_of_0_1_are_read() {
-    is_read("responses-0.1.msgpack", &responses());
+fn responses_of_release_0_1_still_decode() {
+    assert_decodes("responses-0.1.msgpack", &responses());
 }
 
 /// These messages were added in feature level 4.
 #[test]
-fn requests_about_moved_slots_are_read() {
+fn requests_about_migrated_slots_still_decode() {
     let slots = vec![SlotRange::new(0, 99).unwrap(), SlotRange::new(200, 200).unwrap()];
     let flush = |db| Request::FlushSlots(FlushSlots { slots: slots.clone(), db, epoch: ShardEpoch(2), number: 7 });
-    is_read("requests-of-moves.msgpack", &[flush(None), flush(Some(Database::from_byte(15)))]);
-    is_read("responses-of-moves.msgpack", &[Response::Flushed(true), Response::Flushed(false)]);
+    assert_decodes("requests-of-moves.msgpack", &[flush(None), flush(Some(Database::from_byte(15)))]);
+    assert_decodes("responses-of-moves.msgpack", &[Response::Flushed(true), Response::Flushed(false)]);
 }
 
 #[test]
-fn the_messages_of_level_13_are_read() {
-    let base = news().ring;
+fn messages_of_level_13_still_decode() {
+    let base = ring_update().ring;
     let delta = RingDelta::between(&base, &base.apply(&Command::Leave(HOLDER)).unwrap());
     let suspicion = Suspicion { shard: ShardId(0), epoch: ShardEpoch(2), silent_ms: 300 };
     let requests = [Request::Suspect(suspicion), Request::Delta(Box::new(delta)), Request::FindLeader];
-    is_read("requests-of-level-13.msgpack", &requests);
-    is_read("responses-of-level-13.msgpack", &[Response::LongLease { prev_over: true }, Response::NeedsWholeRing]);
+    assert_decodes("requests-of-level-13.msgpack", &requests);
+    assert_decodes(
+        "responses-of-level-13.msgpack",
+        &[Response::LongLease { prev_over: true }, Response::NeedsWholeRing],
+    );
 }
 
 #[test]
-fn what_a_voter_of_0_1_says_and_keeps_is_read() {
-    is_read("raft-0.1.msgpack", &to_voters());
-    is_read("raft-answers-0.1.msgpack", &[RaftResponse::Confirmed, RaftResponse::Unavailable]);
+fn raft_messages_and_log_entries_of_release_0_1_still_decode() {
+    assert_decodes("raft-0.1.msgpack", &voter_requests());
+    assert_decodes("raft-answers-0.1.msgpack", &[RaftResponse::Confirmed, RaftResponse::Unavailable]);
 }
 
 /// A response that fails to decode would close the connection, and fail all other requests on it.
 #[test]
-fn a_rejection_of_a_later_version_is_read_as_a_rejection() {
+fn an_unknown_rejection_from_a_newer_version_decodes_as_a_rejection() {
     let read = |answer: &[u8]| match wire::decode(answer).unwrap() {
         Response::Proposed(ProposalOutcome::Rejected(rejection)) => rejection,
         other => panic!("{other:?}"),

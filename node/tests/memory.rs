@@ -16,7 +16,7 @@ const PAGE_BYTES: u64 = 4 << 10;
 const ERROR_MAX: f64 = 0.03;
 
 #[test]
-fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_data() {
+fn used_memory_matches_process_growth_and_is_released_when_another_thread_drops_the_data() {
     let engine = Arc::new(Engine::new(EngineConfig::default()));
     // Keep no replication backlog, like a member without replicas.
     engine.log().set_retaining(false);
@@ -27,23 +27,23 @@ fn used_memory_is_what_the_process_grows_by_and_goes_back_when_others_drop_the_d
 
     let (resident, used) = (resident_bytes(), engine.used_bytes());
     fill(&engine, 200_000);
-    let (grown, reckoned) = (resident_bytes() - resident, engine.used_bytes() - used);
-    let error = reckoned as f64 / grown as f64 - 1.0;
+    let (grown, accounted) = (resident_bytes() - resident, engine.used_bytes() - used);
+    let error = accounted as f64 / grown as f64 - 1.0;
     assert!(grown > 150 << 20, "{grown} bytes are too few to tell");
     assert!(
         error.abs() < ERROR_MAX,
-        "used_memory grew by {reckoned}, the process by {grown}: {:.1}% off",
+        "used_memory grew by {accounted}, the process by {grown}: {:.1}% off",
         error * 100.0
     );
 
-    let mut returns = Purger::default();
-    returns.poll(engine.used_bytes());
+    let mut purger = Purger::default();
+    purger.poll(engine.used_bytes());
     run(&engine, &[b"FLUSHALL"]);
-    let others = Arc::clone(&engine);
-    thread::spawn(move || drop(others.take_garbage())).join().unwrap();
+    let shared_engine = Arc::clone(&engine);
+    thread::spawn(move || drop(shared_engine.take_garbage())).join().unwrap();
     // The allocator purges freed pages after a short delay.
     for _ in 0..3 {
-        returns.poll(engine.used_bytes());
+        purger.poll(engine.used_bytes());
         thread::sleep(Duration::from_millis(50));
     }
     let kept = resident_bytes().saturating_sub(resident);

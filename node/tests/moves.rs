@@ -26,7 +26,7 @@ fn slots(first: u16, last: u16) -> SlotRange {
 
 /// The number of key groups. The keys of a group share one slot.
 const GROUPS: usize = 400;
-const KEYS_OF_GROUP: usize = 5;
+const KEYS_PER_GROUP: usize = 5;
 
 fn key(group: usize, key: usize) -> String {
     format!("{{{group}}}-{key}")
@@ -40,7 +40,7 @@ fn value(group: usize, key: usize) -> String {
 fn fill(cluster: &Cluster) {
     let mut client = Client::new(cluster.ports()[0]);
     for group in 0..GROUPS {
-        let strings = (0..KEYS_OF_GROUP).flat_map(|at| [key(group, at), value(group, at)]);
+        let strings = (0..KEYS_PER_GROUP).flat_map(|at| [key(group, at), value(group, at)]);
         let strings: Vec<String> = ["MSET".to_owned()].into_iter().chain(strings).collect();
         client.ask(&strings).unwrap();
         let fields = (0..group % 50 + 1).flat_map(|field| [format!("field-{field}"), field.to_string()]);
@@ -52,7 +52,7 @@ fn fill(cluster: &Cluster) {
 fn check_filled(cluster: &Cluster) {
     let mut client = Client::new(cluster.ports()[0]);
     for group in 0..GROUPS {
-        for at in 0..KEYS_OF_GROUP {
+        for at in 0..KEYS_PER_GROUP {
             assert_eq!(client.ask(&["GET", &key(group, at)]).unwrap(), value(group, at));
         }
         let fields = client.ask(&["HLEN", &format!("{{{group}}}-hash")]).unwrap();
@@ -61,7 +61,7 @@ fn check_filled(cluster: &Cluster) {
 }
 
 #[test]
-fn slots_move_there_and_back_under_writes() {
+fn slots_migrate_to_another_shard_and_back_under_writes() {
     let cluster = Cluster::new("moves", SHAPE);
     fill(&cluster);
     let moving = (0..GROUPS).map(|group| key(group, 0)).find(|key| is_in_source(key)).unwrap();
@@ -82,7 +82,7 @@ fn slots_move_there_and_back_under_writes() {
 }
 
 /// A cluster whose slot migrations take several seconds, and whose shards can survive the loss of a member.
-fn slow(test: &'static str) -> Cluster {
+fn slow_cluster(test: &'static str) -> Cluster {
     let cluster = Cluster::new(test, Shape { members: 3, sync_bytes_per_second: 200_000, ..SHAPE });
     fill(&cluster);
     cluster
@@ -94,31 +94,31 @@ fn until_half_way(cluster: &Cluster) {
         assert!(!ring.moves.is_empty(), "the move is over already");
         cluster.primary_of(TARGET).engine.imports().iter().any(|import| import.slots_done > 500)
     });
-    let told = cluster.primary_of(TARGET).control.driver().import_progress();
-    let Some(ImportProgress { from: SOURCE, progress, .. }) = told.first() else { panic!("{told:?}") };
+    let imports = cluster.primary_of(TARGET).control.driver().import_progress();
+    let Some(ImportProgress { from: SOURCE, progress, .. }) = imports.first() else { panic!("{imports:?}") };
     assert!(progress.bytes_done > 0 && progress.bytes_total > 0, "{progress:?}");
 }
 
 /// The number of fully imported slots at each live member of the target shard.
-fn wholes(cluster: &Cluster) -> impl Iterator<Item = u16> {
+fn imported_slots(cluster: &Cluster) -> impl Iterator<Item = u16> {
     let members = cluster.members.iter().filter(|member| !member.is_killed() && member.shard() == TARGET);
     members.map(|member| member.engine.imports().iter().map(|import| import.slots_done).max().unwrap_or(0))
 }
 
-fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
-    let mut cluster = slow(test);
+fn fail_over_during_migration(test: &'static str, shard: ShardId) {
+    let mut cluster = slow_cluster(test);
     // While only two members vote, the ring cannot survive the loss of one.
     cluster.until("six members have five votes", |ring| ring.voters.len() == 5);
     let writers = Writers::start(&cluster.ports(), 2, 200);
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
     until_half_way(&cluster);
-    cluster.until("the target's replicas have them, too", |_| wholes(&cluster).all(|whole| whole > 500));
-    cluster.kill_primary_of(of);
+    cluster.until("the target's replicas have them, too", |_| imported_slots(&cluster).all(|whole| whole > 500));
+    cluster.kill_primary_of(shard);
     cluster.until("the slots have moved", |ring| {
         // After a failover at the source the import may restart, because it may hold records that the new primary never
         // had.
-        assert!(of == SOURCE || wholes(&cluster).any(|whole| whole > 500), "the import began anew");
+        assert!(shard == SOURCE || imported_slots(&cluster).any(|whole| whole > 500), "the import began anew");
         owns(ring, TARGET, moving)
     });
     let acknowledged = check(&writers.stop(), &cluster.ports());
@@ -127,18 +127,18 @@ fn a_failover_in_the_middle(test: &'static str, of: ShardId) {
 }
 
 #[test]
-fn a_move_goes_on_behind_a_new_source() {
-    a_failover_in_the_middle("source", SOURCE);
+fn a_migration_continues_after_a_failover_at_the_source() {
+    fail_over_during_migration("source", SOURCE);
 }
 
 #[test]
-fn a_move_goes_on_at_a_new_target() {
-    a_failover_in_the_middle("target", TARGET);
+fn a_migration_continues_after_a_failover_at_the_target() {
+    fail_over_during_migration("target", TARGET);
 }
 
 #[test]
-fn a_move_goes_on_through_handovers_on_both_sides() {
-    let cluster = slow("handovers");
+fn a_migration_continues_through_handovers_on_both_sides() {
+    let cluster = slow_cluster("handovers");
     let writers = Writers::start(&cluster.ports(), 2, 200);
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
@@ -162,14 +162,14 @@ fn a_move_goes_on_through_handovers_on_both_sides() {
 }
 
 #[test]
-fn an_import_that_waits_stays_within_the_log_while_other_slots_are_written() {
+fn a_stalled_import_stays_within_the_backlog_while_other_slots_are_written() {
     let mut cluster = Cluster::new("quiet", SHAPE);
     cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
     // A target shard that is missing a copy does not take ownership of slots.
     cluster.kill_primary_of(TARGET);
     cluster.until("the target has one copy", |ring| ring.shards[&TARGET].in_sync.len() == 1);
     cluster.begin_move(slots(0, 0), SOURCE, TARGET);
-    cluster.until("the slot has arrived", |_| wholes(&cluster).any(|whole| whole == 1));
+    cluster.until("the slot has arrived", |_| imported_slots(&cluster).any(|whole| whole == 1));
     let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
     let (log, mut client) = (source.engine.log(), Client::new(source.port()));
     let other = (0..).map(|name| format!("other-{name}")).find(|name| is_in_source(name)).unwrap();
@@ -184,8 +184,8 @@ fn an_import_that_waits_stays_within_the_log_while_other_slots_are_written() {
 }
 
 #[test]
-fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
-    let cluster = Cluster::new("spreads", Shape { is_patient: true, ..SHAPE });
+fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
+    let cluster = Cluster::new("spreads", Shape { long_timeouts: true, ..SHAPE });
     let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
     let replica = cluster.members.iter().find(|one| one.shard() == TARGET && one.port() != target.port()).unwrap();
     let slot = Slot::of_key(b"b");
@@ -195,9 +195,9 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
     std::thread::scope(|scope| {
         // A command holds its lanes while its `permit` callback runs. Blocking the callback keeps the replica from
         // applying records until this scope ends.
-        let ((_hold, let_go), (holds, held)) = (mpsc::channel::<()>(), mpsc::channel());
+        let ((_hold, released), (holds, held)) = (mpsc::channel::<()>(), mpsc::channel());
         scope.spawn(move || {
-            let permit = |_| holds.send(()).is_ok() && let_go.recv().is_ok();
+            let permit = |_| holds.send(()).is_ok() && released.recv().is_ok();
             let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &permit, fetches: None };
             engine.execute(lookup(b"FLUSHALL").unwrap(), &[b"FLUSHALL"], &ctx, &mut ReplyBuf::default());
         });
@@ -214,7 +214,7 @@ fn slots_are_not_frozen_while_a_replica_of_the_target_lacks_the_walk() {
 }
 
 #[test]
-fn long_values_and_long_collections_move_while_they_change() {
+fn large_values_and_collections_migrate_while_they_change() {
     let cluster = Cluster::new("long", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);
     // Larger than the whole replication backlog.
@@ -241,7 +241,7 @@ fn long_values_and_long_collections_move_while_they_change() {
 }
 
 #[test]
-fn a_move_ends_however_much_clients_write_into_its_slots() {
+fn a_migration_finishes_however_much_clients_write_to_its_slots() {
     let cluster = Cluster::new("flooded", SHAPE);
     let keys = (0..).map(|name| format!("flooded-{name}")).filter(|name| is_in_source(name)).take(6);
     let flood = Flood::start(cluster.ports()[0], keys, 32 << 10);
@@ -252,7 +252,7 @@ fn a_move_ends_however_much_clients_write_into_its_slots() {
 /// A client flushes one primary after the other. Here the slots migrate in between, from the second primary to the
 /// first, which has already been flushed.
 #[test]
-fn nothing_comes_back_after_every_primary_was_flushed_while_slots_moved() {
+fn no_key_survives_flushing_every_primary_while_slots_migrate() {
     let cluster = Cluster::new("flushed", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);
     let (mut from, mut to) = (SOURCE, TARGET);
@@ -276,8 +276,8 @@ fn is_in_source(key: &str) -> bool {
 }
 
 #[test]
-fn an_aborted_move_leaves_nothing_at_the_target_and_may_begin_again() {
-    let cluster = slow("aborts");
+fn an_aborted_migration_leaves_nothing_at_the_target_and_can_be_restarted() {
+    let cluster = slow_cluster("aborts");
     let writers = Writers::start(&cluster.ports(), 2, 200);
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
@@ -296,7 +296,7 @@ fn an_aborted_move_leaves_nothing_at_the_target_and_may_begin_again() {
 }
 
 #[test]
-fn several_moves_run_at_once_and_in_both_directions() {
+fn several_migrations_run_at_once_and_in_both_directions() {
     let cluster = Cluster::new("crossing", SHAPE);
     fill(&cluster);
     let writers = Writers::start(&cluster.ports(), 4, 200);

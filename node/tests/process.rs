@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use crate::support::ports::free_port;
 use rustix::process::{Pid, Signal, kill_process};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Kills the process on drop, so that a failed test does not leave it running.
-struct Ended(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ended {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -21,7 +21,7 @@ impl Drop for Ended {
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -29,7 +29,7 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
 /// PID 1 of a container ignores signals that it has no handler for. A pod that is deleted while it starts would then
 /// run until it is killed.
 #[test]
-fn who_is_asked_to_end_while_starting_ends_once_started() {
+fn a_process_that_gets_sigterm_during_startup_exits_once_started() {
     let folder = std::env::temp_dir().join(format!("ringmaster-process-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     let token = folder.join("token");
@@ -43,7 +43,7 @@ fn who_is_asked_to_end_while_starting_ends_once_started() {
         .args([format!("--client-port={client}"), format!("--peer-port={peer}"), format!("--http-port={http}")])
         .spawn()
         .unwrap();
-    let mut node = Ended(child);
+    let mut node = KillOnDrop(child);
     let pid = node.0.id();
     until("it does not listen for SIGTERM before it has its secret", || {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();

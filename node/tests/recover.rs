@@ -27,17 +27,17 @@ fn succession(former: Ring, node: &Node, now: &MemberStatus) -> Succession {
 fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
     let (folder, mut nodes) = cluster("alone", 200);
     let before = nodes[1].status();
-    nodes[0].lose();
-    nodes[2].lose();
+    nodes[0].kill_and_wipe();
+    nodes[2].kill_and_wipe();
     let survivor = &nodes[1];
     until("it to miss the others", || survivor.status().ring_leader.is_none().then_some(()));
 
-    let now = survivor.begin_anew(Generation(2));
+    let now = survivor.recover(Generation(2));
     assert_eq!((now.former_boot, now.position, now.keys), (Some(before.presence.boot), before.position, 200));
     assert!(now.presence.boot != before.presence.boot && now.presence.voter != before.presence.voter);
     assert!(!now.serves && !now.in_sync);
     // A retry, as after a lost response, changes nothing.
-    assert_eq!(survivor.begin_anew(Generation(2)).presence, now.presence);
+    assert_eq!(survivor.recover(Generation(2)).presence, now.presence);
     let former: Ring = survivor.get("/v1/ring").unwrap();
     assert_eq!(former.generation, Generation(1), "it tells the ring of before until there is another");
 
@@ -65,7 +65,7 @@ fn a_replica_alone_serves_every_acknowledged_write_in_the_next_generation() {
 }
 
 #[test]
-fn nobody_leaves_a_ring_that_has_a_leader() {
+fn recover_is_refused_while_the_ring_has_a_leader() {
     let (folder, nodes) = cluster("led", 1);
     let body = BTreeMap::from([("generation", Generation(2))]);
     let (status, why) =
@@ -80,7 +80,7 @@ fn nobody_leaves_a_ring_that_has_a_leader() {
 
 /// While a majority is alive, the leader keeps trying to reach a lost voter, which may take minutes to return.
 #[test]
-fn a_voter_that_is_gone_is_not_called_without_a_pause() {
+fn the_leader_pauses_between_attempts_to_reach_a_dead_voter() {
     let (folder, mut nodes) = cluster("gone", 0);
     let leader = until("a leader", || nodes[0].status().ring_leader);
     let gone = nodes.iter().rposition(|node| node.member != leader).unwrap();

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use ringmaster_ring::ShardId;
 
-use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
+use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
 
-const ONE_SHARD: Shape = Shape { shards: 1, is_patient: true, ..SHAPE };
+const ONE_SHARD: Shape = Shape { shards: 1, long_timeouts: true, ..SHAPE };
 
 fn set(mut client: &TcpStream, bytes: usize) {
     let request = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${bytes}\r\n{}\r\n", "v".repeat(bytes));
@@ -23,14 +23,14 @@ fn set(mut client: &TcpStream, bytes: usize) {
 /// A client of the primary that has written enough for the replication stream to move to the serving thread.
 fn writer(cluster: &Cluster) -> TcpStream {
     let client = TcpStream::connect(("127.0.0.1", cluster.primary_of(ShardId(0)).port())).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     (0..200).for_each(|_| set(&client, 1));
     client
 }
 
 fn eventually(holds: impl Fn() -> bool) -> bool {
     let began = Instant::now();
-    while !holds() && began.elapsed() < PATIENCE / 2 {
+    while !holds() && began.elapsed() < TIMEOUT / 2 {
         std::thread::sleep(Duration::from_millis(2));
     }
     holds()

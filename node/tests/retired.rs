@@ -12,7 +12,7 @@ const VALUE_KIB: u64 = 100;
 
 /// Freeing the memory would delay the clients whose requests the member still forwards.
 #[test]
-fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
+fn a_retired_member_drops_its_keys_but_does_not_free_their_memory_before_it_exits() {
     let (folder, mut nodes) = cluster("retired", 0);
     let (old, spare, value) = (nodes[0].member, MemberId(4), "v".repeat(VALUE_KIB as usize * 1024));
     for key in 0..VALUES {
@@ -22,7 +22,7 @@ fn a_retired_member_has_no_keys_and_leaves_their_memory_to_its_end() {
         if_version: ring.settings_version,
         settings: Settings { linger_s: 1, ..ring.settings.clone() },
     };
-    nodes[1].insist("a short linger", |ring| ring.settings.linger_s == 1, configure);
+    nodes[1].propose_until("a short linger", |ring| ring.settings.linger_s == 1, configure);
     nodes[1].reserve_spare(SHARD, old, spare);
     nodes.push(Node::start(&folder, spare.0, Some(0), &format!("127.0.0.1:{}", nodes[1].ports[1])));
     nodes[1].swap_in(SHARD, old, spare);

@@ -28,7 +28,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use crate::support::ports::free_port;
 use disk::TestDisk;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const LOG_BYTES_MAX: usize = 1 << 20;
 
 struct TestMember {
@@ -46,11 +46,11 @@ fn directory(test: &str, member: MemberId) -> PathBuf {
 }
 
 async fn start(test: &str, member: MemberId, shard: ShardId, seeds: Vec<(String, u16)>, secret: &str) -> TestMember {
-    start_behind("127.0.0.1", test, member, shard, seeds, secret).await
+    start_on_host("127.0.0.1", test, member, shard, seeds, secret).await
 }
 
 /// Starts a member that advertises `host`, which must forward to 127.0.0.1.
-async fn start_behind(
+async fn start_on_host(
     host: &str,
     test: &str,
     member: MemberId,
@@ -58,11 +58,11 @@ async fn start_behind(
     seeds: Vec<(String, u16)>,
     secret: &str,
 ) -> TestMember {
-    start_at(FeatureLevel::SUPPORTED, host, test, member, shard, seeds, secret).await
+    start_at_level(FeatureLevel::SUPPORTED, host, test, member, shard, seeds, secret).await
 }
 
 /// Starts a member that supports at most `feature_level`.
-async fn start_at(
+async fn start_at_level(
     feature_level: FeatureLevel,
     host: &str,
     test: &str,
@@ -109,7 +109,7 @@ async fn start_at(
         replica: Some(replica),
         lead: LeaderCore::default(),
         wake: Box::new(|| {}),
-        hold_writes: Box::new(move |span| *held.lock().unwrap() = Instant::now() + span),
+        hold_writes: Box::new(move |duration| *held.lock().unwrap() = Instant::now() + duration),
         free_data: Box::new(drop),
         fatal: Box::new(move |why| {
             eprintln!("member {member} ends: {why}");
@@ -122,12 +122,12 @@ async fn start_at(
 }
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
-    let waited = tokio::time::timeout(LIMIT, async {
+    let waited = tokio::time::timeout(TIMEOUT, async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    assert!(waited.await.is_ok(), "not within {LIMIT:?}: {what}");
+    assert!(waited.await.is_ok(), "not within {TIMEOUT:?}: {what}");
 }
 
 fn formation(members: &[TestMember]) -> Formation {
@@ -154,7 +154,7 @@ fn formation(members: &[TestMember]) -> Formation {
     }
 }
 
-async fn formed(test: &str) -> Vec<TestMember> {
+async fn form_ring(test: &str) -> Vec<TestMember> {
     let mut members = Vec::new();
     for serial in 1..=3 {
         members.push(start(test, MemberId(serial), ShardId(0), Vec::new(), "secret").await);
@@ -172,7 +172,7 @@ fn remove_directories(test: &str) {
 
 #[tokio::test]
 async fn a_formed_ring_reaches_every_member_and_gets_three_voters() {
-    let members = formed("forms").await;
+    let members = form_ring("forms").await;
     let wanted: BTreeSet<_> = members.iter().map(|m| m.control.consensus().voter()).collect();
     for member in &members {
         until("each member knows three voters", || {
@@ -187,8 +187,8 @@ async fn a_formed_ring_reaches_every_member_and_gets_three_voters() {
 }
 
 #[tokio::test]
-async fn any_member_takes_a_proposal_to_the_leader() {
-    let members = formed("proposes").await;
+async fn any_member_forwards_a_proposal_to_the_leader() {
+    let members = form_ring("proposes").await;
     until("the last member knows the ring", || members[2].control.view().ring().is_some()).await;
     let placement = Placement { zone: "zone-1".into(), node: "node-1".into() };
     let command = Command::Place { member: MemberId(1), placement: placement.clone() };
@@ -205,7 +205,7 @@ async fn any_member_takes_a_proposal_to_the_leader() {
 
 #[tokio::test]
 async fn a_leader_that_resigns_confirms_leases_until_another_one_leads() {
-    let members = formed("resigns").await;
+    let members = form_ring("resigns").await;
     until("three vote", || members.iter().all(|m| m.control.view().ring().is_some_and(|r| r.voters.len() == 3))).await;
     let leading = || {
         members.iter().find_map(|member| match member.control.consensus().leadership() {
@@ -237,7 +237,7 @@ async fn a_leader_that_resigns_confirms_leases_until_another_one_leads() {
 }
 
 /// Relays connections from 127.0.0.2 to 127.0.0.1, and limits each connection's responses to `bytes_per_second`.
-async fn slow_line(port: u16, bytes_per_second: u32) {
+async fn slow_link(port: u16, bytes_per_second: u32) {
     let piece_bytes = bytes_per_second / 200;
     let listener = TcpListener::bind(("127.0.0.2", port)).await.unwrap();
     loop {
@@ -269,21 +269,21 @@ fn write_until(stop: &AtomicBool, engine: &Engine, held_until: &Mutex<Instant>) 
         if Instant::now() < *held_until.lock().unwrap() {
             continue;
         }
-        for key in keys.by_ref().take(5 * LINE_BYTES_PER_SECOND as usize / 1_000 / value.len()) {
+        for key in keys.by_ref().take(5 * LINK_BYTES_PER_SECOND as usize / 1_000 / value.len()) {
             let mut reply = ReplyBuf::new(Protocol::Resp2);
             engine.execute(lookup(b"SET").unwrap(), &[b"SET", key.as_bytes(), &value], &ctx, &mut reply);
         }
     }
 }
 
-const LINE_BYTES_PER_SECOND: u32 = 4_000_000;
+const LINK_BYTES_PER_SECOND: u32 = 4_000_000;
 const KEYS: u32 = 5_000;
 
 #[tokio::test]
-async fn a_full_sync_ends_although_more_is_written_than_its_line_carries() {
-    let primary = start_behind("127.0.0.2", "paces", MemberId(1), ShardId(0), Vec::new(), "secret").await;
+async fn a_full_sync_finishes_although_writes_exceed_the_links_bandwidth() {
+    let primary = start_on_host("127.0.0.2", "paces", MemberId(1), ShardId(0), Vec::new(), "secret").await;
     let port = primary.control.config().address.peer_port;
-    tokio::spawn(slow_line(port, LINE_BYTES_PER_SECOND));
+    tokio::spawn(slow_link(port, LINK_BYTES_PER_SECOND));
     let control = Arc::clone(&primary.control);
     let mut alone = formation(std::slice::from_ref(&primary));
     alone.settings.copies = 1;
@@ -319,10 +319,10 @@ async fn a_full_sync_ends_although_more_is_written_than_its_line_carries() {
 /// Sending each record takes twice as long as a replica is allowed to lag.
 #[tokio::test]
 async fn a_replica_that_gets_long_records_stays_in_sync() {
-    const LINE_BYTES_PER_SECOND: u32 = 10_000_000;
+    const LINK_BYTES_PER_SECOND: u32 = 10_000_000;
     const MEMORY_MAX: u64 = 64 << 20;
-    let primary = start_behind("127.0.0.2", "long", MemberId(1), ShardId(0), Vec::new(), "secret").await;
-    tokio::spawn(slow_line(primary.control.config().address.peer_port, LINE_BYTES_PER_SECOND));
+    let primary = start_on_host("127.0.0.2", "long", MemberId(1), ShardId(0), Vec::new(), "secret").await;
+    tokio::spawn(slow_link(primary.control.config().address.peer_port, LINK_BYTES_PER_SECOND));
     let members = [primary, start("long", MemberId(2), ShardId(0), Vec::new(), "secret").await];
     let [primary, replica] = &members;
     members.iter().for_each(|member| member.engine.set_memory_limit(MEMORY_MAX));
@@ -352,7 +352,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     run(&[b"SET", b"short", b"value"]).await;
     let in_sync = || primary.control.view().ring().unwrap().shards[&ShardId(0)].version;
     let before = in_sync();
-    run(&[b"SET", b"long", &vec![b'x'; 2 * LINE_BYTES_PER_SECOND as usize]]).await;
+    run(&[b"SET", b"long", &vec![b'x'; 2 * LINK_BYTES_PER_SECOND as usize]]).await;
     run(&[b"RENAME", b"long", b"other"]).await;
     run(&[b"COPY", b"other", b"long"]).await;
     assert_eq!(in_sync(), before, "nobody had to leave");
@@ -366,8 +366,8 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
 }
 
 #[tokio::test]
-async fn a_stranger_without_the_secret_learns_nothing() {
-    let members = formed("stranger").await;
+async fn a_member_without_the_secret_does_not_get_the_ring() {
+    let members = form_ring("stranger").await;
     let seed = ("127.0.0.1".to_owned(), members[0].control.config().address.peer_port);
     let stranger = start("stranger", MemberId(9), ShardId(0), vec![seed.clone()], "another").await;
     let friend = start("stranger", MemberId(8), ShardId(0), vec![seed], "secret").await;
@@ -377,7 +377,7 @@ async fn a_stranger_without_the_secret_learns_nothing() {
 }
 
 /// Proposes a new zone for member 1, and retries until the proposal is applied.
-async fn place(on: &TestMember, zone: &str) {
+async fn set_zone(on: &TestMember, zone: &str) {
     let placement = Placement { zone: zone.into(), node: "node".into() };
     let command = Command::Place { member: MemberId(1), placement };
     loop {
@@ -388,10 +388,10 @@ async fn place(on: &TestMember, zone: &str) {
 }
 
 #[tokio::test]
-async fn a_proposal_reaches_a_leader_that_only_the_seeds_lead_to() {
+async fn a_proposal_reaches_a_leader_that_is_only_reachable_through_the_seeds() {
     let leader = start("found", MemberId(1), ShardId(0), Vec::new(), "secret").await;
     leader.control.form(formation(std::slice::from_ref(&leader))).await.unwrap();
-    place(&leader, "formed").await;
+    set_zone(&leader, "formed").await;
     until("it knows the ring", || leader.control.view().ring().is_some() && zone_known_to(&leader) == "formed").await;
     // Announce another boot of the leader, at an address where nothing listens. That supersedes the leader's process,
     // so it cannot correct the address.
@@ -402,7 +402,7 @@ async fn a_proposal_reaches_a_leader_that_only_the_seeds_lead_to() {
     assert!(matches!(proposed, ProposalOutcome::Applied(_)), "{proposed:?}");
     let seed = ("127.0.0.1".to_owned(), leader.control.config().address.peer_port);
     let other = start("found", MemberId(8), ShardId(0), vec![seed], "secret").await;
-    tokio::time::timeout(LIMIT, place(&other, "found")).await.unwrap();
+    tokio::time::timeout(TIMEOUT, set_zone(&other, "found")).await.unwrap();
     assert_eq!(zone_known_to(&leader), "found");
     remove_directories("found");
 }
@@ -412,8 +412,8 @@ fn zone_known_to(member: &TestMember) -> String {
 }
 
 #[tokio::test]
-async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_there_is_space() {
-    let members = formed("full-disk").await;
+async fn a_voter_with_a_full_disk_keeps_running_without_voting_until_there_is_space() {
+    let members = form_ring("full-disk").await;
     until("three vote", || members.iter().all(|m| m.control.view().ring().is_some_and(|r| r.voters.len() == 3))).await;
     let leads = |member: &&TestMember| member.control.ring_leader() == Some(member.control.identity().member);
     until("one leads", || members.iter().any(|member| leads(&member))).await;
@@ -421,7 +421,7 @@ async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_th
     let full = full[0];
     // Fill the leader's disk. This is the hardest case, because another voter has to take over.
     full.disk_is_full.store(true, Ordering::SeqCst);
-    place(others[0], "without").await;
+    set_zone(others[0], "without").await;
     assert!(full.control.consensus().is_disk_full(), "it says so");
     until("it learns of the ring all the same", || zone_known_to(full) == "without").await;
     until("it knows who leads", || full.control.ring_leader().is_some_and(|id| id != full.control.identity().member))
@@ -430,7 +430,7 @@ async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_th
     until("it writes again", || !full.control.consensus().is_disk_full()).await;
     // Fill another disk, so that the first member's vote is needed.
     others[0].disk_is_full.store(true, Ordering::SeqCst);
-    place(others[1], "needed").await;
+    set_zone(others[1], "needed").await;
     until("all know", || members.iter().all(|member| zone_known_to(member) == "needed")).await;
     remove_directories("full-disk");
 }
@@ -438,7 +438,7 @@ async fn a_voter_with_a_full_disk_gives_no_votes_goes_on_and_votes_again_once_th
 /// The entry that it cannot write is on no other disk, and no other member can take over, so it keeps serving its
 /// clients.
 #[tokio::test]
-async fn a_member_alone_leads_on_while_its_disk_is_full() {
+async fn a_single_member_stays_leader_while_its_disk_is_full() {
     let members = [start("full-alone", MemberId(1), ShardId(0), Vec::new(), "secret").await];
     members[0].control.form(formation(&members)).await.unwrap();
     let leads = || matches!(members[0].control.consensus().leadership(), Leadership::Leading { .. });

@@ -63,7 +63,7 @@ fn with_always_no_acknowledged_write_is_lost_when_all_members_are_killed() {
 }
 
 #[test]
-fn with_every_second_what_was_synced_comes_back_and_a_clean_end_loses_nothing() {
+fn with_every_second_synced_writes_survive_a_crash_and_a_clean_shutdown_loses_nothing() {
     let mut cluster = Cluster::new("second", &[]);
     let mut synced = [0; cluster::WRITERS];
     cluster.under_writes(|await_writes| {
@@ -143,7 +143,7 @@ fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() 
 }
 
 #[test]
-fn the_disk_of_a_replica_that_got_a_full_sync_brings_the_shard_back_alone() {
+fn the_disk_of_a_fully_synced_replica_is_enough_to_recover_the_shard() {
     let mut cluster = Cluster::new("synced", &[SHORT_LOG, ALWAYS]);
     let primary = cluster.primary();
     let replica = 1 - primary;
@@ -165,8 +165,8 @@ fn the_disk_of_a_replica_that_got_a_full_sync_brings_the_shard_back_alone() {
 }
 
 #[test]
-fn slots_that_have_just_moved_come_back_at_their_new_shard() {
-    let mut cluster = Cluster::of_shards("moved", 2, &[]);
+fn slots_that_have_just_migrated_are_recovered_at_their_new_shard() {
+    let mut cluster = Cluster::with_shards("moved", 2, &[]);
     let (slot, keys) = (Slot::of_key(b"b"), ["{b}one", "{b}two"]);
     until("the first shard", || cluster.nodes[0].status().serves.then_some(()));
     keys.iter().for_each(|key| cluster.ask::<()>(0, &["SET", key, "moved"]));
@@ -184,7 +184,7 @@ fn slots_that_have_just_moved_come_back_at_their_new_shard() {
 }
 
 #[test]
-fn damaged_and_foreign_files_are_told_and_left_alone_while_the_member_serves_from_memory() {
+fn damaged_and_foreign_files_are_reported_and_left_alone_while_the_member_serves_from_memory() {
     let mut cluster = Cluster::new("unusable", &[]);
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     cluster.snapshot(0);
@@ -216,20 +216,20 @@ fn damaged_and_foreign_files_are_told_and_left_alone_while_the_member_serves_fro
     let second = spawn(&cluster.nodes[1].arguments);
     let mut first = std::mem::replace(&mut cluster.nodes[1].process, second);
     std::thread::sleep(std::time::Duration::from_millis(300));
-    let has_ended = cluster.nodes[1].process.try_wait().unwrap().is_some();
+    let has_exited = cluster.nodes[1].process.try_wait().unwrap().is_some();
     first.kill().unwrap();
     first.wait().unwrap();
-    assert!(!has_ended && cluster.nodes[1].status().presence.boot != boot);
+    assert!(!has_exited && cluster.nodes[1].status().presence.boot != boot);
 }
 
 #[test]
-fn a_member_that_begins_anew_keeps_its_files_in_the_next_generation() {
+fn a_recovered_member_keeps_its_files_in_the_next_generation() {
     let mut cluster = Cluster::new("anew", &[ALWAYS]);
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
-    [0, 2].into_iter().for_each(|node| cluster.nodes[node].lose());
+    [0, 2].into_iter().for_each(|node| cluster.nodes[node].kill_and_wipe());
     let survivor = &cluster.nodes[1];
     until("it to miss the others", || survivor.status().ring_leader.is_none().then_some(()));
-    survivor.begin_anew(Generation(2));
+    survivor.recover(Generation(2));
     cluster.until_writing(1);
     let (now, former) = (survivor.status(), survivor.get::<Ring>("/v1/ring").unwrap());
     let former_boot = now.former_boot.unwrap();

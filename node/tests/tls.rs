@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::support::nodes::{Node, PATIENCE, TOKEN, formation, until};
+use crate::support::nodes::{Node, TIMEOUT, TOKEN, formation, until};
 use crate::support::relay::Relay;
 use redis::Commands;
 use ringmaster_node::peer::{Secrets, TlsFailure, connect_over_tls};
@@ -29,9 +29,9 @@ struct Cluster {
 impl Cluster {
     fn form(test: &str) -> Self {
         let folder = crate::support::nodes::folder(test);
-        let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        std::fs::write(folder.join("tls.crt"), made.cert.pem()).unwrap();
-        std::fs::write(folder.join("tls.key"), made.signing_key.serialize_pem()).unwrap();
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        std::fs::write(folder.join("tls.crt"), generated.cert.pem()).unwrap();
+        std::fs::write(folder.join("tls.key"), generated.signing_key.serialize_pem()).unwrap();
         let mut cluster = Self { nodes: Vec::new(), folder, relay: Relay::default() };
         cluster.start(1, None, true);
         cluster.start(2, Some(0), false);
@@ -51,7 +51,7 @@ impl Cluster {
         }
         let seed = self.nodes.first().map(|witness| format!("{}:{}", crate::support::relay::HOST, witness.ports[1]));
         let node = Node::start_with(&self.folder, member, shard, &seed.unwrap_or_default(), more);
-        node.ports.iter().for_each(|port| self.relay.lead_to(*port));
+        node.ports.iter().for_each(|port| self.relay.forward_port(*port));
         self.nodes.push(node);
     }
 
@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     /// Replaces each of the two copies with a spare, as the operator does in a rolling update.
-    fn roll(&mut self, with_certificates: bool) {
+    fn rolling_update(&mut self, with_certificates: bool) {
         for _ in 0..2 {
             let (old, spare) = (self.nodes[1].member, self.nodes[2].member.next());
             self.nodes[0].reserve_spare(SHARD, old, spare);
@@ -71,12 +71,12 @@ impl Cluster {
         }
     }
 
-    fn set(&self, tls: TlsUse) {
+    fn set_tls_mode(&self, tls: TlsUse) {
         let configure = |ring: &Ring| {
             let settings = Settings { tls, ..ring.settings.clone() };
             Command::Configure { if_version: ring.settings_version, settings }
         };
-        self.nodes[0].insist("the mode", |ring| ring.settings.tls == tls, configure);
+        self.nodes[0].propose_until("the mode", |ring| ring.settings.tls == tls, configure);
         for node in &self.nodes {
             until("all to know the mode", || node.get("/v1/ring").filter(|ring: &Ring| ring.settings.tls == tls));
         }
@@ -84,7 +84,7 @@ impl Cluster {
 
     fn connect(&self) -> redis::Connection {
         let connection = redis::Client::open(("127.0.0.1", self.nodes[0].ports[0])).unwrap().get_connection().unwrap();
-        connection.set_read_timeout(Some(PATIENCE)).unwrap();
+        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         connection
     }
 }
@@ -99,26 +99,26 @@ impl Drop for Cluster {
 /// A client that writes on one connection, and never retries.
 struct Writer {
     written: Arc<AtomicUsize>,
-    is_to_end: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 impl Writer {
     fn begin(mut connection: redis::Connection) -> Self {
-        let (written, is_to_end) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-        let (count, ends) = (Arc::clone(&written), Arc::clone(&is_to_end));
+        let (written, should_stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+        let (count, stop) = (Arc::clone(&written), Arc::clone(&should_stop));
         let thread = thread::spawn(move || {
-            while !ends.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 let length: usize = connection.rpush("written", VALUE).unwrap();
                 assert_eq!(length, count.fetch_add(1, Ordering::Relaxed) + 1, "each write counts once");
                 connection.publish::<_, _, ()>("news", MESSAGE).unwrap();
                 thread::sleep(Duration::from_millis(2));
             }
         });
-        Self { written, is_to_end, thread }
+        Self { written, should_stop, thread }
     }
 
-    fn goes_on(&self) {
+    fn expect_progress(&self) {
         let before = self.written.load(Ordering::Relaxed);
         until("more writes", || {
             assert!(!self.thread.is_finished(), "a request failed");
@@ -126,48 +126,48 @@ impl Writer {
         });
     }
 
-    fn end(self) {
-        self.is_to_end.store(true, Ordering::Relaxed);
+    fn stop(self) {
+        self.should_stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
     }
 }
 
 #[test]
-fn tls_comes_and_goes_under_writes_and_leaves_nothing_to_read_while_it_is_required() {
+fn tls_is_enabled_and_disabled_under_writes_and_no_plaintext_is_sent_while_required() {
     let mut cluster = Cluster::form("tls-comes");
     let (writer, mut client, long) = (Writer::begin(cluster.connect()), cluster.connect(), VALUE.repeat(20_000));
     client.set::<_, _, ()>("long", &long).unwrap();
     redis::cmd("ACL").arg(&["SETUSER", "ann", &format!("#{DIGEST}")]).exec(&mut client).unwrap();
     // Each spare receives all data and the ring, so the relay would see them if they were not encrypted.
     let readable = |cluster: &Cluster| {
-        writer.goes_on();
-        let carried = cluster.relay.take();
-        assert!(carried.len() > long.len(), "members go through the relay");
-        [VALUE, MESSAGE, DIGEST].map(|text| carried.contains(text))
+        writer.expect_progress();
+        let traffic = cluster.relay.take();
+        assert!(traffic.len() > long.len(), "members go through the relay");
+        [VALUE, MESSAGE, DIGEST].map(|text| traffic.contains(text))
     };
-    cluster.roll(true);
-    cluster.set(TlsUse::Optional);
+    cluster.rolling_update(true);
+    cluster.set_tls_mode(TlsUse::Optional);
     assert_eq!(client.get::<_, String>("first").unwrap(), VALUE);
-    cluster.set(TlsUse::Required);
-    writer.goes_on();
+    cluster.set_tls_mode(TlsUse::Required);
+    writer.expect_progress();
     cluster.relay.take();
     assert_eq!(client.get::<_, String>("long").unwrap(), long);
     assert_eq!(readable(&cluster), [false; 3], "between members that met before");
-    cluster.roll(true);
+    cluster.rolling_update(true);
     assert_eq!(readable(&cluster), [false; 3], "with new members");
-    cluster.set(TlsUse::Off);
-    cluster.roll(false);
+    cluster.set_tls_mode(TlsUse::Off);
+    cluster.rolling_update(false);
     let [value, message, _] = readable(&cluster);
     assert!(value && message, "without TLS the relay reads along");
-    writer.end();
+    writer.stop();
     assert_eq!(client.get::<_, String>("long").unwrap(), long);
 }
 
 #[tokio::test]
-async fn the_port_for_http_has_tls_beside_plain_probes_and_nothing_tells_a_key() {
+async fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
     let mut cluster = Cluster::form("tls-http");
     let log = cluster.folder.join("log");
-    cluster.nodes[0].restart_telling_all(&log);
+    cluster.nodes[0].restart_with_debug_log(&log);
     cluster.until("the witness to come back", |_| true);
     let dial =
         async |node: &Node| tokio::net::TcpStream::connect((crate::support::relay::HOST, node.ports[2])).await.unwrap();
@@ -187,7 +187,7 @@ async fn the_port_for_http_has_tls_beside_plain_probes_and_nothing_tells_a_key()
     assert_eq!(plain("/livez"), "ok\n");
     until("connections with TLS", || (!plain("/metrics").contains("peer_tls_connections_total 0\n")).then_some(()));
     assert!(plain("/metrics").contains("ringmaster_peer_plain_connections_total 0\n"));
-    let mut told = ["/v1/ring", "/v1/rings", "/v1/status", "/v1/digests", "/metrics", "/readyz"].map(plain).concat();
+    let mut output = ["/v1/ring", "/v1/rings", "/v1/status", "/v1/digests", "/metrics", "/readyz"].map(plain).concat();
     told.push_str(&std::fs::read_to_string(log).unwrap());
     let key = std::fs::read_to_string(cluster.folder.join("tls.key")).unwrap();
     assert!(told.contains("started") && key.lines().chain([TOKEN]).all(|secret| !told.contains(secret)), "{told}");

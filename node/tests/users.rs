@@ -8,48 +8,52 @@ const PASSWORD: &str = "open-sesame";
 /// The SHA-256 of `PASSWORD`.
 const DIGEST: &str = "d7ecdf25eaf3deba0f2628771dbdd22d4138ab6cf38f91ed02a2ca0dec7c8ab7";
 
-fn answers(node: &Node, words: &[&str], answer: &str) {
+fn until_reply(node: &Node, words: &[&str], answer: &str) {
     until(&format!("{answer} to {words:?}"), || node.command(words).filter(|given| given == answer));
 }
 
-fn until_they_share_users(node: &Node) {
+fn until_users_are_shared(node: &Node) {
     until("the feature level", || node.get("/v1/ring").filter(|ring: &Ring| ring.has(Feature::SharedUsers)));
 }
 
 #[test]
-fn a_user_of_one_member_is_one_of_all_also_after_a_restart() {
+fn a_user_created_at_one_member_exists_at_all_also_after_a_restart() {
     let (folder, mut nodes) = cluster("users", 0);
-    until_they_share_users(&nodes[1]);
-    answers(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
-    nodes.iter().for_each(|node| answers(node, &["AUTH", "ann", PASSWORD], "+OK"));
+    until_users_are_shared(&nodes[1]);
+    until_reply(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
+    nodes.iter().for_each(|node| until_reply(node, &["AUTH", "ann", PASSWORD], "+OK"));
     nodes[0].kill();
     nodes[0].process = crate::support::nodes::spawn(&nodes[0].arguments);
     let refused = "-WRONGPASS invalid username-password pair or user is disabled.";
     until("it to come back", || nodes[0].command(&["PING"]));
     assert_eq!(nodes[0].command(&["AUTH", "ann", PASSWORD]).as_deref(), Some("+OK"), "it knew her when it came back");
-    answers(&nodes[0], &["ACL", "DELUSER", "ann"], ":1");
-    nodes.iter().for_each(|node| answers(node, &["AUTH", "ann", PASSWORD], refused));
+    until_reply(&nodes[0], &["ACL", "DELUSER", "ann"], ":1");
+    nodes.iter().for_each(|node| until_reply(node, &["AUTH", "ann", PASSWORD], refused));
     drop(nodes);
     std::fs::remove_dir_all(folder).unwrap();
 }
 
 #[test]
-fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
+fn passwords_and_their_hashes_are_not_disclosed_without_the_rings_secret() {
     let (folder, mut nodes) = cluster("users-told", 0);
     let log = folder.join("log");
-    until_they_share_users(&nodes[1]);
-    nodes[1].restart_telling_all(&log);
-    answers(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
-    answers(&nodes[1], &["AUTH", "ann", PASSWORD], "+OK");
-    answers(&nodes[1], &["AUTH", "bob", PASSWORD], "-WRONGPASS invalid username-password pair or user is disabled.");
+    until_users_are_shared(&nodes[1]);
+    nodes[1].restart_with_debug_log(&log);
+    until_reply(&nodes[1], &["ACL", "SETUSER", "ann", "on", &format!(">{PASSWORD}"), "~*", "+@all"], "+OK");
+    until_reply(&nodes[1], &["AUTH", "ann", PASSWORD], "+OK");
+    until_reply(
+        &nodes[1],
+        &["AUTH", "bob", PASSWORD],
+        "-WRONGPASS invalid username-password pair or user is disabled.",
+    );
     for node in &nodes {
         until("the digest, which the operator needs", || {
             node.request_as(crate::support::nodes::TOKEN, "GET", "/v1/ring", "")
                 .filter(|ring| ring.0 == 200 && ring.1.contains(DIGEST))
         });
         for path in ["/v1/ring", "/v1/rings", "/v1/status", "/metrics", "/readyz", "/v1/digests"] {
-            let (_, told) = node.request_as("guessed", "GET", path, "").unwrap();
-            assert!(!told.contains(DIGEST) && !told.contains(PASSWORD) && !told.contains("ann"), "{path}: {told}");
+            let (_, body) = node.request_as("guessed", "GET", path, "").unwrap();
+            assert!(!body.contains(DIGEST) && !body.contains(PASSWORD) && !body.contains("ann"), "{path}: {body}");
         }
     }
     nodes[1].kill();
@@ -60,7 +64,7 @@ fn passwords_and_digests_are_for_nobody_without_the_secret_of_the_ring() {
 }
 
 #[test]
-fn nobody_comes_into_a_ring_that_is_formed_with_default_off() {
+fn a_ring_formed_with_the_default_user_off_never_admits_anonymous_clients() {
     let folder = crate::support::nodes::folder("users-first");
     let nodes = [1, 2].map(|member| Node::start(&folder, member, Some(0), ""));
     let users = [("default", "off".to_owned()), ("ann", format!("on #{DIGEST} ~* +@all"))];
@@ -80,7 +84,7 @@ fn nobody_comes_into_a_ring_that_is_formed_with_default_off() {
 }
 
 #[test]
-fn with_a_password_digests_of_the_data_confirm_no_guess_without_the_token() {
+fn with_a_password_callers_without_the_token_get_keyed_digests() {
     let (folder, nodes) = cluster("users-digests", 3);
     until("the feature level", || {
         nodes[1].get("/v1/ring").filter(|it: &Ring| it.feature_level == FeatureLevel::SUPPORTED)
@@ -92,7 +96,7 @@ fn with_a_password_digests_of_the_data_confirm_no_guess_without_the_token() {
     };
     let plain = digests(&nodes[0], "guessed");
     assert_eq!((plain.len(), &plain), (3, &digests(&nodes[0], crate::support::nodes::TOKEN)));
-    answers(&nodes[0], &["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
+    until_reply(&nodes[0], &["ACL", "SETUSER", "default", &format!(">{PASSWORD}")], "+OK");
     let keyed = digests(&nodes[0], "guessed");
     assert!(keyed.keys().eq(plain.keys()) && keyed.iter().all(|(slot, digest)| plain[slot] != *digest));
     until("the same at the replica", || (digests(&nodes[1], "guessed") == keyed).then_some(()));

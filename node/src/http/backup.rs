@@ -24,25 +24,25 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self};
 
-use super::{Http, refuse_stranger};
+use super::{HttpState, check_token};
 use crate::status::Reporter;
 
 /// How many snapshots a member sends at a time.
 const SNAPSHOTS_MAX: usize = 2;
 /// A snapshot is sent in frames of at most this size. Up to `FRAMES_QUEUED_MAX` of them may be queued for the socket.
 const FRAME_BYTES: usize = 128 << 10;
-const FRAMES_WAITING: usize = 8;
+const FRAMES_QUEUED_MAX: usize = 8;
 /// A client that reads nothing for this long may have been lost with its node.
-const READER_SILENT_MAX: Duration = Duration::from_secs(120);
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// A piece (a unit of restore data) holds at least one record, and no stream between members carries a longer record.
 const PIECE_BYTES_MAX: usize = 2 << 30;
 /// A thread gives up its heap after it has applied this many bytes. A followed source sends many tiny pieces, which are
 /// not worth a heap each.
-const KEPT_BYTES_MAX: usize = 256 << 10;
+const HEAP_BYTES_MAX: usize = 256 << 10;
 
 thread_local! {
-    static KEPT_BYTES: Cell<usize> = const { Cell::new(0) };
+    static HEAP_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 #[derive(Debug)]
@@ -58,29 +58,29 @@ impl Default for Backups {
 }
 
 pub(super) async fn snapshot(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
-    Json(wanted): Json<SnapshotSpec>,
+    Json(spec): Json<SnapshotSpec>,
 ) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
-    let Ok(turn) = Arc::clone(&http.backups.snapshots).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&http.backups.snapshots).try_acquire_owned() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "this member sends other snapshots").into_response();
     };
-    let snapshot = match Snapshot::begin(Arc::clone(http.reporter.driver()), wanted) {
+    let snapshot = match Snapshot::begin(Arc::clone(http.reporter.driver()), spec) {
         Ok(snapshot) => snapshot,
         Err(refusal) => return (StatusCode::CONFLICT, refusal.to_string()).into_response(),
     };
     let is_framed = headers.get(header::ACCEPT).is_some_and(|accepted| accepted == FRAMED);
-    let (sender, mut frames) = mpsc::channel(FRAMES_WAITING);
+    let (sender, mut frames) = mpsc::channel(FRAMES_QUEUED_MAX);
     tokio::task::spawn_blocking(move || {
-        let (_turn, socket) = (turn, Socket { sender, is_framed });
-        let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &socket));
-        let outcome = written.map_or_else(|broken| broken.to_string(), |()| WHOLE.to_owned());
+        let (_permit, writer) = (permit, BodyWriter { sender, is_framed });
+        let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &writer));
+        let outcome = written.map_or_else(|failure| failure.to_string(), |()| WHOLE.to_owned());
         tracing::info!(outcome, "a snapshot for a backup has ended");
         // The client may have disconnected.
-        drop(socket.finish(&outcome));
+        drop(writer.finish(&outcome));
     });
     let frames = futures::stream::poll_fn(move |cx| frames.poll_recv(cx).map(|frame| frame.map(Ok::<_, Infallible>)));
     let format = if is_framed { (header::CONTENT_TYPE, FRAMED) } else { (header::TRAILER, OUTCOME) };
@@ -88,12 +88,12 @@ pub(super) async fn snapshot(
 }
 
 /// Writes a response body from a thread that may block.
-struct Socket {
+struct BodyWriter {
     sender: mpsc::Sender<Frame<Bytes>>,
     is_framed: bool,
 }
 
-impl Socket {
+impl BodyWriter {
     fn finish(&self, outcome: &str) -> io::Result<()> {
         if self.is_framed {
             return self.send(Frame::data([&[0; 4], outcome.as_bytes()].concat().into()));
@@ -109,23 +109,23 @@ impl Socket {
             match self.sender.try_send(frame) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
-                Err(TrySendError::Full(_)) if began.elapsed() > READER_SILENT_MAX => {
+                Err(TrySendError::Full(_)) if began.elapsed() > SEND_TIMEOUT => {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
-                Err(TrySendError::Full(again)) => frame = again,
+                Err(TrySendError::Full(unsent)) => frame = unsent,
             }
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 }
 
-impl Write for &Socket {
+impl Write for &BodyWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.get(..FRAME_BYTES).unwrap_or(bytes);
-        let length = u32::try_from(taken.len()).map_err(io::Error::other)?.to_be_bytes();
-        let prefix: &[u8] = if self.is_framed && !taken.is_empty() { &length } else { &[] };
-        self.send(Frame::data([prefix, taken].concat().into()))?;
-        Ok(taken.len())
+        let chunk = bytes.get(..FRAME_BYTES).unwrap_or(bytes);
+        let length = u32::try_from(chunk.len()).map_err(io::Error::other)?.to_be_bytes();
+        let prefix: &[u8] = if self.is_framed && !chunk.is_empty() { &length } else { &[] };
+        self.send(Frame::data([prefix, chunk].concat().into()))?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -134,64 +134,67 @@ impl Write for &Socket {
 }
 
 pub(super) async fn restore(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
-    Query(place): Query<PieceId>,
+    Query(id): Query<PieceId>,
     body: Body,
 ) -> Result<StatusCode, Response> {
     let backups = Arc::clone(&http.backups);
-    take_piece(&http, &headers, body, move |reporter, piece| backups.restoring.apply(reporter.driver(), place, piece))
+    apply_piece(&http, &headers, body, move |reporter, piece| backups.restoring.apply(reporter.driver(), id, piece))
         .await
 }
 
 pub(super) async fn follow(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
     Query(fence): Query<PieceFence>,
     body: Body,
 ) -> Result<StatusCode, Response> {
-    take_piece(&http, &headers, body, move |reporter, piece| backup::follow(reporter.driver(), fence, piece)).await
+    apply_piece(&http, &headers, body, move |reporter, piece| backup::follow(reporter.driver(), fence, piece)).await
 }
 
 pub(super) async fn positions(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
     Query(fence): Query<PieceFence>,
     Json(counted): Json<Vec<SlotRange>>,
 ) -> Result<Json<SourceProgress>, Response> {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+    if let Some(refused) = check_token(&http, &headers) {
         return Err(refused);
     }
-    http.aside(move |reporter| backup::positions(reporter.driver(), fence, &counted)).await?.map(Json).map_err(refusal)
+    http.blocking(move |reporter| backup::positions(reporter.driver(), fence, &counted))
+        .await?
+        .map(Json)
+        .map_err(error_response)
 }
 
-async fn take_piece(
-    http: &Http,
+async fn apply_piece(
+    http: &HttpState,
     headers: &HeaderMap,
     body: Body,
-    take: impl FnOnce(&Reporter, &[u8]) -> Result<(), PieceError> + Send + 'static,
+    apply: impl FnOnce(&Reporter, &[u8]) -> Result<(), PieceError> + Send + 'static,
 ) -> Result<StatusCode, Response> {
     // Check the token before reading the body.
-    if let Some(refused) = refuse_stranger(http, headers) {
+    if let Some(refused) = check_token(http, headers) {
         return Err(refused);
     }
     let piece = axum::body::to_bytes(body, PIECE_BYTES_MAX).await;
     let piece = piece.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
-    let taken = http.aside(move |reporter| {
-        let taken = take(reporter, &piece);
+    let result = http.blocking(move |reporter| {
+        let result = apply(reporter, &piece);
         // Other requests may keep this thread alive, and it would never reuse or defragment the memory of the restored
         // keys.
-        KEPT_BYTES.set(KEPT_BYTES.get() + piece.len());
-        if KEPT_BYTES.get() >= KEPT_BYTES_MAX {
-            KEPT_BYTES.set(0);
+        HEAP_BYTES.set(HEAP_BYTES.get() + piece.len());
+        if HEAP_BYTES.get() >= HEAP_BYTES_MAX {
+            HEAP_BYTES.set(0);
             ringmaster_runtime::heap::give_up_pages();
         }
-        taken
+        result
     });
-    taken.await?.map(|()| StatusCode::NO_CONTENT).map_err(refusal)
+    result.await?.map(|()| StatusCode::NO_CONTENT).map_err(error_response)
 }
 
-fn refusal(error: PieceError) -> Response {
+fn error_response(error: PieceError) -> Response {
     let status = match error {
         PieceError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
         PieceError::Bad(_) | PieceError::Follow(FollowError::Bad(_)) => StatusCode::UNPROCESSABLE_ENTITY,

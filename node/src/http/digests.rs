@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use super::{Http, is_known};
+use super::{HttpState, has_token};
 use crate::status::Reporter;
 
 /// The pause after a throttled request is this many times as long as the request's work.
 const PAUSE_FACTOR: u32 = 9;
-const ROLE: &[u8] = b"digest of a slot";
+const HMAC_LABEL: &[u8] = b"digest of a slot";
 
 #[derive(Deserialize)]
 pub(super) struct DigestsQuery {
@@ -44,12 +44,12 @@ struct Digests {
 }
 
 pub(super) async fn digests(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
     Query(query): Query<DigestsQuery>,
 ) -> Result<Response, Response> {
-    let is_restricted = !is_known(&http, &headers) && http.reporter.has_passwords();
-    let turn = http.digesting.take(is_restricted).await;
+    let is_restricted = !has_token(&http, &headers) && http.reporter.has_passwords();
+    let turn = http.digest_queue.acquire(is_restricted).await;
     // All members start keying their digests at the same time, so that digests of two versions stay comparable during a
     // rolling update.
     let is_keyed = is_restricted && http.reporter.ring().is_none_or(|ring| ring.has(Feature::KeyedDigests));
@@ -60,7 +60,7 @@ pub(super) async fn digests(
         let lists_all = reporter.ring().is_some_and(|ring| ring.has(Feature::OneServer));
         digests_of(reporter.engine(), &query, key.as_ref(), lists_all)
     };
-    Ok(Json(http.aside(read).await?).into_response())
+    Ok(Json(http.blocking(read).await?).into_response())
 }
 
 /// Without `lists_all`, omits slots whose keys are all in buckets, as older members do.
@@ -71,7 +71,7 @@ fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, list
     });
     let digest = |plain: u64| {
         key.map_or(plain, |secrets| {
-            secrets.prove(ROLE, &plain.to_le_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+            secrets.prove(HMAC_LABEL, &plain.to_le_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
         })
     };
     let digests = slots
@@ -86,7 +86,7 @@ fn digests_of(engine: &Engine, query: &DigestsQuery, key: Option<&Secrets>, list
 
 /// Admits one request at a time. Throttled requests wait in a separate queue, so they do not delay other requests.
 #[derive(Clone, Default)]
-pub(super) struct Turns {
+pub(super) struct Queue {
     working: Arc<Mutex<()>>,
     /// When the next throttled request may begin.
     throttled_until: Arc<Mutex<Option<Instant>>>,
@@ -98,8 +98,8 @@ struct Turn {
     _working: OwnedMutexGuard<()>,
 }
 
-impl Turns {
-    async fn take(&self, is_throttled: bool) -> Turn {
+impl Queue {
+    async fn acquire(&self, is_throttled: bool) -> Turn {
         let throttled_until = match is_throttled {
             true => Some(Arc::clone(&self.throttled_until).lock_owned().await),
             false => None,
@@ -129,13 +129,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn throttled_requests_pause_and_hold_up_no_others() {
-        let turns = Turns::default();
-        let mut first = turns.take(true).await;
+    async fn throttled_requests_pause_without_delaying_others() {
+        let queue = Queue::default();
+        let mut first = queue.acquire(true).await;
         first.began -= Duration::from_secs(60);
         drop(first);
-        let mut second = Box::pin(turns.take(true));
+        let mut second = Box::pin(queue.acquire(true));
         assert!((&mut second).now_or_never().is_none());
-        assert!(turns.take(false).now_or_never().is_some());
+        assert!(queue.acquire(false).now_or_never().is_some());
     }
 }

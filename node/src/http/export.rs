@@ -15,14 +15,14 @@ use axum::response::{IntoResponse, Response};
 use ringmaster_engine::export::ExportRequest;
 use ringmaster_runtime::control_plane::ExportEvent;
 
-use super::{Http, refuse_stranger};
+use super::{HttpState, check_token};
 
 pub(super) async fn export(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
     Json(request): Json<ExportRequest>,
 ) -> Response {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+    if let Some(refused) = check_token(&http, &headers) {
         return refused;
     }
     let events = ringmaster_cluster::export::slots(Arc::clone(http.reporter.driver()), request);

@@ -15,17 +15,17 @@ use ringmaster_runtime::peer::keys::begins_with_tls;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct TlsOrPlain {
     listener: TcpListener,
     keys: MemberKeys,
-    opening: JoinSet<io::Result<(RealStream, SocketAddr)>>,
+    handshakes: JoinSet<io::Result<(RealStream, SocketAddr)>>,
 }
 
 impl TlsOrPlain {
     pub(crate) fn new(listener: TcpListener, keys: MemberKeys) -> Self {
-        Self { listener, keys, opening: JoinSet::new() }
+        Self { listener, keys, handshakes: JoinSet::new() }
     }
 }
 
@@ -37,9 +37,9 @@ impl Listener for TlsOrPlain {
         loop {
             tokio::select! {
                 (socket, from) = Listener::accept(&mut self.listener) => {
-                    self.opening.spawn(open(socket, from, self.keys.clone()));
+                    self.handshakes.spawn(open(socket, from, self.keys.clone()));
                 }
-                Some(opened) = self.opening.join_next() => match opened.unwrap_or_else(|ended| Err(ended.into())) {
+                Some(opened) = self.handshakes.join_next() => match opened.unwrap_or_else(|join_error| Err(join_error.into())) {
                     Ok(opened) => return opened,
                     Err(error) => tracing::debug!(%error, "no TLS for a request over HTTP"),
                 },
@@ -57,6 +57,6 @@ async fn open(socket: TcpStream, from: SocketAddr, keys: MemberKeys) -> io::Resu
         return Ok((RealStream::Plain(socket), from));
     }
     socket.set_nodelay(true)?;
-    let stream = tokio::time::timeout(HANDSHAKE_LIMIT, keys.handshake(socket, Side::Callee)).await??;
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, keys.handshake(socket, Side::Callee)).await??;
     Ok((RealStream::Tls(Box::new(stream)), from))
 }

@@ -13,14 +13,14 @@ use axum::response::{IntoResponse, Response};
 use ringmaster_ring::top::{TopReport, TopRequest};
 use tokio::sync::oneshot;
 
-use super::{Http, refuse_stranger};
+use super::{HttpState, check_token};
 
 pub(super) async fn top(
-    State(http): State<Http>,
+    State(http): State<HttpState>,
     headers: HeaderMap,
     Json(TopRequest { seconds, count, with_sizes }): Json<TopRequest>,
 ) -> Result<Json<TopReport>, Response> {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
+    if let Some(refused) = check_token(&http, &headers) {
         return Err(refused);
     }
     let (seconds_max, count_max) = (TopRequest::SECONDS_MAX, TopRequest::COUNT_MAX);
@@ -36,7 +36,7 @@ pub(super) async fn top(
         // The channel closes when the caller disconnects.
         let (caller, _connected) = oneshot::channel::<()>();
         let is_over = move || caller.is_closed() || Instant::now() >= deadline;
-        report = http.aside(move |reporter| sizes::measure(reporter.engine(), count.into(), is_over)).await?;
+        report = http.blocking(move |reporter| sizes::measure(reporter.engine(), count.into(), is_over)).await?;
     }
     tokio::time::sleep_until(deadline.into()).await;
     report.merge(sample.finish());

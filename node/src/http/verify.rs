@@ -12,7 +12,7 @@ use ringmaster_ring::{DATABASES, Database, ShardEpoch, Slot, SlotRange};
 use ringmaster_server::Shared;
 use serde::{Deserialize, Serialize};
 
-use super::{Http, refuse_stranger};
+use super::{HttpState, check_token};
 
 const BODY_BYTES_MAX: usize = 1 << 30;
 const PAGE_KEYS: usize = 1_000;
@@ -76,16 +76,20 @@ pub struct Limits {
     pub needs_login: bool,
 }
 
-pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: Body) -> Result<Response, Response> {
-    if let Some(refused) = refuse_stranger(&http, &headers) {
-        return Err(refused);
+pub(super) async fn verify(
+    State(http): State<HttpState>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Response> {
+    if let Some(resume_at) = check_token(&http, &headers) {
+        return Err(resume_at);
     }
     let body = axum::body::to_bytes(body, BODY_BYTES_MAX).await;
     let body = body.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()).into_response())?;
     let Json(Request { epoch, query }) = Json::from_bytes(&body).map_err(IntoResponse::into_response)?;
-    http.aside(move |reporter| {
+    http.blocking(move |reporter| {
         let serves = || reporter.driver().serves_in(epoch);
-        let response = serves().then(|| answer(reporter.engine(), reporter.server(), query));
+        let response = serves().then(|| respond(reporter.engine(), reporter.server(), query));
         // This member may have lost its role and started a full sync while it was computing the response.
         response.filter(|_| serves()).unwrap_or_else(|| {
             (StatusCode::CONFLICT, "this member does not serve as the primary of that epoch").into_response()
@@ -94,7 +98,7 @@ pub(super) async fn verify(State(http): State<Http>, headers: HeaderMap, body: B
     .await
 }
 
-fn answer(engine: &Engine, server: &Shared, query: Query) -> Response {
+fn respond(engine: &Engine, server: &Shared, query: Query) -> Response {
     match query {
         Query::Summary => Json(summary(engine, server)).into_response(),
         Query::Keys(cursor) => Json(page(engine, cursor)).into_response(),
@@ -130,7 +134,7 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
 fn page(engine: &Engine, KeyCursor { slots, mut hash }: KeyCursor) -> KeyPage {
     let (mut keys, mut bytes) = (Vec::new(), 0);
     let next = (slots.first.number()..=slots.last.number()).filter_map(Slot::new).find_map(|slot| {
-        let refused = engine.list_keys(slot, std::mem::take(&mut hash), |db, name| {
+        let resume_at = engine.list_keys(slot, std::mem::take(&mut hash), |db, name| {
             let has_room = keys.len() < PAGE_KEYS && bytes < PAGE_BYTES;
             if has_room && db.bucket().is_none() && name.len() <= LISTED_KEY_BYTES_MAX {
                 bytes += name.len();
@@ -138,7 +142,7 @@ fn page(engine: &Engine, KeyCursor { slots, mut hash }: KeyCursor) -> KeyPage {
             }
             has_room
         });
-        refused.map(|hash| KeyCursor { slots: SlotRange { first: slot, ..slots }, hash })
+        resume_at.map(|hash| KeyCursor { slots: SlotRange { first: slot, ..slots }, hash })
     });
     KeyPage { keys, next }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
-use crate::support::cluster::PATIENCE;
+use crate::support::cluster::TIMEOUT;
 
 /// A cluster client, which remembers the member that last served each slot.
 pub struct Client {
@@ -25,9 +25,9 @@ pub struct Client {
 
 /// Why a request failed.
 #[derive(Debug)]
-pub enum Failed {
+pub enum RequestError {
     /// The connection broke, so it is unknown whether the request was executed.
-    Broken,
+    Disconnected,
     Error(String),
 }
 
@@ -39,20 +39,20 @@ impl Client {
     }
 
     /// Sends a request whose first argument is its key, and follows redirections.
-    pub fn ask<S: AsRef<str> + std::fmt::Debug>(&mut self, words: &[S]) -> Result<String, Failed> {
+    pub fn ask<S: AsRef<str> + std::fmt::Debug>(&mut self, words: &[S]) -> Result<String, RequestError> {
         let slot = usize::from(Slot::of_key(words[1].as_ref().as_bytes()).number());
         let began = Instant::now();
         loop {
             let port = self.port_of_slot[slot];
             let reply = self.ask_at(port, words).inspect_err(|_| drop(self.connections.remove(&port)));
-            let reply = reply.map_err(|_| Failed::Broken)?;
+            let reply = reply.map_err(|_| RequestError::Disconnected)?;
             match reply.strip_prefix("-MOVED ") {
                 Some(moved) => {
                     self.moved += u64::from(std::mem::take(&mut self.was_served[slot]));
                     self.port_of_slot[slot] = moved.rsplit(':').next().unwrap().parse().unwrap();
-                    assert!(began.elapsed() < PATIENCE, "{words:?} is sent around");
+                    assert!(began.elapsed() < TIMEOUT, "{words:?} is sent around");
                 }
-                None if reply.starts_with('-') => return Err(Failed::Error(reply)),
+                None if reply.starts_with('-') => return Err(RequestError::Error(reply)),
                 None => {
                     self.was_served[slot] = true;
                     return Ok(reply);
@@ -67,7 +67,7 @@ impl Client {
     }
 
     /// Sends the next request for the slot of `key` to `port`.
-    pub fn try_at(&mut self, key: &str, port: u16) {
+    pub fn route_to(&mut self, key: &str, port: u16) {
         self.port_of_slot[usize::from(Slot::of_key(key.as_bytes()).number())] = port;
     }
 
@@ -75,11 +75,11 @@ impl Client {
     fn ask_at<S: AsRef<str>>(&mut self, port: u16, words: &[S]) -> std::io::Result<String> {
         let connection = match self.connections.entry(port) {
             std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-            std::collections::btree_map::Entry::Vacant(place) => {
+            std::collections::btree_map::Entry::Vacant(entry) => {
                 let stream = TcpStream::connect(("127.0.0.1", port))?;
                 stream.set_nodelay(true)?;
-                stream.set_read_timeout(Some(PATIENCE))?;
-                place.insert(BufReader::new(stream))
+                stream.set_read_timeout(Some(TIMEOUT))?;
+                entry.insert(BufReader::new(stream))
             }
         };
         let words = words.iter().map(AsRef::as_ref);
@@ -141,7 +141,7 @@ impl Writers {
 
 fn write_until(stop: &AtomicBool, ports: &[u16], client: usize, keys: usize) -> Ledger {
     let mut ledger = Ledger::default();
-    let mut asks = Client::new(ports[0]);
+    let mut connection = Client::new(ports[0]);
     let names: Vec<String> = (0..keys).map(|key| format!("counter-{client}-{key}")).collect();
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -150,7 +150,7 @@ fn write_until(stop: &AtomicBool, ports: &[u16], client: usize, keys: usize) -> 
         let key = &names[number * 7 % keys];
         let began = Instant::now();
         let counter = ledger.counters.entry(key.clone()).or_default();
-        match asks.ask(&["INCR", key]) {
+        match connection.ask(&["INCR", key]) {
             Ok(reply) => {
                 counter.0 += 1;
                 let (count, least) = (reply.trim_start_matches(':').parse::<u64>().unwrap(), counter.0);
@@ -158,11 +158,11 @@ fn write_until(stop: &AtomicBool, ports: &[u16], client: usize, keys: usize) -> 
                     ledger.errors.push(format!("{key} was {count} after {least} increments"));
                 }
             }
-            Err(Failed::Broken) => {
+            Err(RequestError::Disconnected) => {
                 counter.1 += 1;
-                asks.try_at(key, ports[number % ports.len()]);
+                connection.route_to(key, ports[number % ports.len()]);
             }
-            Err(Failed::Error(error)) => ledger.errors.push(error),
+            Err(RequestError::Error(error)) => ledger.errors.push(error),
         }
         ledger.slowest = ledger.slowest.max(began.elapsed());
     }
@@ -176,13 +176,13 @@ pub fn check(ledgers: &[Ledger], ports: &[u16]) -> u64 {
     for ledger in ledgers {
         assert_eq!(ledger.errors, Vec::<String>::new());
         for (key, (known, unknown)) in &ledger.counters {
-            let there = match client.ask(&["GET", key]).unwrap().as_str() {
+            let stored = match client.ask(&["GET", key]).unwrap().as_str() {
                 "$-1" => 0,
                 text => text.parse::<u64>().unwrap(),
             };
             assert!(
-                (*known..=known + unknown).contains(&there),
-                "{key} is {there}: {known} were acknowledged, and {unknown} not"
+                (*known..=known + unknown).contains(&stored),
+                "{key} is {stored}: {known} were acknowledged, and {unknown} not"
             );
             acknowledged += known;
         }

@@ -8,15 +8,15 @@ use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring};
 
 use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
+use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
 
 /// A cluster with two buckets: `jobs` is in slot 544, and `shop` is spread over all shards.
 pub fn with_buckets(test: &'static str) -> Cluster {
-    let cluster = Cluster::new(test, Shape { is_patient: true, ..SHAPE });
+    let cluster = Cluster::new(test, Shape { long_timeouts: true, ..SHAPE });
     let jobs = Bucket { placement: BucketPlacement::OneShard, memory_bytes: 1 << 20, ..bucket(16) };
     let buckets = || [("jobs".to_owned(), jobs.clone()), ("shop".to_owned(), bucket(17))].into();
     let change = |ring: &Ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets() });
-    cluster.insist("there are buckets", |ring| !ring.buckets.is_empty(), change);
+    cluster.propose_until("there are buckets", |ring| !ring.buckets.is_empty(), change);
     cluster.ports().into_iter().for_each(|port| drop(connect(port, "jobs", 1)));
     cluster
 }
@@ -32,7 +32,7 @@ pub fn connect(port: u16, user: &str, db: u8) -> Connection {
     loop {
         match client.get_connection() {
             Ok(connection) => return connection,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
@@ -59,7 +59,7 @@ pub fn ask(connection: &mut dyn ConnectionLike, requests: &str) -> String {
 }
 
 #[test]
-fn databases_move_with_their_slots_and_a_flush_follows_only_its_own() {
+fn databases_migrate_with_their_slots_and_a_flush_affects_only_its_own_database() {
     let cluster = with_buckets("databases");
     let at = |shard, user, db| connect(cluster.primary_of(shard).port(), user, db);
     for user in ["", "shop"] {
@@ -103,9 +103,9 @@ fn a_shard_with_few_slots_left_keeps_an_equal_share_of_a_spread_bucket() {
 }
 
 #[test]
-fn a_nearly_full_bucket_on_one_shard_combines_any_keys_and_moves_whole() {
+fn a_nearly_full_single_shard_bucket_allows_multi_key_commands_and_migrates_as_a_whole() {
     let cluster = with_buckets("one-shard");
-    let proxy = cluster.primary_of(TARGET).outside_port();
+    let proxy = cluster.primary_of(TARGET).proxy_port();
     let jobs = &mut connect(proxy, "jobs", 0);
     (0..90).for_each(|key| drop(ask(jobs, &format!("SET {key} {key:010000}"))));
     for (from, to) in [(SOURCE, TARGET), (TARGET, SOURCE)] {

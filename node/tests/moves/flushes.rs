@@ -9,7 +9,7 @@ fn writes_pipelined_behind_a_flush_at_the_proxy_port_survive() {
     let cluster = with_buckets("refill");
     cluster.move_slots(slots(0, 4_000), SOURCE, TARGET);
     for (user, flush) in [("shop", "FLUSHDB"), ("shop", "FLUSHALL"), ("", "FLUSHDB"), ("", "FLUSHALL")] {
-        let client = &mut connect(cluster.primary_of(SOURCE).outside_port(), user, 0);
+        let client = &mut connect(cluster.primary_of(SOURCE).proxy_port(), user, 0);
         let mut pipeline = redis::pipe();
         pipeline.set("b", "old").cmd(flush);
         for key in 0..100 {

@@ -9,28 +9,28 @@ use ringmaster_ring::{BucketsChange, Command, Ring};
 
 use super::{SOURCE, TARGET, slots};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
+use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
 
 const KEYS: usize = 40;
 
 /// Connects to a member's proxy port. `user` is `name:password@`, or empty for no login.
 fn connect(cluster: &Cluster, member: usize, user: &str) -> Connection {
     let client =
-        redis::Client::open(format!("redis://{user}127.0.0.1:{}/", cluster.members[member].outside_port())).unwrap();
+        redis::Client::open(format!("redis://{user}127.0.0.1:{}/", cluster.members[member].proxy_port())).unwrap();
     let began = Instant::now();
     loop {
         match client.get_connection() {
             Ok(connection) => return connection,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
 
 fn with_buckets(test: &'static str) -> (Cluster, [String; 2]) {
-    let cluster = Cluster::new(test, Shape { is_patient: true, ..SHAPE });
+    let cluster = Cluster::new(test, Shape { long_timeouts: true, ..SHAPE });
     let buckets = || [("shop".to_owned(), bucket(16)), ("blog".to_owned(), bucket(17))].into();
     let change = |ring: &Ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets() });
-    cluster.insist("there are buckets", |ring| !ring.buckets.is_empty(), change);
+    cluster.propose_until("there are buckets", |ring| !ring.buckets.is_empty(), change);
     (cluster, ["shop", "blog"].map(|name| format!("{name}:{PASSWORD}@")))
 }
 
@@ -45,7 +45,7 @@ fn count(connection: &mut Connection, tag: &str) -> usize {
 }
 
 #[test]
-fn a_flushed_tag_leaves_no_key_and_takes_no_later_one_while_slots_move_and_primaries_change() {
+fn flushtag_removes_all_earlier_keys_and_no_later_ones_during_migrations_and_handovers() {
     let (cluster, [shop, blog]) = with_buckets("tags");
     let (mut neighbour, is_over) = (connect(&cluster, 0, &blog), AtomicBool::new(false));
     fill("row").exec(&mut neighbour).unwrap();
@@ -90,7 +90,7 @@ fn a_flushed_tag_leaves_no_key_and_takes_no_later_one_while_slots_move_and_prima
 }
 
 #[test]
-fn what_covers_all_shards_at_the_outside_port_covers_one_bucket() {
+fn cluster_wide_commands_at_the_proxy_port_cover_only_the_clients_bucket() {
     let (cluster, [shop, blog]) = with_buckets("buckets");
     let [mut shop, mut blog, mut owner] = [shop.as_str(), &blog, ""].map(|user| connect(&cluster, 1, user));
     for (connection, tag) in [(&mut shop, "shop"), (&mut blog, "blog"), (&mut owner, "owner")] {

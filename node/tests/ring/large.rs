@@ -24,7 +24,7 @@ async fn after_a_burst_of_commits_every_member_has_the_same_ring() {
     }
     members[0].control.form(formation(&members)).await.unwrap();
     for round in 0..20 {
-        place(&members[0], &format!("zone-{round}")).await;
+        set_zone(&members[0], &format!("zone-{round}")).await;
     }
     let agrees = |member: &TestMember| member.control.view().ring() == members[0].control.view().ring();
     until("all agree", || zone_known_to(&members[0]) == "zone-19" && members.iter().all(agrees)).await;

@@ -35,17 +35,17 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
 }
 
 #[test]
-fn a_primary_that_is_killed_after_a_short_grace_has_handed_over_although_there_is_no_operator() {
+fn a_primary_hands_over_within_a_short_grace_period_without_an_operator() {
     // One runtime for each member, so that a single member can be killed.
     let runtime = || Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let (of_founder, of_second, of_third) = (runtime(), runtime(), runtime());
+    let (founder_rt, second_rt, third_rt) = (runtime(), runtime(), runtime());
     let begin = |(runtime, serial): (&Runtime, u32)| {
         runtime.block_on(start("leaves", MemberId(serial), SHARD, Vec::new(), "secret"))
     };
-    let members: Vec<TestMember> = [&of_founder, &of_second, &of_third].into_iter().zip(1..).map(begin).collect();
+    let members: Vec<TestMember> = [&founder_rt, &second_rt, &third_rt].into_iter().zip(1..).map(begin).collect();
     let (founder, second) = (&members[0], &members[1]);
-    of_founder.block_on(founder.control.form(formation(&members))).unwrap();
-    let wait = |what: &str, holds: &dyn Fn() -> bool| of_second.block_on(until(what, holds));
+    founder_rt.block_on(founder.control.form(formation(&members))).unwrap();
+    let wait = |what: &str, holds: &dyn Fn() -> bool| second_rt.block_on(until(what, holds));
 
     let served_by =
         members.iter().map(|member| (Arc::clone(&member.engine), Arc::clone(member.control.driver().gate())));
@@ -70,7 +70,7 @@ fn a_primary_that_is_killed_after_a_short_grace_has_handed_over_although_there_i
     assert_eq!(in_sync.len(), 3, "it stays as a replica");
 
     // Simulate SIGKILL.
-    of_founder.shutdown_background();
+    founder_rt.shutdown_background();
     wait("the shard goes on without it", &|| !shard().in_sync.contains_key(&leaving.member));
     let before = written.load(Ordering::Relaxed);
     wait("writes go on", &|| written.load(Ordering::Relaxed) > before);
@@ -80,7 +80,7 @@ fn a_primary_that_is_killed_after_a_short_grace_has_handed_over_although_there_i
     assert_eq!((epoch, primary, losses), (ShardEpoch(2), successor, 0), "one handover, and no failover");
     let serving = members.iter().find(|member| member.control.driver().holder() == successor).unwrap();
     assert_eq!(serving.engine.key_count(), u64::from(written.load(Ordering::Relaxed)));
-    of_second.shutdown_background();
-    of_third.shutdown_background();
+    second_rt.shutdown_background();
+    third_rt.shutdown_background();
     remove_directories("leaves");
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_ring::{Command, Feature, FeatureLevel, MemberId, Rejection, ReserveMember, Ring, ShardId, Version};
 
-use super::{TestMember, directory, formation, remove_directories, start, start_at, until};
+use super::{TestMember, directory, formation, remove_directories, start, start_at_level, until};
 
 const OLDER: FeatureLevel = FeatureLevel::FIRST;
 
 async fn start_older(test: &str, member: u32, seeds: Vec<(String, u16)>) -> TestMember {
-    start_at(OLDER, "127.0.0.1", test, MemberId(member), ShardId(0), seeds, "secret").await
+    start_at_level(OLDER, "127.0.0.1", test, MemberId(member), ShardId(0), seeds, "secret").await
 }
 
 fn versions(ring: &Ring) -> Vec<Version> {
@@ -20,7 +20,7 @@ fn versions(ring: &Ring) -> Vec<Version> {
 /// At this level the ring cannot store every field of the member's announcement. If the member waited to see them all,
 /// it would announce itself forever.
 #[tokio::test]
-async fn a_member_that_says_more_than_an_older_one_knows_announces_itself_once() {
+async fn a_newer_member_announces_itself_only_once_in_a_ring_of_an_older_level() {
     let newer = start("two-versions", MemberId(1), ShardId(0), Vec::new(), "secret").await;
     let members = [newer, start_older("two-versions", 2, Vec::new()).await];
     members[0].control.form(formation(&members)).await.unwrap();
@@ -35,7 +35,7 @@ async fn a_member_that_says_more_than_an_older_one_knows_announces_itself_once()
 }
 
 /// Waits for a member's fatal error, and checks that it names the two incompatible feature levels.
-async fn ends_by_its_level(member: &TestMember) {
+async fn expect_level_error(member: &TestMember) {
     until("it ends", || member.failure.lock().unwrap().is_some()).await;
     let why = member.failure.lock().unwrap().clone().unwrap();
     let levels = [format!("level {}", FeatureLevel::SUPPORTED), format!("supports {OLDER}")];
@@ -43,7 +43,7 @@ async fn ends_by_its_level(member: &TestMember) {
 }
 
 #[tokio::test]
-async fn a_spare_of_an_older_version_ends_where_the_ring_is_above_its_level() {
+async fn an_older_spare_exits_if_the_ring_is_above_its_level() {
     let members = [start("older-spare", MemberId(1), ShardId(0), Vec::new(), "secret").await];
     let control = &members[0].control;
     control.form(formation(&members)).await.unwrap();
@@ -56,24 +56,24 @@ async fn a_spare_of_an_older_version_ends_where_the_ring_is_above_its_level() {
     };
     control.propose(Command::ReserveMember(spare)).await;
     let seed = ("127.0.0.1".to_owned(), control.config().address.peer_port);
-    ends_by_its_level(&start_older("older-spare", 10, vec![seed]).await).await;
+    expect_level_error(&start_older("older-spare", 10, vec![seed]).await).await;
     remove_directories("older-spare");
 }
 
 #[tokio::test]
-async fn a_voter_of_an_older_version_ends_where_its_log_leads_above_its_level() {
+async fn an_older_voter_exits_if_its_log_has_a_ring_above_its_level() {
     let members = [start("older-voter", MemberId(1), ShardId(0), Vec::new(), "secret").await];
     members[0].control.form(formation(&members)).await.unwrap();
     members[0].control.stop().await;
     let older = start_older("older-voter", 1, Vec::new()).await;
-    ends_by_its_level(&older).await;
+    expect_level_error(&older).await;
     assert!(older.control.view().ring().is_none(), "it acted on a ring that it does not understand");
     remove_directories("older-voter");
 }
 
 /// A process that is too old for the ring may announce itself ten times a second for as long as it runs.
 #[tokio::test]
-async fn an_announcement_that_the_level_refuses_is_not_written_to_the_log() {
+async fn an_announcement_below_the_rings_level_is_not_written_to_the_log() {
     let members = [start("too-old", MemberId(1), ShardId(0), Vec::new(), "secret").await];
     let control = &members[0].control;
     control.form(formation(&members)).await.unwrap();

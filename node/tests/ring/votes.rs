@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use ringmaster_node::consensus::{ConsensusError, Leadership};
 use ringmaster_ring::{Address, MemberId, RingEpoch, ShardId, VoteMove, VoterId};
 
-use super::{LIMIT, TestMember, formed, free_port, place, remove_directories, start, until};
+use super::{TIMEOUT, TestMember, form_ring, free_port, remove_directories, set_zone, start, until};
 
-fn leads(member: &&TestMember) -> bool {
+fn is_leader(member: &&TestMember) -> bool {
     matches!(member.control.consensus().leadership(), Leadership::Leading { .. })
 }
 
 /// Waits for three voters, and returns the leader and the other two.
 async fn three_voters(members: &[TestMember]) -> (&TestMember, [VoterId; 2]) {
     let has_three = |member: &TestMember| member.control.consensus().electorates().iter().map(BTreeSet::len).eq([3]);
-    until("three vote", || members.iter().all(has_three) && members.iter().any(|member| leads(&member))).await;
-    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(leads);
+    until("three vote", || members.iter().all(has_three) && members.iter().any(|member| is_leader(&member))).await;
+    let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(is_leader);
     (leader[0], [0, 1].map(|other| others[other].control.consensus().voter()))
 }
 
@@ -25,10 +25,10 @@ fn cut_off(leader: &TestMember, voter: VoterId) {
 }
 
 #[tokio::test]
-async fn a_vote_that_moved_by_half_moves_all_the_way() {
-    let members = formed("halves").await;
-    until("somebody leads", || members.iter().any(|member| leads(&member))).await;
-    let leader = members.iter().find(leads).unwrap().control.consensus();
+async fn a_voter_change_interrupted_in_joint_consensus_is_completed() {
+    let members = form_ring("halves").await;
+    until("somebody leads", || members.iter().any(|member| is_leader(&member))).await;
+    let leader = members.iter().find(is_leader).unwrap().control.consensus();
     // Wait for the second ring with three voters. The first one is from the joint consensus step that adds the last
     // voter.
     let of_three = || leader.rings_after(RingEpoch(0)).iter().filter(|ring| ring.voters.len() == 3).count();
@@ -50,34 +50,34 @@ async fn a_vote_that_moved_by_half_moves_all_the_way() {
 }
 
 #[tokio::test]
-async fn a_vote_is_not_taken_if_the_ring_would_depend_on_a_voter_that_has_just_gone() {
-    let members = formed("just-gone").await;
+async fn a_voter_is_not_removed_if_the_quorum_would_depend_on_one_that_has_just_failed() {
+    let members = form_ring("just-gone").await;
     let (leader, [gone, from]) = three_voters(&members).await;
     cut_off(leader, gone);
     let moving = leader.control.consensus().move_vote(VoteMove::Take { from }, &leader.control.config().address);
-    let moved = tokio::time::timeout(LIMIT, moving).await;
+    let moved = tokio::time::timeout(TIMEOUT, moving).await;
     assert!(matches!(moved, Ok(Err(ConsensusError::TooFewLeft))), "{moved:?}");
-    place(leader, "goes on").await;
+    set_zone(leader, "goes on").await;
     remove_directories("just-gone");
 }
 
 #[tokio::test]
-async fn a_vote_is_not_given_if_the_ring_would_depend_on_voters_that_went_while_the_log_was_sent() {
-    let members = formed("went").await;
+async fn a_voter_is_not_added_if_the_quorum_would_depend_on_voters_that_failed_during_catch_up() {
+    let members = form_ring("went").await;
     let newcomer = start("went", MemberId(4), ShardId(0), Vec::new(), "secret").await;
     let (to, address) = (newcomer.control.consensus().voter(), &newcomer.control.config().address);
     let (leader, [gone, from]) = three_voters(&members).await;
-    place(leader, "behind the third vote").await;
+    set_zone(leader, "behind the third vote").await;
     let mut moving = Box::pin(leader.control.consensus().move_vote(VoteMove::Give { to, from: Some(from) }, address));
     // Start the change, and leave it suspended while the newcomer receives the log.
     assert!(futures::poll!(&mut moving).is_pending());
-    place(leader, "behind the newcomer").await;
+    set_zone(leader, "behind the newcomer").await;
     let epoch = |member: &TestMember| member.control.consensus().ring().borrow().as_ref().map(|ring| ring.epoch);
     until("the newcomer has the log", || epoch(&newcomer) == epoch(leader)).await;
     cut_off(leader, gone);
     cut_off(leader, to);
-    let moved = tokio::time::timeout(LIMIT, moving).await;
+    let moved = tokio::time::timeout(TIMEOUT, moving).await;
     assert!(matches!(moved, Ok(Err(ConsensusError::TooFewLeft))), "{moved:?}");
-    place(leader, "goes on").await;
+    set_zone(leader, "goes on").await;
     remove_directories("went");
 }

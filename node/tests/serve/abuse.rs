@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use ringmaster_engine::Eviction;
 use ringmaster_node::serve::{ClientLimits, DebugCommand};
 
-use super::harness::{Client, Node, PATIENCE};
+use super::harness::{Client, Node, TIMEOUT};
 
 /// A node with one serving thread, and `memory_bytes_max` for all clients together.
 fn node(memory_bytes_max: usize) -> Node {
@@ -25,7 +25,7 @@ fn info(client: &mut Client, name: &str) -> usize {
 }
 
 #[test]
-fn where_memory_is_exhausted_writes_are_refused_or_others_go() {
+fn when_memory_is_full_writes_are_refused_or_keys_are_evicted() {
     let node = node(0);
     let mut client = node.connect();
     let value = vec![b'v'; 10_000];
@@ -51,7 +51,7 @@ fn where_memory_is_exhausted_writes_are_refused_or_others_go() {
 }
 
 #[test]
-fn idle_connections_hold_next_to_nothing() {
+fn idle_connections_use_almost_no_memory() {
     const IDLE: usize = 400;
     let node = node(64 << 20);
     let mut clients: Vec<Client> = (0..IDLE).map(|_| node.connect()).collect();
@@ -61,7 +61,7 @@ fn idle_connections_hold_next_to_nothing() {
     let mut other = node.connect();
     let began = Instant::now();
     while info(&mut other, "mem_clients_normal") > IDLE * (3 << 10) + (256 << 10) {
-        assert!(began.elapsed() < PATIENCE, "{} bytes", info(&mut other, "mem_clients_normal"));
+        assert!(began.elapsed() < TIMEOUT, "{} bytes", info(&mut other, "mem_clients_normal"));
         std::thread::sleep(Duration::from_millis(100));
     }
     for client in &mut clients {
@@ -73,7 +73,7 @@ fn idle_connections_hold_next_to_nothing() {
 }
 
 #[test]
-fn a_client_that_never_reads_is_no_burden_to_others() {
+fn a_client_that_never_reads_does_not_affect_others() {
     let node = node(64 << 20);
     let (mut greedy, mut other) = (node.connect(), node.connect());
     assert_eq!(greedy.send_args(&[b"SET", b"b", &vec![b'v'; 1 << 20]]).reply(), "OK");
@@ -94,7 +94,7 @@ fn a_client_that_never_reads_is_no_burden_to_others() {
 }
 
 #[test]
-fn a_value_that_clients_have_no_memory_for_is_refused_before_it_is_sent() {
+fn a_value_too_large_for_client_memory_is_refused_before_it_is_sent() {
     let node = node(8 << 20);
     let mut client = node.connect();
     assert_eq!(client.send_args(&[b"SET", b"b", &vec![b'v'; 3 << 20]]).reply(), "OK");
@@ -108,7 +108,7 @@ fn a_value_that_clients_have_no_memory_for_is_refused_before_it_is_sent() {
 }
 
 #[test]
-fn a_long_transaction_is_one_record_and_lets_others_in() {
+fn a_long_transaction_is_one_record_and_does_not_block_other_clients() {
     const COMMANDS: usize = 100_000;
     let node = node(0);
     let mut queueing = node.connect();
@@ -135,7 +135,7 @@ fn a_long_transaction_is_one_record_and_lets_others_in() {
 }
 
 #[test]
-fn a_pipeline_of_slow_commands_lets_others_in_between() {
+fn a_pipeline_of_slow_commands_yields_to_other_clients() {
     const COMMANDS: usize = 30;
     let node = Node::with(|config| {
         config.threads = 1;
@@ -154,7 +154,7 @@ fn a_pipeline_of_slow_commands_lets_others_in_between() {
 }
 
 #[test]
-fn when_clients_hold_too_much_together_the_one_that_holds_most_goes() {
+fn above_maxmemory_clients_the_largest_client_is_evicted() {
     let node = node(0);
     let (mut small, mut large, mut spared) = (node.connect(), node.connect(), node.connect());
     let mut other = node.connect();
@@ -174,7 +174,7 @@ fn when_clients_hold_too_much_together_the_one_that_holds_most_goes() {
 }
 
 #[test]
-fn a_script_that_uses_too_much_memory_ends_alone() {
+fn a_script_that_uses_too_much_memory_fails_without_affecting_others() {
     let node = Node::with(|config| {
         config.threads = 1;
         config.limits = ClientLimits::with_memory(16 << 20);
@@ -196,7 +196,7 @@ fn a_script_that_uses_too_much_memory_ends_alone() {
 }
 
 #[test]
-fn nothing_that_is_no_request_harms_anybody() {
+fn malformed_input_does_not_affect_other_clients() {
     let node = node(64 << 20);
     let mut other = node.connect();
     let malformed: [&[u8]; 12] = [

@@ -11,7 +11,7 @@ fn with_user(rules: &str) -> (Node, super::harness::Client, super::harness::Clie
 }
 
 #[test]
-fn a_user_does_what_its_rules_permit_and_nothing_else() {
+fn a_user_can_do_only_what_its_rules_permit() {
     let (_node, mut admin, mut client) = with_user("on >pw ~k* resetchannels &c* +@all -@admin -set +config|get");
     assert_eq!(client.ask("ACL WHOAMI"), "ann");
     assert_eq!(client.ask("APPEND k1 v"), "1");
@@ -31,7 +31,7 @@ fn a_user_does_what_its_rules_permit_and_nothing_else() {
 }
 
 #[test]
-fn changed_rules_count_for_those_who_are_connected() {
+fn rule_changes_apply_to_connected_clients() {
     let (_node, mut admin, mut client) = with_user("on >pw ~* &* +@all");
     assert_eq!(client.ask("SET k v"), "OK");
     assert_eq!(admin.ask("ACL SETUSER ann -set"), "OK");
@@ -48,7 +48,7 @@ fn changed_rules_count_for_those_who_are_connected() {
 }
 
 #[test]
-fn a_transaction_is_checked_when_it_is_kept_and_when_it_is_executed() {
+fn a_transaction_is_checked_when_it_is_queued_and_when_it_is_executed() {
     let (_node, mut admin, mut client) = with_user("on >pw ~k* &* +@all -set");
     assert_eq!(client.ask("MULTI"), "OK");
     assert!(client.ask("SET k v").starts_with("-NOPERM User ann"));
@@ -73,7 +73,7 @@ fn a_transaction_is_checked_when_it_is_kept_and_when_it_is_executed() {
 }
 
 #[test]
-fn a_script_does_what_its_user_may() {
+fn a_script_has_the_permissions_of_its_user() {
     let (_node, mut admin, mut client) = with_user("on >pw ~k* resetchannels &c* +@all -set");
     let mut eval = |body: &str| client.send_args(&[b"EVAL", body.as_bytes(), b"0"]).reply();
     let failure = "ERR ACL failure in script: ";
@@ -100,7 +100,7 @@ fn a_script_does_what_its_user_may() {
 }
 
 #[test]
-fn who_is_no_user_any_more_and_who_may_not_hear_is_disconnected() {
+fn deleted_users_and_subscribers_of_revoked_channels_are_disconnected() {
     let (node, mut admin, mut client) = with_user("on >pw ~* resetchannels &c* +@all");
     assert_eq!(client.ask("SUBSCRIBE c1"), "[subscribe c1 1]");
     assert_eq!(admin.ask("ACL SETUSER ann &d*"), "OK");
@@ -120,7 +120,7 @@ fn who_is_no_user_any_more_and_who_may_not_hear_is_disconnected() {
 }
 
 #[test]
-fn the_default_user_can_be_taken_away() {
+fn the_default_user_can_be_disabled() {
     let node = Node::primary();
     let mut admin = node.connect();
     assert_eq!(admin.ask("ACL SETUSER ann on >pw allkeys allchannels allcommands"), "OK");
@@ -138,7 +138,7 @@ fn the_default_user_can_be_taken_away() {
 }
 
 #[test]
-fn what_is_refused_is_logged() {
+fn denied_requests_appear_in_acl_log() {
     let (_node, mut admin, mut client) = with_user("on >pw ~k* +get +auth");
     client.ask("SET k v");
     client.ask("SET k v");
@@ -161,7 +161,7 @@ fn what_is_refused_is_logged() {
 }
 
 #[test]
-fn users_are_shown() {
+fn acl_subcommands_list_users_and_categories_and_reject_bad_arguments() {
     let node = Node::primary();
     let mut admin = node.connect();
     assert_eq!(admin.ask("ACL LIST"), "[user default on nopass ~* &* +@all]");
@@ -255,7 +255,7 @@ fn a_queued_command_is_checked_in_the_database_that_it_will_run_in() {
 }
 
 #[test]
-fn the_log_names_the_refused_command_and_keeps_no_long_key() {
+fn acl_log_names_the_denied_command_and_truncates_long_keys() {
     let (_node, mut admin, mut client) = with_user("on >pw +ping +get");
     assert_eq!(client.ask("PING"), "PONG");
     assert!(client.ask(&format!("GET {}", "k".repeat(1 << 20))).starts_with("-NOPERM"));

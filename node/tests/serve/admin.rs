@@ -9,12 +9,12 @@ use ringmaster_engine::{Ctx, ReplyBuf, UnixMs, lookup};
 use ringmaster_node::serve::{DebugCommand, Watchdog};
 use ringmaster_ring::Database;
 
-use super::control_plane::Departure;
+use super::control_plane::FakeDeparture;
 use super::forwarding::until;
-use super::harness::{Node, PATIENCE};
+use super::harness::{Node, TIMEOUT};
 
 #[test]
-fn a_pause_holds_commands_back_until_it_ends() {
+fn client_pause_delays_commands_until_it_ends() {
     let node = Node::primary();
     let (mut admin, mut client) = (node.connect(), node.connect());
     assert_eq!(admin.ask("CLIENT PAUSE 60000 WRITE"), "OK");
@@ -36,7 +36,7 @@ fn a_pause_holds_commands_back_until_it_ends() {
 }
 
 #[test]
-fn clients_are_listed_and_closed_by_what_they_are() {
+fn client_list_and_client_kill_apply_their_filters() {
     let node = Node::primary();
     let (mut admin, mut subscriber, mut worker) = (node.connect(), node.connect(), node.connect());
     subscriber.ask("SUBSCRIBE a");
@@ -65,7 +65,7 @@ fn clients_are_listed_and_closed_by_what_they_are() {
 }
 
 #[test]
-fn slow_commands_are_remembered() {
+fn slowlog_records_slow_commands() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("CONFIG SET slowlog-log-slower-than 0 slowlog-max-len 2"), "OK");
@@ -105,11 +105,11 @@ fn the_slow_log_has_every_command_of_every_client_once_its_threshold_is_zero() {
 /// A normally fast command may have to wait for a lock, and the server cannot know in advance that it should time that
 /// command.
 #[test]
-fn the_slow_log_has_short_commands_that_took_long_for_once() {
+fn the_slow_log_has_normally_fast_commands_that_were_delayed() {
     let node = Node::primary();
     let (mut client, began) = (node.connect(), Instant::now());
     while !client.ask("SLOWLOG GET").contains("[GET b]") {
-        assert!(began.elapsed() < PATIENCE, "it is never there");
+        assert!(began.elapsed() < TIMEOUT, "it is never there");
         let (begun, has_begun) = channel();
         let permit = |_| {
             begun.send(()).unwrap();
@@ -128,7 +128,7 @@ fn the_slow_log_has_short_commands_that_took_long_for_once() {
 }
 
 #[test]
-fn long_requests_and_replies_have_logs_of_their_own() {
+fn commandlog_records_large_requests_and_large_replies_separately() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("CONFIG SET commandlog-request-larger-than 1000 commandlog-reply-larger-than 1000"), "OK");
@@ -146,7 +146,7 @@ fn long_requests_and_replies_have_logs_of_their_own() {
 }
 
 #[test]
-fn a_monitor_sees_what_others_send_and_no_password() {
+fn monitor_shows_other_clients_commands_without_passwords() {
     let node = Node::primary();
     let (mut monitor, mut client) = (node.connect(), node.connect());
     assert_eq!(monitor.ask("MONITOR"), "OK");
@@ -173,7 +173,7 @@ fn a_monitor_sees_what_others_send_and_no_password() {
 }
 
 #[test]
-fn latency_names_what_took_long_and_how_times_are_spread() {
+fn latency_reports_slow_events_and_histograms() {
     let node = with_debug();
     let mut client = node.connect();
     assert!(client.ask("LATENCY DOCTOR").contains("disabled"));
@@ -190,13 +190,13 @@ fn latency_names_what_took_long_and_how_times_are_spread() {
 }
 
 #[test]
-fn settings_are_taken_where_they_change_nothing_and_refused_with_a_reason_where_they_would() {
+fn config_set_accepts_harmless_settings_and_refuses_unsupported_ones_with_a_reason() {
     let node = Node::primary();
     let mut client = node.connect();
-    for taken in
+    for accepted in
         ["maxmemory-samples 10", "HZ 50 activedefrag yes", "slave-read-only yes", "maxmemory 0kb", "appendonly no"]
     {
-        assert_eq!(client.ask(&format!("CONFIG SET {taken}")), "OK", "{taken}");
+        assert_eq!(client.ask(&format!("CONFIG SET {accepted}")), "OK", "{accepted}");
     }
     assert_eq!(client.send_args(&[b"CONFIG", b"SET", b"save", b""]).reply(), "OK");
     assert_eq!(client.ask("CONFIG GET hz maxmemory-samples"), "[hz 50 maxmemory-samples 10]");
@@ -216,7 +216,7 @@ fn settings_are_taken_where_they_change_nothing_and_refused_with_a_reason_where_
 }
 
 #[test]
-fn settings_shorten_the_log_of_refusals_and_hide_the_times_of_commands() {
+fn acllog_max_len_and_latency_tracking_take_effect() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("CONFIG SET acllog-max-len 1 latency-tracking no"), "OK");
@@ -255,7 +255,7 @@ fn with_debug() -> Node {
 }
 
 #[test]
-fn debug_is_for_members_that_were_started_with_it() {
+fn debug_is_refused_unless_enabled_at_startup() {
     let node = Node::primary();
     assert!(node.connect().ask("DEBUG SLEEP 0").starts_with("-ERR DEBUG command not allowed."));
     let local = Node::with(|config| config.debug_command = DebugCommand::Local);
@@ -264,9 +264,9 @@ fn debug_is_for_members_that_were_started_with_it() {
 }
 
 #[test]
-fn a_thread_that_does_not_come_back_is_noticed() {
+fn the_watchdog_detects_a_stuck_serving_thread() {
     let node = with_debug();
-    let looks_for = |limit: Duration| {
+    let is_stuck_within = |limit: Duration| {
         let (began, mut watchdog) = (Instant::now(), Watchdog::new(25));
         while began.elapsed() < limit {
             if watchdog.is_any_stuck(&node.shared) {
@@ -276,15 +276,15 @@ fn a_thread_that_does_not_come_back_is_noticed() {
         }
         false
     };
-    assert!(!looks_for(Duration::from_millis(3_500)), "every thread runs");
+    assert!(!is_stuck_within(Duration::from_millis(3_500)), "every thread runs");
     let mut client = node.connect();
     client.send("DEBUG SLEEP 6");
-    assert!(looks_for(Duration::from_secs(6)));
+    assert!(is_stuck_within(Duration::from_secs(6)));
     assert_eq!(client.reply(), "OK");
 }
 
 #[test]
-fn digests_are_those_of_valkey() {
+fn debug_digest_matches_valkey() {
     let node = with_debug();
     let mut client = node.connect();
     assert_eq!(client.ask("DEBUG DIGEST"), "0".repeat(40));
@@ -321,7 +321,7 @@ fn digests_are_those_of_valkey() {
 }
 
 #[test]
-fn debug_says_how_a_key_is_stored_and_turns_expiry_off() {
+fn debug_shows_a_keys_encoding_and_disables_active_expiry() {
     let node = with_debug();
     let mut client = node.connect();
     assert_eq!(client.ask("SET k abc PX 1"), "OK");
@@ -343,20 +343,20 @@ fn debug_says_how_a_key_is_stored_and_turns_expiry_off() {
 }
 
 #[test]
-fn shutdown_is_a_wish_to_be_replaced() {
+fn shutdown_requests_the_members_replacement() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("SHUTDOWN"), "-ERR Errors trying to SHUTDOWN. Check logs.", "there is nobody to ask");
     assert_eq!(client.ask("SHUTDOWN ABORT"), "-ERR No shutdown in progress.");
-    let asked = Arc::new(AtomicBool::new(false));
-    node.shared.attach(Departure(Arc::clone(&asked)));
+    let is_leaving = Arc::new(AtomicBool::new(false));
+    node.shared.attach(FakeDeparture(Arc::clone(&is_leaving)));
     for wrong in ["SHUTDOWN foo", "SHUTDOWN SAVE NOSAVE", "SHUTDOWN ABORT NOW"] {
         assert_eq!(client.ask(wrong), "-ERR syntax error");
     }
     assert!(client.ask("SHUTDOWN SAVE").starts_with("-ERR this member keeps no snapshots on disk"));
-    assert!(!asked.load(Ordering::SeqCst));
+    assert!(!is_leaving.load(Ordering::SeqCst));
     client.send("SHUTDOWN NOSAVE NOW FORCE").expect_silence();
-    until("it asks", || asked.load(Ordering::SeqCst));
+    until("it asks", || is_leaving.load(Ordering::SeqCst));
     let mut other = node.connect();
     assert_eq!(other.ask("SET b v"), "OK", "it serves until it is replaced");
     assert!(other.ask("SHUTDOWN ABORT").starts_with("-ERR this member has asked to be replaced"));
@@ -366,7 +366,7 @@ fn shutdown_is_a_wish_to_be_replaced() {
 }
 
 #[test]
-fn what_the_operator_decides_is_refused_and_says_who_does() {
+fn commands_for_what_the_operator_or_ring_manages_are_refused_with_a_reason() {
     let node = Node::primary();
     let mut client = node.connect();
     for words in ["REPLICAOF NO ONE", "SLAVEOF 127.0.0.1 6379"] {

@@ -9,7 +9,7 @@ use super::harness::{Client, Node};
 
 /// Sends `request` on a new connection, and returns once it blocks. The member under test owns the slot of `b` and
 /// `{b}…`.
-fn waiting(node: &Node, request: &str) -> Client {
+fn blocked_client(node: &Node, request: &str) -> Client {
     let before = node.engine.waiter_count();
     let mut client = node.connect();
     client.send(request);
@@ -22,10 +22,10 @@ fn waiting(node: &Node, request: &str) -> Client {
 }
 
 #[test]
-fn a_push_serves_the_first_who_waits_and_what_was_pipelined_behind_goes_on() {
+fn a_push_unblocks_the_first_blocked_client_and_its_pipeline_continues() {
     let node = Node::primary();
-    let mut one = waiting(&node, "BLPOP b 0");
-    let mut two = waiting(&node, "BRPOP {b}other b 0");
+    let mut one = blocked_client(&node, "BLPOP b 0");
+    let mut two = blocked_client(&node, "BRPOP {b}other b 0");
     one.send("PING");
     one.expect_silence();
     let mut pusher = node.connect();
@@ -39,7 +39,7 @@ fn a_push_serves_the_first_who_waits_and_what_was_pipelined_behind_goes_on() {
 }
 
 #[test]
-fn a_wait_ends_at_its_time_with_null() {
+fn a_blocking_command_returns_null_at_its_timeout() {
     let node = Node::primary();
     let mut client = node.connect();
     let began = Instant::now();
@@ -55,8 +55,8 @@ fn a_wait_ends_at_its_time_with_null() {
 #[test]
 fn readers_of_a_stream_wait_for_its_next_entry() {
     let node = Node::primary();
-    let mut one = waiting(&node, "XREAD BLOCK 0 STREAMS b $");
-    let mut two = waiting(&node, "XREAD BLOCK 10000 STREAMS b 0-5");
+    let mut one = blocked_client(&node, "XREAD BLOCK 0 STREAMS b $");
+    let mut two = blocked_client(&node, "XREAD BLOCK 10000 STREAMS b 0-5");
     let mut writer = node.connect();
     assert_eq!(writer.ask("XADD b 1-1 f v"), "1-1");
     assert_eq!(one.reply(), "[[b [[1-1 [f v]]]]]");
@@ -65,7 +65,7 @@ fn readers_of_a_stream_wait_for_its_next_entry() {
 }
 
 #[test]
-fn in_a_transaction_nothing_waits() {
+fn blocking_commands_do_not_block_in_a_transaction() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("MULTI"), "OK");
@@ -74,9 +74,9 @@ fn in_a_transaction_nothing_waits() {
 }
 
 #[test]
-fn the_reply_to_who_waited_is_held_back_until_the_pop_is_kept() {
+fn a_blocked_clients_reply_is_held_until_the_pop_is_committed() {
     let mut node = Node::primary();
-    let mut client = waiting(&node, "BLPOP b 0");
+    let mut client = blocked_client(&node, "BLPOP b 0");
     node.publish(|state| state.committed = Seq(1));
     let mut pusher = node.connect();
     assert_eq!(pusher.ask("RPUSH b x"), "1", "record 1");
@@ -86,7 +86,7 @@ fn the_reply_to_who_waited_is_held_back_until_the_pop_is_kept() {
 }
 
 #[test]
-fn clients_are_unblocked_by_others() {
+fn client_unblock_ends_another_clients_wait() {
     let node = Node::primary();
     let mut admin = node.connect();
     for (reason, reply) in
@@ -106,9 +106,9 @@ fn clients_are_unblocked_by_others() {
 }
 
 #[test]
-fn who_goes_away_takes_nothing() {
+fn a_blocked_client_that_disconnects_pops_nothing() {
     let node = Node::primary();
-    drop(waiting(&node, "BLPOP b 0"));
+    drop(blocked_client(&node, "BLPOP b 0"));
     node.wait_for_clients(0);
     let mut pusher = node.connect();
     assert_eq!(pusher.ask("RPUSH b x"), "1");
@@ -116,9 +116,9 @@ fn who_goes_away_takes_nothing() {
 }
 
 #[test]
-fn who_goes_away_takes_nothing_although_more_than_is_read_stands_behind_the_wait() {
+fn a_blocked_client_that_disconnects_pops_nothing_even_with_unread_pipelined_requests() {
     let node = Node::primary();
-    let mut client = waiting(&node, "BLPOP b 0");
+    let mut client = blocked_client(&node, "BLPOP b 0");
     client.send_bytes(&b"PING\r\n".repeat(20_000));
     drop(client);
     node.wait_for_clients(0);
@@ -127,9 +127,9 @@ fn who_goes_away_takes_nothing_although_more_than_is_read_stands_behind_the_wait
 }
 
 #[test]
-fn who_waits_through_a_handover_is_sent_to_the_new_primary() {
+fn a_blocked_client_is_redirected_to_the_new_primary_after_a_handover() {
     let mut node = Node::primary();
-    let mut client = waiting(&node, "BLPOP b 0");
+    let mut client = blocked_client(&node, "BLPOP b 0");
     node.publish(|state| state.phase = Phase::Frozen);
     client.expect_silence();
     node.hand_over();
@@ -138,9 +138,9 @@ fn who_waits_through_a_handover_is_sent_to_the_new_primary() {
 }
 
 #[test]
-fn a_wait_whose_time_ends_while_the_role_changes_is_redirected_too() {
+fn a_blocked_client_whose_timeout_expires_during_a_handover_is_redirected_too() {
     let mut node = Node::primary();
-    let mut client = waiting(&node, "BLPOP b 2");
+    let mut client = blocked_client(&node, "BLPOP b 2");
     node.publish(|state| state.phase = Phase::Frozen);
     assert_eq!(client.reply_within(Duration::from_millis(2_150)), None);
     node.hand_over();
@@ -148,9 +148,9 @@ fn a_wait_whose_time_ends_while_the_role_changes_is_redirected_too() {
 }
 
 #[test]
-fn an_aborted_handover_leaves_it_waiting() {
+fn a_client_stays_blocked_through_an_aborted_handover() {
     let mut node = Node::primary();
-    let mut client = waiting(&node, "BLPOP b 0");
+    let mut client = blocked_client(&node, "BLPOP b 0");
     node.publish(|state| state.phase = Phase::Frozen);
     node.publish(|state| {
         state.phase = Phase::Primary;
@@ -161,10 +161,10 @@ fn an_aborted_handover_leaves_it_waiting() {
 }
 
 #[test]
-fn a_reader_of_what_comes_next_gets_it_after_an_aborted_handover() {
+fn a_blocked_xread_gets_the_next_entry_after_an_aborted_handover() {
     let mut node = Node::primary();
     assert_eq!(node.connect().ask("XADD b 1-1 f v"), "1-1");
-    let mut client = waiting(&node, "XREAD BLOCK 0 STREAMS b $");
+    let mut client = blocked_client(&node, "XREAD BLOCK 0 STREAMS b $");
     node.publish(|state| state.phase = Phase::Frozen);
     node.publish(|state| {
         state.phase = Phase::Primary;

@@ -9,7 +9,7 @@ use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, Ring, Sha
 
 use super::forwarding::until;
 use super::harness::Client;
-use super::http_api::Http;
+use super::http_api::HttpClient;
 use super::memcached::{Memcached, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
@@ -19,7 +19,7 @@ use crate::support::ports::free_port;
 const SHOP: &str = "|Authorization: Basic c2hvcDpvcGVuLXNlc2FtZQ==";
 const BLOG: &str = "|Authorization: Basic YmxvZzpvcGVuLXNlc2FtZQ==";
 
-fn listens(port: u16) -> bool {
+fn is_listening(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
@@ -37,29 +37,29 @@ fn ports_are_open_while_a_bucket_needs_them() {
         config.http_api_port = ProtocolPort::ForBuckets(http);
     });
     assert_eq!(node.connect().ask("SET k unrelated"), "OK");
-    assert!(!listens(open) && !listens(http));
+    assert!(!is_listening(open) && !is_listening(http));
     let list = |ring: &mut Ring, is_open| {
         Arc::make_mut(&mut ring.buckets)
             .buckets
             .insert("shop".to_owned(), Bucket { is_open, ttl_max_ms: Some(4_999_000), ..bucket(16) });
     };
     node.publish_ring(|ring| list(ring, true));
-    until("the ports are open", || [open - 16, open, http].into_iter().all(listens));
+    until("the ports are open", || [open - 16, open, http].into_iter().all(is_listening));
     let mut client = Memcached::connect(open);
     assert_eq!(client.ask("get k|set k 0 0 4|shop"), "END|STORED");
     assert!(client.ask("mg k t").starts_with("HD t4"), "its longest TTL holds");
-    assert_eq!(Http::connect(http).ask(&format!("GET /keys/k{SHOP}"), ""), "200 shop");
-    assert_eq!(Http::connect(http).ask("GET /keys/k", ""), "200 unrelated");
+    assert_eq!(HttpClient::connect(http).ask(&format!("GET /keys/k{SHOP}"), ""), "200 shop");
+    assert_eq!(HttpClient::connect(http).ask("GET /keys/k", ""), "200 unrelated");
     let mut common = Memcached::connect(open - 16);
     assert_eq!(common.ask("get k"), "VALUE k 0 9|unrelated|END");
     node.shared.acl().set_passwords(["other"]);
     let logged_in = Memcached::connect(open - 16).ask(&format!("set x 0 0 16|shop {PASSWORD}|get k"));
     assert_eq!(logged_in, "STORED|VALUE k 0 4|shop|END");
     node.publish_ring(|ring| list(ring, false));
-    client.expect_end();
-    until("the bucket's own port is closed", || !listens(open));
+    client.expect_eof();
+    until("the bucket's own port is closed", || !is_listening(open));
     node.publish_ring(|ring| Arc::make_mut(&mut ring.buckets).buckets.clear());
-    until("all ports are closed", || !listens(http));
+    until("all ports are closed", || !is_listening(http));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
     let shop = Bucket { memory_bytes: 1 << 20, ..bucket(16) };
     let blog = Bucket { requests_per_s: Some(40), ..bucket(17) };
     let buckets = [("shop".to_owned(), shop), ("blog".to_owned(), blog)];
-    cluster.insist(
+    cluster.propose_until(
         "the ring has buckets",
         |ring| !ring.buckets.is_empty(),
         |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
@@ -76,7 +76,7 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
     for member in &cluster.members {
         until("the member knows them", || Client::connect(member.port()).ask(&format!("AUTH blog {PASSWORD}")) == "OK");
     }
-    let mut web = Http::connect(cluster.primary_of(ShardId(0)).serving().http_api_port().unwrap());
+    let mut web = HttpClient::connect(cluster.primary_of(ShardId(0)).serving().http_api_port().unwrap());
     // The member behind `web` owns the key `b`, and the other member owns `a`.
     for key in ["b", "a"] {
         assert_eq!(web.ask(&format!("PUT /keys/{key}{SHOP}"), "shop"), "204");
@@ -101,11 +101,11 @@ fn each_bucket_has_its_own_keys_and_limits_at_every_member() {
 }
 
 #[test]
-fn beyond_its_rate_a_bucket_s_pipelines_wait_and_keep_their_order() {
+fn above_its_rate_limit_a_buckets_pipelines_wait_and_keep_their_order() {
     let cluster = Cluster::new("bucket-pipelines", Shape { members: 1, copies: 1, ..SHAPE });
     let shop = Bucket { memory_bytes: 1 << 20, requests_per_s: Some(400), ..bucket(16) };
     let buckets = [("shop".to_owned(), shop)];
-    cluster.insist(
+    cluster.propose_until(
         "the ring has the bucket",
         |ring| !ring.buckets.is_empty(),
         |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
@@ -120,8 +120,8 @@ fn beyond_its_rate_a_bucket_s_pipelines_wait_and_keep_their_order() {
     // This member owns the key `b`, and the other member owns `a`. Each shard admits a burst of 200 requests.
     for key in ["b", "a"] {
         let requests: Vec<String> = (0..130).map(|n| format!("set {key} 0 0 3 noreply|{n:03}|mg {key} v")).collect();
-        let due: Vec<String> = (0..130).map(|n| format!("VA 3|{n:03}")).collect();
-        assert_eq!(client.ask(&requests.join("|")), due.join("|"));
+        let expected: Vec<String> = (0..130).map(|n| format!("VA 3|{n:03}")).collect();
+        assert_eq!(client.ask(&requests.join("|")), expected.join("|"));
     }
     // A `set` whose value does not fit deletes the key's old value, but not a value that is written later.
     let large = format!("set b 0 0 {} noreply|{}", 600 << 10, "x".repeat(600 << 10));
@@ -131,9 +131,9 @@ fn beyond_its_rate_a_bucket_s_pipelines_wait_and_keep_their_order() {
 
 #[test]
 fn every_protocol_finds_the_keys_of_a_bucket_on_one_shard_through_any_member() {
-    let cluster = Cluster::new("one-shard-ports", Shape { members: 1, copies: 1, is_patient: true, ..SHAPE });
+    let cluster = Cluster::new("one-shard-ports", Shape { members: 1, copies: 1, long_timeouts: true, ..SHAPE });
     let buckets = [("shop".to_owned(), Bucket { placement: BucketPlacement::OneShard, ..bucket(16) })];
-    cluster.insist(
+    cluster.propose_until(
         "the ring has the bucket",
         |ring| !ring.buckets.is_empty(),
         |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
@@ -143,7 +143,7 @@ fn every_protocol_finds_the_keys_of_a_bucket_on_one_shard_through_any_member() {
         member.shared().acl().set_passwords(["other"]);
     }
     for serving in [0, 1].map(|shard| cluster.primary_of(ShardId(shard)).serving()) {
-        let mut web = Http::connect(serving.http_api_port().unwrap());
+        let mut web = HttpClient::connect(serving.http_api_port().unwrap());
         let mut client = Memcached::connect(serving.memcached_port().unwrap());
         assert_eq!(client.ask(&format!("set x 0 0 16|shop {PASSWORD}|set b 0 0 1|2")), "STORED|STORED");
         assert_eq!(web.ask(&format!("PUT /keys/a{SHOP}"), "1"), "204");

@@ -7,13 +7,13 @@ use ringmaster_engine::UnixMs;
 use ringmaster_node::serve::maintain_buckets;
 use ringmaster_ring::{Bucket, BucketPlacement, BucketsChange, Command, FeatureLevel, Ring, ShardId, SlotRange};
 
-use super::forwarding::{until, waits_for_data};
+use super::forwarding::{until, until_blocked};
 use super::harness::{Client, Node};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 
 const TOO_LONG: &str = "-ERR the script exceeded bucket-script-time-limit, and was rolled back";
-const NO_ROOM: &str = "-OOM the script's writes do not fit into the bucket, and were rolled back";
+const DOES_NOT_FIT: &str = "-OOM the script's writes do not fit into the bucket, and were rolled back";
 const WRITES: &str =
     "redis.call('SET','k','new') redis.call('RPUSH','queue','job') redis.call('PUBLISH','shop:news','x')";
 const SPIN: &str = "while true do end";
@@ -71,7 +71,7 @@ fn a_script_that_writes_and_loops_leaves_no_trace() {
     assert_eq!(shop.ask("SET k old EXAT 9000000000"), "OK");
     assert_eq!(listener.ask("PSUBSCRIBE *"), "[psubscribe * 1]");
     worker.send("BLPOP queue 0");
-    waits_for_data(&node);
+    until_blocked(&node);
     assert_eq!(node.connect().ask("CONFIG SET notify-keyspace-events KEAm"), "OK");
     let used = node.engine.bucket_use(16);
     for endless in [
@@ -138,7 +138,7 @@ fn time_in_which_the_thread_does_not_run_is_not_counted() {
 }
 
 #[test]
-fn a_script_without_keys_follows_its_bucket_s_slot() {
+fn a_script_without_keys_is_routed_by_the_slot_of_its_bucket() {
     let own = Bucket { db: 16, ..jobs() };
     let slot = own.database().slot().unwrap();
     let mut node =
@@ -149,11 +149,11 @@ fn a_script_without_keys_follows_its_bucket_s_slot() {
         assert_eq!(["MULTI", request, "EXEC"].map(|request| queueing.ask(request)), ["OK", "QUEUED", reply]);
     }
     let slots = SlotRange { first: slot, last: slot };
-    node.share_slots(&[slots]);
+    node.park_slots(&[slots]);
     send_eval(&mut alone, WRITES, &[]).expect_silence();
     assert_eq!([queueing.ask("MULTI"), eval(&mut queueing, WRITES, &[])], ["OK", "QUEUED"]);
     queueing.send("EXEC").expect_silence();
-    node.give_away(slots);
+    node.move_slots(slots);
     for reply in [alone.reply(), queueing.reply(), alone.ask("DBSIZE"), alone.ask("FLUSHDB")] {
         assert!(reply.starts_with("-MOVED"), "{reply}");
     }
@@ -161,7 +161,7 @@ fn a_script_without_keys_follows_its_bucket_s_slot() {
 }
 
 #[test]
-fn a_lack_of_memory_rolls_back_and_a_script_s_own_error_does_not() {
+fn running_out_of_memory_rolls_a_script_back_but_its_own_error_does_not() {
     let node = node(5_000);
     let mut jobs = log_in(node.port(), "jobs");
     for greedy in [
@@ -186,7 +186,7 @@ fn a_script_that_overfills_a_rejecting_bucket_is_rolled_back() {
     eval(&mut queue, "for job = 1, 100 do redis.call('RPUSH', 'jobs', job) end", &[]);
     let work = "return redis.call('SET', redis.call('LPOP', 'jobs'), ('x'):rep(2e4))";
     let done = (0..100).take_while(|_| eval(&mut queue, work, &[]) == "OK").count();
-    assert_eq!(eval(&mut queue, work, &[]), NO_ROOM);
+    assert_eq!(eval(&mut queue, work, &[]), DOES_NOT_FIT);
     assert_eq!(queue.ask("LLEN jobs"), (100 - done).to_string());
     let share_bytes = self::queue().memory_bytes / 2;
     assert!((share_bytes..=share_bytes + share_bytes / 16).contains(&node.engine.bucket_use(18).bytes));
@@ -200,7 +200,7 @@ fn allow_oom_writes_only_into_the_slack_of_a_full_bucket() {
     let mut queue = log_in(node.port(), "queue");
     assert!((0..200).any(|key| queue.ask(&format!("SETRANGE {key} 10000 x")).starts_with("-OOM")));
     let set = |bytes: u32| format!("#!lua flags=allow-oom\nreturn redis.call('SET', 'k', ('x'):rep({bytes}))");
-    assert_eq!([100, 100_000].map(|bytes| eval(&mut queue, &set(bytes), &[])), ["OK", NO_ROOM]);
+    assert_eq!([100, 100_000].map(|bytes| eval(&mut queue, &set(bytes), &[])), ["OK", DOES_NOT_FIT]);
 }
 
 #[test]
@@ -220,9 +220,9 @@ fn a_script_sees_nothing_of_its_neighbours() {
         assert!(shop.ask(&request).starts_with("-NOSCRIPT"), "{request}");
     }
     assert_eq!(eval(&mut shop, "return cjson.encode_max_depth()", &[]), "1000");
-    let look = "for db = -1, 256 do redis.pcall('SELECT', db)
+    let probe = "for db = -1, 256 do redis.pcall('SELECT', db)
         if redis.call('GET', 'k') or redis.call('DBSIZE') > 0 then return db end end return redis.call('FLUSHALL')";
-    assert_eq!(eval(&mut shop, look, &[]), "OK");
+    assert_eq!(eval(&mut shop, probe, &[]), "OK");
     let fields = |info: String| info.lines().map(|line| line.split(':').next().unwrap().to_owned()).collect::<Vec<_>>();
     assert_eq!(fields(eval(&mut shop, "return redis.call('INFO', 'all')", &[])), fields(shop.ask("INFO all")));
     for command in ["'SLOWLOG', 'GET'", "'MEMORY', 'STATS'", "'SWAPDB', 0, 1"] {
@@ -237,7 +237,7 @@ fn a_script_sees_nothing_of_its_neighbours() {
 }
 
 #[test]
-fn a_bucket_s_scripts_go_with_it() {
+fn deleting_a_bucket_deletes_its_cached_scripts() {
     let mut node = node(5_000);
     let [mut shop, mut jobs] = ["shop", "jobs"].map(|name| log_in(node.port(), name));
     let [id, _] = [&mut shop, &mut jobs].map(|client| client.ask("SCRIPT LOAD return'secret'"));
@@ -264,9 +264,13 @@ fn cached_scripts_survive_handovers_and_migrations_and_rolled_back_writes_reach_
     let cluster = Cluster::new("bucket-scripts", Shape { shards: 2, ..SHAPE });
     let buckets = [("jobs".to_owned(), jobs()), ("shop".to_owned(), Bucket { memory_bytes: 1 << 20, ..bucket(16) })];
     let change = |ring: &Ring| BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() };
-    cluster.insist("the ring has the buckets", |ring| !ring.buckets.is_empty(), |ring| Command::Buckets(change(ring)));
-    cluster.members.iter().for_each(|member| drop(log_in(member.outside_port(), "jobs")));
-    let [mut client, mut shop] = ["jobs", "shop"].map(|name| log_in(cluster.members[0].outside_port(), name));
+    cluster.propose_until(
+        "the ring has the buckets",
+        |ring| !ring.buckets.is_empty(),
+        |ring| Command::Buckets(change(ring)),
+    );
+    cluster.members.iter().for_each(|member| drop(log_in(member.proxy_port(), "jobs")));
+    let [mut client, mut shop] = ["jobs", "shop"].map(|name| log_in(cluster.members[0].proxy_port(), name));
 
     let release = shop.ask("SCRIPT LOAD return(redis.call('DEL',KEYS[1]))");
     for lock in ["a", "b"] {

@@ -12,7 +12,7 @@ use ringmaster_ring::{
 };
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, PATIENCE, SILENCE};
+use super::harness::{Client, Node, SILENCE, TIMEOUT};
 use crate::support::buckets::{PASSWORD, bucket};
 
 const SHOP: u8 = 16;
@@ -39,13 +39,13 @@ fn node_with(shop: Bucket) -> Node {
 fn client_of(node: &Node, name: &str) -> Client {
     let (mut client, began) = (node.connect(), Instant::now());
     while client.ask(&format!("AUTH {name} {PASSWORD}")) != "OK" {
-        assert!(began.elapsed() < PATIENCE, "{name} is not let in");
+        assert!(began.elapsed() < TIMEOUT, "{name} is not let in");
     }
     client
 }
 
 /// Lists every command and subcommand, with the words of its name.
-fn whole_table() -> Vec<(&'static CommandSpec, Vec<&'static str>)> {
+fn all_commands() -> Vec<(&'static CommandSpec, Vec<&'static str>)> {
     let of = |spec: &'static CommandSpec| match spec.subcommands().next() {
         None => vec![(spec, vec![spec.name])],
         Some(_) => spec.subcommands().map(|subcommand| (spec, vec![spec.name, subcommand])).collect(),
@@ -61,13 +61,12 @@ fn requests(spec: &CommandSpec, name: &[&str]) -> Vec<String> {
         Arity::Exactly(count) => (count, count),
         Arity::AtLeast(count) => (count, count + 2),
     };
-    let fillings =
+    let arg_sets =
         [["k", "k", "k"], ["k", "0", "1"], ["k", "1", "17"], ["1", "k", "0"], ["*", "0", "*"], ["0", "17", "k"]];
-    let request = |count: usize, filling: [&str; 3]| {
-        name.iter().copied().chain(filling.into_iter().cycle()).take(count).collect::<Vec<_>>().join(" ")
+    let request = |count: usize, args: [&str; 3]| {
+        name.iter().copied().chain(args.into_iter().cycle()).take(count).collect::<Vec<_>>().join(" ")
     };
-    let mut all: Vec<String> =
-        (least..=most).flat_map(|count| fillings.map(|filling| request(count, filling))).collect();
+    let mut all: Vec<String> = (least..=most).flat_map(|count| arg_sets.map(|args| request(count, args))).collect();
     all.dedup();
     all
 }
@@ -85,10 +84,10 @@ const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa cli
 const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats memory|purge memory|stats";
 
 #[test]
-fn of_the_whole_table_a_bucket_may_use_its_own_keys_and_a_short_list() {
+fn a_bucket_may_use_commands_on_its_own_keys_and_a_short_list_of_others() {
     let node = node_with(bucket(SHOP));
     let (mut permitted, mut refused) = (Vec::new(), Vec::new());
-    for (spec, name) in whole_table() {
+    for (spec, name) in all_commands() {
         // Use MULTI: queuing checks the user's permissions, but executes nothing before EXEC.
         let mut shop = client_of(&node, "shop");
         shop.ask("MULTI");
@@ -124,7 +123,7 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
     let digests = || ["k", "0", "1", "17", "*"].map(|key| crowded.engine.slot_digest(Slot::of_key(key.as_bytes())));
     let before = digests();
     let mut clients = [&crowded, &alone].map(|node| client_of(node, "shop"));
-    for (spec, name) in whole_table() {
+    for (spec, name) in all_commands() {
         // These commands return the time, the member's address or the client ID.
         let may_differ = ["client", "cluster", "hello", "info", "time"].contains(&spec.name);
         for request in requests(spec, &name) {
@@ -154,7 +153,7 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
 }
 
 #[test]
-fn no_database_number_leads_into_a_bucket_or_out_of_it() {
+fn no_database_number_gives_access_into_or_out_of_a_bucket() {
     let node = node_with(bucket(SHOP));
     let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
     assert_eq!(["SET k shop", "SELECT 0", "GET k"].map(|request| shop.ask(request)), ["OK", "OK", "shop"]);
@@ -200,7 +199,7 @@ fn a_bucket_has_only_prefixed_channels_until_the_feature_level_rises() {
 }
 
 #[test]
-fn nobody_who_tracks_keys_or_listens_to_events_hears_of_a_bucket() {
+fn a_buckets_writes_send_no_invalidations_or_notifications_to_other_users() {
     let node = node_with(bucket(SHOP));
     let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
     for request in ["HELLO 3", "CONFIG SET notify-keyspace-events KEA", "CLIENT TRACKING ON BCAST", "PSUBSCRIBE *"] {
@@ -213,23 +212,23 @@ fn nobody_who_tracks_keys_or_listens_to_events_hears_of_a_bucket() {
 }
 
 #[test]
-fn requests_beyond_the_rate_wait_or_are_refused_while_others_are_served() {
+fn requests_above_the_rate_limit_wait_or_are_refused_while_other_buckets_are_served() {
     // This shard has half of the slots, so it admits one request every two seconds.
     let node = node_with(Bucket { requests_per_s: Some(1), ..bucket(SHOP) });
-    let (mut patient, mut impatient) = (client_of(&node, "shop"), client_of(&node, "shop"));
-    assert_eq!(impatient.ask("CLIENT FORWARDED IMPATIENT"), "OK");
-    let refusal = (0..1_000).map(|_| impatient.ask("GET k")).find(|reply| reply != "nil").unwrap();
+    let (mut delayed, mut rejected) = (client_of(&node, "shop"), client_of(&node, "shop"));
+    assert_eq!(rejected.ask("CLIENT FORWARDED IMPATIENT"), "OK");
+    let refusal = (0..1_000).map(|_| rejected.ask("GET k")).find(|reply| reply != "nil").unwrap();
     assert!(refusal.starts_with("-THROTTLED "), "{refusal}");
-    (0..100).for_each(|_| _ = patient.send("INCR n"));
+    (0..100).for_each(|_| _ = delayed.send("INCR n"));
     let mut blog = client_of(&node, "blog");
     (1..=200).for_each(|n| assert_eq!(blog.ask("INCR n"), n.to_string()));
-    assert_eq!(patient.reply(), "1");
+    assert_eq!(delayed.reply(), "1");
     assert!(client_of(&node, "shop").ask("CLIENT ID").parse::<u64>().is_ok(), "its clients can still connect");
-    assert_eq!((0..99).map_while(|_| patient.reply_within(std::time::Duration::from_millis(20))).nth(98), None);
+    assert_eq!((0..99).map_while(|_| delayed.reply_within(std::time::Duration::from_millis(20))).nth(98), None);
 }
 
 #[test]
-fn a_deleted_bucket_loses_its_connections_and_keys_and_a_namesake_gets_neither() {
+fn a_recreated_bucket_inherits_neither_the_connections_nor_the_keys_of_the_deleted_one() {
     let mut node = node_with(bucket(SHOP));
     let (mut shop, mut blog) = (client_of(&node, "shop"), client_of(&node, "blog"));
     assert_eq!([&mut shop, &mut blog].map(|client| client.ask("SET k v")), ["OK", "OK"]);
@@ -243,7 +242,7 @@ fn a_deleted_bucket_loses_its_connections_and_keys_and_a_namesake_gets_neither()
 }
 
 #[test]
-fn a_member_whose_ring_is_behind_brings_no_client_into_a_namesake() {
+fn a_member_with_a_stale_ring_forwards_no_client_into_a_recreated_bucket() {
     let modes: [fn(&mut ServeConfig); 2] =
         [|_| {}, |config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0))];
     for mode in modes {
@@ -271,18 +270,18 @@ fn a_member_whose_ring_is_behind_brings_no_client_into_a_namesake() {
         pair.second.publish_ring(|ring| put(ring, "shop", bucket(18)));
         witness.expect_closed();
         assert_eq!(client_of(&pair.second, "shop").ask("SET b second"), "OK");
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         near.send("GET b").stream.set_read_timeout(Some(SILENCE * 3)).unwrap();
-        let _ = near.stream.read_to_end(&mut heard);
-        assert!(!String::from_utf8_lossy(&heard).contains("second"));
+        let _ = near.stream.read_to_end(&mut received);
+        assert!(!String::from_utf8_lossy(&received).contains("second"));
     }
 }
 
 #[test]
-fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
+fn a_flush_reaches_a_shard_whose_first_slots_migrate_away_meanwhile() {
     let configure = |config: &mut ServeConfig| config.proxy_port = ProxyPort::At(0);
     let holder = Holder { member: MemberId(3), boot: BootId(103) };
-    let (mut source, mut target) = (Node::with(configure), Node::of(holder, configure, |_| {}));
+    let (mut source, mut target) = (Node::with(configure), Node::as_member(holder, configure, |_| {}));
     let ports = [(MemberId(1), source.port()), (holder.member, target.port())];
     for node in [&mut source, &mut target] {
         node.shared.set_secrets(Secrets::parse("ring").unwrap());
@@ -300,9 +299,9 @@ fn a_flush_reaches_a_shard_whose_first_slots_leave_meanwhile() {
     // On the upstream connection the flush is queued behind a request for the migrating slots, and is returned
     // unexecuted along with it. The slot of `c` does not migrate.
     let leaving = SlotRange::new(0, 3_999).unwrap();
-    source.share_slots(&[leaving]);
+    source.park_slots(&[leaving]);
     client.send("GET b").send("FLUSHDB").expect_silence();
-    source.give_away(leaving);
+    source.move_slots(leaving);
     target.publish_ring(|ring| ring.shards = source.ring.shards.clone());
     assert_eq!([client.reply(), client.reply()], ["nil", "OK"]);
     assert_eq!(source.engine.dbsize(Database::from_byte(SHOP)), 0);
@@ -346,11 +345,11 @@ fn keyless_requests_of_a_bucket_on_one_shard_wait_for_its_frozen_slot_and_follow
     for (client, request) in clients.iter_mut().zip(["EVAL redis.call('rpush','q','x') 0", "SCRIPT LOAD return(1)"]) {
         assert_eq!([client.ask("MULTI"), client.ask(request)], ["OK", "QUEUED"]);
     }
-    node.share_slots(&[slot]);
+    node.park_slots(&[slot]);
     for (client, request) in clients.iter_mut().zip(["EXEC", "EXEC", "DBSIZE"]) {
         client.send(request).expect_silence();
     }
-    node.give_away(slot);
+    node.move_slots(slot);
     assert_eq!(clients.each_mut().map(Client::reply), ["-MOVED 544 127.0.0.1:7003"; 3]);
     assert_eq!(node.engine.key_count(), 0);
 }

@@ -31,21 +31,21 @@ fn without_a_ring_or_a_primary_the_cluster_is_down() {
 }
 
 #[test]
-fn a_process_sends_nobody_anywhere_before_the_ring_names_it() {
-    let boot_of_me = |ring: &mut ringmaster_ring::Ring, boot| {
+fn a_restarted_member_redirects_no_client_until_the_ring_has_its_boot() {
+    let set_my_boot = |ring: &mut ringmaster_ring::Ring, boot| {
         ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().boot = boot;
     };
     // Start with the ring from before the restart, whose other members may no longer exist.
-    let mut node = Node::with_first_ring(|_| {}, |ring| boot_of_me(ring, BootId(9)));
+    let mut node = Node::with_first_ring(|_| {}, |ring| set_my_boot(ring, BootId(9)));
     let mut early = node.connect();
     early.send("GET foo");
     std::thread::sleep(std::time::Duration::from_millis(100));
-    node.publish_ring(|ring| boot_of_me(ring, ME.boot));
+    node.publish_ring(|ring| set_my_boot(ring, ME.boot));
     assert_eq!(early.reply(), "-MOVED 12182 127.0.0.1:7003", "it waited for the ring");
 }
 
 #[test]
-fn a_process_that_hears_of_no_ring_says_so() {
+fn a_member_that_gets_no_current_ring_replies_clusterdown() {
     let node = Node::with_first_ring(
         |_| {},
         |ring| ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().boot = BootId(9),
@@ -64,7 +64,7 @@ fn a_member_that_the_ring_still_names_under_a_former_boot_serves_nothing() {
 }
 
 #[test]
-fn slots_name_primaries_first_and_only_members_that_may_be_used() {
+fn cluster_slots_lists_primaries_first_and_only_usable_members() {
     let mut node = Node::primary();
     let port = node.port();
     let id = |serial: u32| format!("{serial:08x}{:032x}", 0xabc);
@@ -93,16 +93,16 @@ fn slots_name_primaries_first_and_only_members_that_may_be_used() {
     assert_eq!((nodes.lines().count(), nodes.lines().last()), (3, Some(own_line.as_str())));
     assert!(client.ask("CLUSTER INFO").contains("cluster_known_nodes:3"));
     // Lettuce rejects a reply in which the replying member has no address.
-    let in_its_place = nodes.replace(&format!("{own_line}\n"), "").replacen(" master ", " myself,master ", 1);
+    let for_lettuce = nodes.replace(&format!("{own_line}\n"), "").replacen(" master ", " myself,master ", 1);
     for naming in ["SETINFO lib-name Lettuce", "SETNAME lettuce#ClusterTopologyRefresh"] {
         let mut lettuce = node.connect();
         assert_eq!(lettuce.ask(&format!("CLIENT {naming}")), "OK");
-        assert_eq!(lettuce.ask("CLUSTER NODES"), in_its_place);
+        assert_eq!(lettuce.ask("CLUSTER NODES"), for_lettuce);
     }
 }
 
 #[test]
-fn others_do_not_name_a_copy_that_is_not_in_sync() {
+fn the_topology_omits_a_replica_that_is_not_in_sync() {
     let mut node = Node::primary();
     node.publish_ring(|ring| {
         ring.shards.get_mut(&ShardId(0)).unwrap().in_sync.remove(&MemberId(2));
@@ -114,7 +114,7 @@ fn others_do_not_name_a_copy_that_is_not_in_sync() {
 }
 
 #[test]
-fn nodes_say_who_follows_whom() {
+fn cluster_nodes_shows_each_replicas_primary() {
     let node = Node::primary();
     let port = node.port();
     let mut client = node.connect();
@@ -134,7 +134,7 @@ fn nodes_say_who_follows_whom() {
 }
 
 #[test]
-fn slots_and_their_keys_can_be_asked_for() {
+fn cluster_commands_report_slots_and_their_keys() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("CLUSTER KEYSLOT b"), "3300");
@@ -164,7 +164,7 @@ fn a_retired_member_redirects_keys_and_refuses_the_rest() {
 }
 
 #[test]
-fn a_copy_sends_requests_whose_keys_cannot_be_found_to_who_knows_what_is_wrong() {
+fn a_replica_redirects_requests_with_malformed_key_arguments_to_the_primary() {
     let mut node = Node::primary();
     let mut client = node.connect();
     let wrong = ["ZUNION 7 b", "ZDIFFSTORE b x b", "BZMPOP 1 4 b MIN"];
@@ -178,7 +178,7 @@ fn a_copy_sends_requests_whose_keys_cannot_be_found_to_who_knows_what_is_wrong()
 }
 
 #[test]
-fn clients_that_tell_every_member_of_a_script_may_tell_copies() {
+fn replicas_accept_script_load_from_clients_that_send_it_to_every_member() {
     let mut node = Node::primary();
     node.hand_over();
     let mut client = node.connect();
@@ -192,7 +192,7 @@ fn clients_that_tell_every_member_of_a_script_may_tell_copies() {
 }
 
 #[test]
-fn a_copy_sends_scripts_to_the_primary_that_need_data_without_naming_keys() {
+fn a_replica_redirects_scripts_that_use_undeclared_keys_to_the_primary() {
     let mut node = Node::primary();
     node.hand_over();
     let mut client = node.connect();
@@ -214,7 +214,7 @@ fn a_copy_sends_scripts_to_the_primary_that_need_data_without_naming_keys() {
 }
 
 #[test]
-fn a_member_without_scripts_sends_those_who_call_one_to_the_primary() {
+fn a_member_that_has_no_scripts_redirects_script_calls_to_the_primary() {
     let mut node = Node::primary();
     let unknown = "0".repeat(40);
     let requests = ["FCALL f 0", "FCALL_RO f 0", &format!("EVALSHA {unknown} 0"), "EVAL syntax_error( 0"];
@@ -243,7 +243,7 @@ fn a_member_without_scripts_sends_those_who_call_one_to_the_primary() {
 }
 
 #[test]
-fn questions_about_all_keys_are_answered_by_copies_and_changes_refused() {
+fn a_replica_answers_keyspace_wide_reads_and_refuses_keyspace_wide_writes() {
     let mut node = Node::primary();
     node.hand_over();
     let mut client = node.connect();
@@ -255,7 +255,7 @@ fn questions_about_all_keys_are_answered_by_copies_and_changes_refused() {
 }
 
 #[test]
-fn a_cluster_client_finds_its_way() {
+fn the_redis_rs_cluster_client_reads_and_writes() {
     let mut node = Node::primary();
     let port = node.port();
     // One member serves both shards, so that every slot is reachable.

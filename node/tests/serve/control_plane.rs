@@ -7,17 +7,17 @@ use std::sync::{Arc, Mutex};
 use ringmaster_node::serve::{ControlPlane, OnFlushed, OnProposed, Replication};
 use ringmaster_ring::{Command, Database};
 
-pub struct Replicas<F>(pub F);
+pub struct FakeReplicas<F>(pub F);
 
-impl<F: Fn() -> Replication + Send + Sync> ControlPlane for Replicas<F> {
+impl<F: Fn() -> Replication + Send + Sync> ControlPlane for FakeReplicas<F> {
     fn replication(&self) -> Replication {
         self.0()
     }
 }
 
-pub struct Proposals(pub Sender<(Command, OnProposed)>);
+pub struct FakeProposals(pub Sender<(Command, OnProposed)>);
 
-impl ControlPlane for Proposals {
+impl ControlPlane for FakeProposals {
     fn accepts_proposals(&self) -> bool {
         true
     }
@@ -27,18 +27,18 @@ impl ControlPlane for Proposals {
     }
 }
 
-pub struct Flushes(pub Arc<Mutex<Vec<OnFlushed>>>);
+pub struct FakeFlushes(pub Arc<Mutex<Vec<OnFlushed>>>);
 
-impl ControlPlane for Flushes {
+impl ControlPlane for FakeFlushes {
     fn flush_moved_slots(&self, _: Vec<Option<Database>>, flushed: OnFlushed) -> bool {
         self.0.lock().unwrap().push(flushed);
         true
     }
 }
 
-pub struct Departure(pub Arc<AtomicBool>);
+pub struct FakeDeparture(pub Arc<AtomicBool>);
 
-impl ControlPlane for Departure {
+impl ControlPlane for FakeDeparture {
     fn leave(&self) -> bool {
         self.0.store(true, Ordering::SeqCst);
         true

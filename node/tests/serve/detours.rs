@@ -10,7 +10,7 @@ use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq, ShardEpoch, ShardId};
 use socket2::{Domain, Socket, Type};
 
-use super::forwarding::{Pair, until, waits_for_data};
+use super::forwarding::{Pair, until, until_blocked};
 use super::harness::{Client, ME, Node, OTHER};
 
 /// The redirect to `to` for the slot of `b`, which both members serve in turn.
@@ -38,7 +38,7 @@ fn client_of(pair: &Pair) -> Client {
 }
 
 #[test]
-fn a_client_goes_on_through_a_handover_and_may_learn_of_it() {
+fn a_client_is_forwarded_after_a_handover_and_can_read_the_new_topology() {
     let mut pair = pair();
     let (mut client, mut other) = (client_of(&pair), pair.first.connect());
     let id = client.ask("CLUSTER MYID");
@@ -94,24 +94,24 @@ fn send_mixed(client: &mut Client, rounds: i32, before: i32) -> Vec<String> {
         client.send("INCR b").send(&format!("CLUSTER KEYSLOT {{b}}{n}")).send(&format!("PING {n}"));
         client.send("MULTI").send("INCR b").send("EXEC").send("GET b");
         let (first, second) = (before + 2 * n + 1, before + 2 * n + 2);
-        let due = [first.to_string(), "3300".into(), n.to_string(), "OK".into(), "QUEUED".into()];
-        due.into_iter().chain([format!("[{second}]"), second.to_string()])
+        let expected = [first.to_string(), "3300".into(), n.to_string(), "OK".into(), "QUEUED".into()];
+        expected.into_iter().chain([format!("[{second}]"), second.to_string()])
     };
     (0..rounds).flat_map(round).collect()
 }
 
 #[test]
-fn replies_keep_their_order_whoever_gives_them() {
+fn local_and_forwarded_replies_keep_their_order() {
     let mut pair = pair();
     let mut client = client_of(&pair);
-    let mut due = send_mixed(&mut client, 100, 100);
-    let mut replies: Vec<String> = due.iter().map(|_| client.reply()).collect();
+    let mut expected = send_mixed(&mut client, 100, 100);
+    let mut replies: Vec<String> = expected.iter().map(|_| client.reply()).collect();
     pair.begin_handover();
     let late = send_mixed(&mut client, 300, 0);
     pair.end_handover();
     replies.extend(late.iter().map(|_| client.reply()));
-    due.extend(late);
-    assert_eq!(replies, due);
+    expected.extend(late);
+    assert_eq!(replies, expected);
     assert_eq!(pair.first.shared.stats().forwarded, 1);
 }
 
@@ -141,7 +141,7 @@ fn a_transaction_is_executed_as_a_whole_by_the_successor() {
 
 /// The forwarding member will resend the redirected request and all later ones to another member.
 #[test]
-fn behind_a_request_for_another_member_nothing_is_executed() {
+fn a_forwarded_connection_executes_nothing_after_a_redirected_request() {
     let pair = pair();
     for requests in [&["SET a 1"][..], &["MULTI", "SET a 1", "EXEC"], &["WATCH a"]] {
         let mut member = pair.first.connect();
@@ -158,18 +158,18 @@ fn behind_a_request_for_another_member_nothing_is_executed() {
 }
 
 #[test]
-fn who_waits_for_data_or_replicas_is_answered_by_the_successor() {
+fn blocking_commands_and_wait_are_answered_by_the_successor() {
     let mut pair = pair();
     let (mut before, mut after, mut gone) = (client_of(&pair), client_of(&pair), client_of(&pair));
     before.send("BLPOP {b}list 0");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     pair.hand_over();
-    waits_for_data(&pair.second);
+    until_blocked(&pair.second);
     assert_eq!(after.ask("RPUSH {b}list x"), "1");
     assert_eq!(before.reply(), "[{b}list x]");
     assert_eq!(after.ask("WAIT 0 0"), "0");
     gone.send("BLPOP {b}list 0").send("CLUSTER MYID");
-    waits_for_data(&pair.second);
+    until_blocked(&pair.second);
     drop(gone);
     until("nobody waits", || pair.second.engine.waiter_count() == 0);
     assert_eq!(after.ask("RPUSH {b}list y"), "1");
@@ -187,7 +187,7 @@ fn hand_back(pair: &mut Pair) {
 }
 
 #[test]
-fn handovers_do_not_prolong_a_wait_for_data() {
+fn handovers_do_not_extend_the_timeout_of_a_blocking_command() {
     let mut pair = pair();
     let mut clients = [(); 3].map(|()| client_of(&pair));
     let began = Instant::now();
@@ -209,7 +209,7 @@ fn handovers_do_not_prolong_a_wait_for_data() {
 }
 
 #[test]
-fn a_wait_whose_time_ends_during_a_handover_leaves_later_waits_their_time() {
+fn a_timeout_that_expires_during_a_handover_does_not_shorten_later_blocking_commands() {
     let mut pair = pair();
     let mut client = client_of(&pair);
     client.send("BLPOP {b}list 0.5");
@@ -226,7 +226,7 @@ fn a_wait_whose_time_ends_during_a_handover_leaves_later_waits_their_time() {
 }
 
 #[test]
-fn who_accepts_reads_from_a_copy_gets_them_there() {
+fn reads_of_a_readonly_client_are_served_locally_instead_of_forwarded() {
     let mut pair = pair();
     let mut client = client_of(&pair);
     pair.hand_over();
@@ -240,7 +240,7 @@ fn who_accepts_reads_from_a_copy_gets_them_there() {
 }
 
 #[test]
-fn who_listens_or_has_watched_is_redirected_at_once() {
+fn tracking_and_watching_clients_are_redirected_instead_of_forwarded() {
     let mut pair = pair();
     let (mut tracking, mut watching, mut silent) = (client_of(&pair), client_of(&pair), client_of(&pair));
     tracking.ask("HELLO 3");
@@ -258,7 +258,7 @@ fn who_listens_or_has_watched_is_redirected_at_once() {
 }
 
 #[test]
-fn the_successor_knows_whose_requests_it_executes() {
+fn the_successor_executes_forwarded_requests_as_the_clients_user() {
     let mut pair = pair();
     for node in [&pair.first, &pair.second] {
         let mut admin = node.connect();
@@ -280,7 +280,7 @@ fn the_successor_knows_whose_requests_it_executes() {
 }
 
 #[test]
-fn a_second_handover_is_not_noticed_either() {
+fn clients_do_not_notice_a_second_handover_either() {
     let mut pair = pair();
     let (mut here, mut there) = (client_of(&pair), pair.second.connect());
     pair.hand_over();
@@ -314,7 +314,7 @@ fn clients_are_redirected_if_the_successor_cannot_be_reached() {
 
 /// Opens a port at which connection attempts hang, as behind a NetworkPolicy, by filling its listen backlog. Also
 /// returns the listener and the connections that fill the backlog.
-fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
+fn blackhole_port() -> (Socket, Vec<TcpStream>, u16) {
     let listener = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     listener.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
     listener.listen(0).unwrap();
@@ -324,19 +324,19 @@ fn silent_port() -> (Socket, Vec<TcpStream>, u16) {
 }
 
 #[test]
-fn a_successor_that_answers_no_member_holds_clients_up_once() {
+fn an_unreachable_successor_delays_only_the_first_client() {
     // Other connections between members have a timeout of one second. Retry, because a busy machine can make one
     // attempt slow, but cannot make it faster than the member's timeout.
     until("the first client is redirected before an ordinary timeout", || {
-        redirect_from_a_silent_successor() < Duration::from_millis(700)
+        redirect_with_unreachable_successor() < Duration::from_millis(700)
     });
 }
 
 /// Returns how long the first client waited. The others must not wait at all.
-fn redirect_from_a_silent_successor() -> Duration {
+fn redirect_with_unreachable_successor() -> Duration {
     let mut pair = pair();
     let mut clients = [(); 8].map(|()| client_of(&pair));
-    let (listener, _waiting, port) = silent_port();
+    let (listener, _waiting, port) = blackhole_port();
     pair.publish_ring(|ring| {
         ring.members.get_mut(&OTHER.member).unwrap().present.as_mut().unwrap().address.client_port = port;
     });
@@ -356,7 +356,7 @@ fn redirect_from_a_silent_successor() -> Duration {
 }
 
 #[test]
-fn who_makes_a_detour_takes_no_place_at_the_successor() {
+fn forwarded_clients_do_not_count_against_the_successors_connection_limit() {
     let mut pair = in_cluster_mode(Pair::with(|config| {
         config.cluster_mode = true;
         config.limits.connections_max = 8;
@@ -379,7 +379,7 @@ fn who_makes_a_detour_takes_no_place_at_the_successor() {
 }
 
 #[test]
-fn each_connection_is_redirected_from_a_moment_of_its_own_on() {
+fn redirects_start_at_a_different_time_for_each_connection() {
     let mut pair = pair();
     let mut clients = [(); 16].map(|()| client_of(&pair));
     pair.hand_over();

@@ -9,7 +9,7 @@ use ringmaster_ring::{FeatureLevel, Ring, ShardId};
 
 use super::forwarding::{Pair, until};
 use super::harness::{Client, ME, Node};
-use super::places::with_places;
+use super::places::with_stable_addresses;
 
 const MOVING: &str = "[MOVING 1 0 nil]";
 
@@ -30,7 +30,7 @@ fn pair(cluster_mode: bool) -> Pair {
 }
 
 #[test]
-fn a_silent_client_keeps_a_retired_member_only_if_a_close_would_fail_it() {
+fn a_retired_member_lingers_for_an_idle_client_only_if_closing_would_cause_an_error() {
     let mut pair = pair(false);
     let mut idle = pair.first.connect();
     assert_eq!(idle.ask("SET a 1"), "OK");
@@ -43,7 +43,7 @@ fn a_silent_client_keeps_a_retired_member_only_if_a_close_would_fail_it() {
         drop(client);
         until("only the idle client is left", || !is_needed(&pair.first));
     }
-    idle.expect_end();
+    idle.expect_eof();
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_subscriber_of_redis_py_notices_the_close_at_its_next_write() {
 
 #[test]
 fn an_idle_cluster_connection_of_redis_rs_keeps_a_retired_member_for_the_full_time() {
-    let mut node = with_places();
+    let mut node = with_stable_addresses();
     node.publish_ring(|ring| (ring.settings.quick_linger, ring.settings.linger_s) = (true, 600));
     node.hand_over();
     node.retire_me();
@@ -86,14 +86,14 @@ fn an_idle_cluster_connection_of_redis_rs_keeps_a_retired_member_for_the_full_ti
 }
 
 #[test]
-fn a_member_whose_address_ends_with_it_stays_for_the_full_time() {
+fn a_member_without_a_stable_address_lingers_for_the_full_time() {
     let changes: [fn(&mut Ring); 3] = [
         |ring| ring.places.addresses.hosts.clear(),
         |ring| ring.members.get_mut(&ME.member).unwrap().place = None,
         |ring| drop(ring.shards.remove(&ShardId(0))),
     ];
     for change in changes {
-        let mut node = with_places();
+        let mut node = with_stable_addresses();
         node.publish_ring(|ring| (ring.settings.quick_linger, ring.settings.linger_s) = (true, 600));
         node.hand_over();
         node.retire_me();
@@ -107,7 +107,7 @@ fn a_member_whose_address_ends_with_it_stays_for_the_full_time() {
 
 #[test]
 fn lettuce_is_disconnected_after_a_redirect_and_other_cluster_clients_are_not() {
-    let mut node = with_places();
+    let mut node = with_stable_addresses();
     let (mut lettuce, mut other) = (node.connect(), node.connect());
     assert_eq!(lettuce.ask("CLIENT SETINFO LIB-NAME Lettuce"), "OK");
     node.publish_ring(|ring| ring.settings.quick_linger = true);
@@ -120,7 +120,7 @@ fn lettuce_is_disconnected_after_a_redirect_and_other_cluster_clients_are_not() 
     for client in [&mut lettuce, &mut other] {
         assert_eq!(client.ask("GET bar"), "-MOVED 5061 10.96.0.1:6379");
     }
-    lettuce.expect_end();
+    lettuce.expect_eof();
     assert_eq!(other.ask("PING"), "PONG");
 }
 
@@ -153,13 +153,13 @@ fn moving_precedes_one_reply_at_the_proxy_port() {
 }
 
 fn check_moving(mut pair: Pair, port: u16) {
-    let connect = |(library, endpoint, then, is_told): (&'static str, &str, &'static str, bool)| {
+    let connect = |(library, endpoint, then, gets_push): (&'static str, &str, &'static str, bool)| {
         let mut client = Client::connect(port);
         client.ask("HELLO 3");
         assert_eq!(client.ask(&format!("CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type {endpoint}")), "OK");
         assert_eq!(client.ask(&format!("CLIENT SETINFO LIB-NAME {library}")), "OK");
         client.ask(then);
-        (client, (library, then), is_told)
+        (client, (library, then), gets_push)
     };
     let clients = [
         ("go-redis(,go1.25)", "internal-ip", "GET b", true),
@@ -179,9 +179,9 @@ fn check_moving(mut pair: Pair, port: u16) {
     pair.retire_first(600);
     until("the push is due", || busy.ask("GET b") == MOVING);
     clients[0].0.expect_silence();
-    for (mut client, case, is_told) in clients {
-        assert_eq!(client.ask("GET b") == MOVING, is_told, "{case:?}");
-        if is_told {
+    for (mut client, case, gets_push) in clients {
+        assert_eq!(client.ask("GET b") == MOVING, gets_push, "{case:?}");
+        if gets_push {
             assert_eq!([client.reply(), client.ask("GET b")], ["nil", "nil"], "{case:?}");
         }
     }

@@ -12,12 +12,12 @@ use crate::support::cluster::{Cluster, SHAPE, Shape};
 
 const FLUSH: &str = "[invalidate nil]";
 /// Members 0 and 1 hold the key `b`, members 2 and 3 the key `a`. The first of each pair is the primary.
-const STEADY: Shape = Shape { is_patient: true, ..SHAPE };
+const STEADY: Shape = Shape { long_timeouts: true, ..SHAPE };
 
 fn cluster(test: &'static str, shape: Shape) -> Cluster {
     let cluster = Cluster::new(test, shape);
     let buckets = [("shop".to_owned(), bucket(16)), ("blog".to_owned(), bucket(17))];
-    cluster.insist(
+    cluster.propose_until(
         "there are buckets",
         |ring| !ring.buckets.is_empty(),
         |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
@@ -33,7 +33,7 @@ fn connect(port: u16, user: &str) -> Client {
 }
 
 fn proxied(cluster: &Cluster, member: usize, user: &str) -> Client {
-    connect(cluster.members[member].outside_port(), user)
+    connect(cluster.members[member].proxy_port(), user)
 }
 
 /// Sends requests that must succeed, and returns the last reply.
@@ -44,7 +44,7 @@ fn run(client: &mut Client, requests: &str) -> String {
     replies.last().unwrap().clone()
 }
 
-fn after(mut client: Client, requests: &str) -> Client {
+fn prepare(mut client: Client, requests: &str) -> Client {
     run(&mut client, requests);
     client
 }
@@ -52,8 +52,8 @@ fn after(mut client: Client, requests: &str) -> Client {
 fn set_events(cluster: &Cluster, user: &str, letters: &str) {
     run(&mut proxied(cluster, 0, user), &format!("CONFIG SET notify-keyspace-events {letters}"));
     for member in &cluster.members {
-        let (mut client, due) = (connect(member.port(), user), format!("[notify-keyspace-events {letters}]"));
-        until("the setting has arrived", || client.ask("CONFIG GET notify-keyspace-events") == due);
+        let (mut client, expected) = (connect(member.port(), user), format!("[notify-keyspace-events {letters}]"));
+        until("the setting has arrived", || client.ask("CONFIG GET notify-keyspace-events") == expected);
     }
 }
 
@@ -66,8 +66,8 @@ fn move_b(cluster: &Cluster) {
 fn a_buckets_channels_are_private_unless_they_begin_with_its_name() {
     let cluster = cluster("channels", STEADY);
     let users = ["shop", "blog", "default"];
-    let mut listeners = users.map(|user| after(proxied(&cluster, 3, user), "PSUBSCRIBE *"));
-    for (user, channel, hearers) in [
+    let mut listeners = users.map(|user| prepare(proxied(&cluster, 3, user), "PSUBSCRIBE *"));
+    for (user, channel, receivers) in [
         ("shop", "news", &[0][..]),
         ("shop", "blog:news", &[0]),
         ("shop", "shop:news", &[0, 2]),
@@ -76,8 +76,8 @@ fn a_buckets_channels_are_private_unless_they_begin_with_its_name() {
     ] {
         for requests in ["PUBLISH ? x", "MULTI; PUBLISH ? x; EXEC", "EVAL return{redis.call('PUBLISH','?','x')} 1 b"] {
             let count = run(&mut proxied(&cluster, 1, user), &requests.replace('?', channel));
-            assert_eq!(count.trim_matches(['[', ']']), hearers.len().to_string(), "{user} {channel} {requests}");
-            hearers.iter().for_each(|at| assert_eq!(listeners[*at].reply(), format!("[pmessage * {channel} x]")));
+            assert_eq!(count.trim_matches(['[', ']']), receivers.len().to_string(), "{user} {channel} {requests}");
+            receivers.iter().for_each(|at| assert_eq!(listeners[*at].reply(), format!("[pmessage * {channel} x]")));
         }
     }
     listeners.iter_mut().for_each(Client::expect_silence);
@@ -92,7 +92,7 @@ fn a_buckets_channels_are_private_unless_they_begin_with_its_name() {
 #[test]
 fn below_the_feature_level_only_prefixed_channels_work() {
     let cluster = cluster("old-channels", Shape { level: FeatureLevel(10), ..STEADY });
-    let mut listeners = ["shop", "default"].map(|user| after(proxied(&cluster, 3, user), "SUBSCRIBE shop:news"));
+    let mut listeners = ["shop", "default"].map(|user| prepare(proxied(&cluster, 3, user), "SUBSCRIBE shop:news"));
     for user in ["shop", "default"] {
         run(&mut proxied(&cluster, 0, user), "PUBLISH shop:news x");
         listeners.iter_mut().for_each(|listener| assert_eq!(listener.reply(), "[message shop:news x]"));
@@ -106,7 +106,7 @@ fn below_the_feature_level_only_prefixed_channels_work() {
 #[test]
 fn the_proxy_port_counts_the_subscribers_of_all_members() {
     let cluster = cluster("counts", STEADY);
-    let subscribe = |member| after(proxied(&cluster, member, "default"), "SUBSCRIBE a; SSUBSCRIBE a; PSUBSCRIBE x*");
+    let subscribe = |member| prepare(proxied(&cluster, member, "default"), "SUBSCRIBE a; SSUBSCRIBE a; PSUBSCRIBE x*");
     let (mut listeners, mut client) = ([0, 1, 2, 3].map(subscribe), proxied(&cluster, 1, "default"));
     for (request, push) in [("PUBLISH a x", "[message a x]"), ("SPUBLISH a x", "[smessage a x]")] {
         assert_eq!(client.ask(request), "4");
@@ -124,7 +124,7 @@ fn the_proxy_port_counts_the_subscribers_of_all_members() {
 fn every_member_relays_each_notification_once_across_handovers_and_migrations() {
     let cluster = cluster("notified", STEADY);
     set_events(&cluster, "default", "$E");
-    let subscribe = |client| after(client, "SUBSCRIBE __keyevent@0__:set");
+    let subscribe = |client| prepare(client, "SUBSCRIBE __keyevent@0__:set");
     let mut listeners = [0, 1, 2, 3].map(|member| subscribe(proxied(&cluster, member, "default")));
     let mut direct = subscribe(connect(cluster.members[2].port(), "default"));
     let event = |key| format!("[message __keyevent@0__:set {key}]");
@@ -149,7 +149,7 @@ fn a_bucket_has_its_own_notifications() {
     let users = ["shop", "blog", "default"];
     set_events(&cluster, "shop", "$K");
     set_events(&cluster, "default", "$E");
-    let mut listeners = users.map(|user| after(proxied(&cluster, 1, user), "PSUBSCRIBE *"));
+    let mut listeners = users.map(|user| prepare(proxied(&cluster, 1, user), "PSUBSCRIBE *"));
     users.iter().for_each(|user| drop(run(&mut proxied(&cluster, 0, user), &format!("SELECT 2; SET {user} 1"))));
     let events = ["__keyspace@2__:shop set", "__keyevent@2__:set blog", "__keyevent@2__:set default"];
     assert_eq!(listeners.each_mut().map(Client::reply), events.map(|event| format!("[pmessage * {event}]")));
@@ -161,10 +161,10 @@ fn a_bucket_has_its_own_notifications() {
 }
 
 #[test]
-fn each_tracking_mode_hears_its_own_namespace_in_all_shards() {
+fn each_tracking_mode_gets_invalidations_for_its_own_namespace_from_all_shards() {
     let cluster = cluster("tracked", STEADY);
     for (user, neighbour) in [("default", "shop"), ("shop", "blog")] {
-        let mut neighbour = after(proxied(&cluster, 1, neighbour), "CLIENT TRACKING ON BCAST");
+        let mut neighbour = prepare(proxied(&cluster, 1, neighbour), "CLIENT TRACKING ON BCAST");
         let mut writer = proxied(&cluster, 3, user);
         for (number, requests) in [
             "ON; GET ?",
@@ -182,7 +182,7 @@ fn each_tracking_mode_hears_its_own_namespace_in_all_shards() {
             for (member, tag) in [(0, "b"), (1, "b"), (1, "a")] {
                 let key = format!("{{{tag}}}{number}{member}");
                 let requests = format!("CLIENT TRACKING {}", requests.replace('?', &key));
-                let mut reader = after(proxied(&cluster, member, user), &requests);
+                let mut reader = prepare(proxied(&cluster, member, user), &requests);
                 let untracked = if requests.contains("NOLOOP") { &mut reader } else { &mut writer };
                 assert_eq!(untracked.ask(&format!("SET other{key} 1")), "OK");
                 run(&mut writer, &format!("SET {key} 2"));
@@ -196,14 +196,14 @@ fn each_tracking_mode_hears_its_own_namespace_in_all_shards() {
 }
 
 #[test]
-fn a_redirection_stays_within_its_member_and_bucket() {
+fn a_tracking_redirect_stays_within_its_member_and_bucket() {
     let cluster = cluster("redirected", STEADY);
     let direct = |user| connect(cluster.members[0].port(), user);
     let mut target = direct("shop");
     let request = format!("CLIENT TRACKING ON BCAST REDIRECT {}", target.ask("CLIENT ID"));
     assert!(proxied(&cluster, 0, "shop").ask(&request).contains("RESP3"));
     assert!(direct("blog").ask(&request).ends_with("does not exist"));
-    let mut reader = after(direct("shop"), &format!("{request}; SET b 1"));
+    let mut reader = prepare(direct("shop"), &format!("{request}; SET b 1"));
     assert_eq!(target.reply(), "[invalidate [b]]");
     run(&mut target, &format!("AUTH blog {PASSWORD}"));
     run(&mut reader, "SET b 2");
@@ -214,7 +214,7 @@ fn a_redirection_stays_within_its_member_and_bucket() {
 #[test]
 fn a_read_that_races_with_a_write_never_stays_cached() {
     let cluster = cluster("raced", STEADY);
-    let mut reader = after(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON");
+    let mut reader = prepare(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON");
     let mut writer = connect(cluster.members[2].port(), "default");
     for round in 0..200 {
         let key = format!("{{a}}{round}");
@@ -229,12 +229,12 @@ fn a_read_that_races_with_a_write_never_stays_cached() {
 }
 
 #[test]
-fn a_client_hears_invalidations_while_it_blocks_and_right_after_its_own_write() {
+fn a_client_gets_invalidations_while_it_blocks_and_right_after_its_own_write() {
     let cluster = cluster("blocked", STEADY);
-    let mut reader = after(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON; MGET a b; SET b 1");
+    let mut reader = prepare(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON; MGET a b; SET b 1");
     assert_eq!([reader.ask("PING"), reader.reply()], ["[invalidate [b]]", "PONG"]);
     reader.send("BLPOP list 0").expect_silence();
-    let mut writer = after(proxied(&cluster, 0, "default"), "SET a 1");
+    let mut writer = prepare(proxied(&cluster, 0, "default"), "SET a 1");
     assert_eq!(reader.reply(), "[invalidate [a]]");
     run(&mut writer, "RPUSH list x");
     assert_eq!(reader.reply(), "[list x]");
@@ -246,11 +246,11 @@ fn a_client_hears_invalidations_while_it_blocks_and_right_after_its_own_write() 
 }
 
 #[test]
-fn a_key_that_is_too_long_to_track_is_invalidated_behind_its_reply() {
+fn a_key_that_is_too_long_to_track_is_invalidated_right_after_its_reply() {
     let cluster = cluster("long-key", STEADY);
     let key = "k".repeat(5_000);
     for read in ["GET ?", "MULTI\r\nGET ?\r\nEXEC", "PING\r\nEVAL return 1 ?"] {
-        let mut reader = after(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON");
+        let mut reader = prepare(proxied(&cluster, 1, "default"), "CLIENT TRACKING ON");
         reader.send_bytes(format!("{}\r\n", read.replace('?', &key)).as_bytes());
         let replies: Vec<_> = read.lines().map(|_| reader.reply()).collect();
         assert_eq!(replies.last().unwrap().trim_matches(['[', ']']), "nil", "{read}");
@@ -259,7 +259,7 @@ fn a_key_that_is_too_long_to_track_is_invalidated_behind_its_reply() {
 }
 
 #[test]
-fn caches_are_flushed_when_keys_change_hands() {
+fn client_caches_are_flushed_by_flushall_migrations_handovers_and_failovers() {
     let mut cluster = cluster("flushed", SHAPE);
     cluster.until("four members have three votes", |ring| ring.voters.len() == 3);
     let changes: [fn(&mut Cluster); 4] = [
@@ -269,7 +269,7 @@ fn caches_are_flushed_when_keys_change_hands() {
         |cluster| cluster.kill_primary_of(ShardId(1)),
     ];
     for change in changes {
-        let mut reader = after(proxied(&cluster, 1, "shop"), "CLIENT TRACKING ON BCAST");
+        let mut reader = prepare(proxied(&cluster, 1, "shop"), "CLIENT TRACKING ON BCAST");
         change(&mut cluster);
         assert_eq!(reader.reply(), FLUSH);
         run(&mut proxied(&cluster, 0, "shop"), "GET b; SET b 1");
@@ -280,7 +280,7 @@ fn caches_are_flushed_when_keys_change_hands() {
 #[test]
 fn caches_are_flushed_for_as_long_as_a_primary_is_unreachable() {
     let mut cluster = cluster("unreachable", Shape { shards: 3, members: 1, copies: 1, ..STEADY });
-    let mut reader = after(proxied(&cluster, 0, "default"), "CLIENT TRACKING ON; GET a");
+    let mut reader = prepare(proxied(&cluster, 0, "default"), "CLIENT TRACKING ON; GET a");
     cluster.kill_primary_of(ShardId(2));
     assert_eq!((0..4).map(|_| reader.reply()).collect::<BTreeSet<_>>(), [FLUSH.to_owned()].into());
     assert_eq!(proxied(&cluster, 0, "default").ask("SUBSCRIBE news"), "[subscribe news 1]");
@@ -307,17 +307,19 @@ fn a_large_cluster_sends_messages_only_to_subscribers_and_a_new_one_misses_none(
     let mut cluster = Cluster::new("filtered", Shape { shards: 4, members: 1, copies: 1, ..STEADY });
     let [mut publisher, mut marker, mut last] = [0, 1, 2].map(|at| connect(cluster.members[at].port(), "default"));
     run(&mut marker, "SUBSCRIBE marker");
-    let ports = [cluster.members[1].port(), cluster.members[2].port(), cluster.members[3].outside_port()];
-    let ways = ["SUBSCRIBE ?", "PSUBSCRIBE ?*", "MULTI; SUBSCRIBE ?; EXEC"];
+    let ports = [cluster.members[1].port(), cluster.members[2].port(), cluster.members[3].proxy_port()];
+    let variants = ["SUBSCRIBE ?", "PSUBSCRIBE ?*", "MULTI; SUBSCRIBE ?; EXEC"];
     // Skip one case: the proxy port does not support SUBSCRIBE in a transaction.
-    let cases =
-        ports.into_iter().flat_map(|port| ways.map(|way| (port, way))).filter(|case| *case != (ports[2], ways[2]));
-    for (round, (port, way)) in cases.cycle().take(80).enumerate() {
+    let cases = ports
+        .into_iter()
+        .flat_map(|port| variants.map(|variant| (port, variant)))
+        .filter(|case| *case != (ports[2], variants[2]));
+    for (round, (port, variant)) in cases.cycle().take(80).enumerate() {
         until_filtered(&cluster, &mut publisher, &mut marker);
         let channel = format!("channel-{round}.");
-        let mut listener = after(connect(port, "default"), &way.replace('?', &channel));
+        let mut listener = prepare(connect(port, "default"), &variant.replace('?', &channel));
         run(&mut publisher, &format!("PUBLISH {channel} x"));
-        assert!(listener.reply().ends_with(&format!("{channel} x]")), "{way}");
+        assert!(listener.reply().ends_with(&format!("{channel} x]")), "{variant}");
     }
     cluster.members[0].kill();
     assert_eq!(last.ask("SUBSCRIBE late"), "[subscribe late 1]", "a dead publisher's lease runs out");

@@ -11,8 +11,8 @@ use ringmaster_node::serve::{DebugCommand, ProxyPort, Replication, ServeConfig};
 use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, MemberState, Position, ReplicaStatus, Ring, Seq, ShardEpoch, ShardId};
 
-use super::control_plane::Replicas;
-use super::harness::{Client, ME, Node, OTHER, PATIENCE, SILENCE};
+use super::control_plane::FakeReplicas;
+use super::harness::{Client, ME, Node, OTHER, SILENCE, TIMEOUT};
 
 /// The two members of a shard. The first one starts as the primary.
 pub struct Pair {
@@ -30,7 +30,7 @@ impl Pair {
             config.cluster_mode = false;
             change(config);
         };
-        let (first, second) = (Node::of(ME, configure, |_| {}), Node::of(OTHER, configure, |_| {}));
+        let (first, second) = (Node::as_member(ME, configure, |_| {}), Node::as_member(OTHER, configure, |_| {}));
         let mut pair = Self { first, second };
         let ports = [(ME, pair.first.port()), (OTHER, pair.second.port())];
         pair.publish_ring(|ring| {
@@ -90,17 +90,17 @@ impl Pair {
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(began.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
-pub fn waits_for_data(node: &Node) {
+pub fn until_blocked(node: &Node) {
     until("the request waits for data", || node.engine.waiter_count() == 1);
 }
 
 #[test]
-fn requests_at_a_copy_are_executed_by_the_primary() {
+fn requests_at_a_replica_are_executed_by_the_primary() {
     let pair = Pair::new();
     let (mut client, mut direct) = (pair.second.connect(), pair.first.connect());
     assert_eq!(client.ask("SET a 1"), "OK");
@@ -115,7 +115,7 @@ fn requests_at_a_copy_are_executed_by_the_primary() {
 }
 
 #[test]
-fn what_the_client_agreed_on_before_holds_at_the_primary() {
+fn auth_hello_and_select_apply_at_the_primary() {
     let pair = Pair::new();
     for node in [&pair.first, &pair.second] {
         node.shared.acl().set_passwords(["secret"]);
@@ -173,7 +173,7 @@ fn a_pipeline_and_large_values_come_back_in_order() {
 }
 
 #[test]
-fn transactions_and_watches_work_through_a_copy() {
+fn transactions_and_watches_work_through_a_replica() {
     let pair = Pair::new();
     let (mut client, mut direct) = (pair.second.connect(), pair.first.connect());
     for words in ["WATCH a", "MULTI"] {
@@ -197,7 +197,7 @@ fn transactions_and_watches_work_through_a_copy() {
 }
 
 #[test]
-fn a_transaction_may_be_longer_than_what_is_under_way_at_once() {
+fn a_transaction_may_be_larger_than_the_limit_on_requests_in_flight() {
     let pair = Pair::new();
     let mut client = pair.second.connect();
     assert_eq!(client.ask("GET a"), "nil", "forwarded from now on");
@@ -213,7 +213,7 @@ fn a_transaction_may_be_longer_than_what_is_under_way_at_once() {
 }
 
 #[test]
-fn a_request_that_meets_a_handover_is_executed_by_the_successor() {
+fn a_request_during_a_handover_is_executed_by_the_successor() {
     let mut pair = Pair::new();
     let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
     assert_eq!((here.ask("INCR a"), there.ask("INCR a")), ("1".into(), "2".into()));
@@ -262,43 +262,43 @@ fn a_watch_does_not_outlive_a_handover() {
 }
 
 #[test]
-fn who_waits_for_data_goes_on_waiting_at_the_successor() {
+fn a_blocked_client_stays_blocked_at_the_successor() {
     let mut pair = Pair::new();
     let mut here = pair.first.connect();
     here.send("BLPOP b 0");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     pair.hand_over();
-    waits_for_data(&pair.second);
+    until_blocked(&pair.second);
     assert_eq!(pair.first.connect().ask("RPUSH b x"), "1");
     assert_eq!(here.reply(), "[b x]");
 
     let mut pair = Pair::new();
     let mut there = pair.second.connect();
     there.send("BLPOP b 0");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     pair.hand_over();
-    waits_for_data(&pair.second);
+    until_blocked(&pair.second);
     assert_eq!(pair.first.engine.waiter_count(), 0);
     assert_eq!(pair.second.connect().ask("RPUSH b x"), "1");
     assert_eq!(there.reply(), "[b x]");
 }
 
 #[test]
-fn who_waits_for_the_end_of_a_stream_misses_nothing_that_the_successor_has() {
+fn a_blocked_xread_misses_no_entry_that_the_successor_already_has() {
     let mut pair = Pair::new();
     let entry = |id: &str| ["XADD", "s", id, "f", "v"].map(|word| word.as_bytes().to_vec());
     pair.first.execute(&entry("1-1"));
     pair.second.execute(&entry("1-1"));
     let mut client = pair.first.connect();
     client.send("XREAD BLOCK 0 STREAMS s $");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     pair.second.execute(&entry("2-1"));
     pair.hand_over();
     assert_eq!(client.reply(), "[[s [[2-1 [f v]]]]]");
 }
 
 #[test]
-fn reads_of_data_that_was_discarded_are_read_at_the_successor() {
+fn reads_of_discarded_data_are_repeated_at_the_successor() {
     let mut pair = Pair::new();
     pair.first.publish(|state| state.committed = Seq(0));
     let mut writer = pair.first.connect();
@@ -339,7 +339,7 @@ fn a_script_cannot_pretend_that_another_member_is_the_primary() {
 }
 
 #[test]
-fn a_read_that_a_handover_caught_is_answered_as_it_was_executed() {
+fn a_read_executed_before_a_handover_keeps_its_original_reply() {
     let mut pair = Pair::new();
     pair.first.publish(|state| state.committed = Seq(0));
     let mut client = pair.first.connect();
@@ -368,7 +368,7 @@ fn a_write_that_was_executed_is_never_executed_again() {
 }
 
 #[test]
-fn a_retired_member_forwards_while_its_clients_work_and_lets_them_go_in_a_pause() {
+fn a_retired_member_forwards_for_active_clients_and_closes_them_when_they_pause() {
     let mut pair = Pair::new();
     let (mut client, mut late) = (pair.first.connect(), pair.first.connect());
     assert_eq!(client.ask("INCR a"), "1");
@@ -380,13 +380,13 @@ fn a_retired_member_forwards_while_its_clients_work_and_lets_them_go_in_a_pause(
     client.expect_silence();
     // End the linger period.
     pair.retire_first(0);
-    client.expect_end();
+    client.expect_eof();
     assert_eq!(late.ask("INCR a"), "51", "whatever comes is still executed");
-    late.expect_end();
+    late.expect_eof();
 }
 
 #[test]
-fn a_retired_member_lets_go_of_a_client_of_the_outside_port_that_it_has_just_answered() {
+fn a_retired_member_closes_a_proxy_port_client_that_it_has_just_answered() {
     let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
         node.shared.set_secrets(ringmaster_node::peer::Secrets::parse("secret").unwrap());
@@ -396,11 +396,11 @@ fn a_retired_member_lets_go_of_a_client_of_the_outside_port_that_it_has_just_ans
     pair.retire_first(3);
     let mut client = Client::connect(pair.first.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!(client.ask("INCR b"), "1");
-    client.expect_end();
+    client.expect_eof();
 }
 
 #[test]
-fn a_busy_client_of_redis_py_gets_the_end_of_its_connection_with_a_reply() {
+fn a_busy_redis_py_client_gets_the_close_together_with_a_reply() {
     for cluster_mode in [false, true] {
         let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (cluster_mode, ProxyPort::At(0)));
         for node in [&pair.first, &pair.second] {
@@ -424,7 +424,7 @@ fn a_busy_client_of_redis_py_gets_the_end_of_its_connection_with_a_reply() {
 }
 
 #[test]
-fn a_request_that_came_while_its_thread_was_busy_is_executed_before_the_connection_ends() {
+fn a_request_that_arrived_while_its_thread_was_busy_is_executed_before_the_close() {
     let mut pair = Pair::with(|config| (config.threads, config.debug_command) = (1, DebugCommand::Yes));
     let mut clients = [(); 20].map(|()| pair.first.connect());
     let mut busy = pair.first.connect();
@@ -472,7 +472,7 @@ fn scripts_that_a_retired_member_has_dropped_are_found_by_the_primary() {
 }
 
 #[test]
-fn the_pools_of_jedis_exchange_their_connections_to_a_retired_member() {
+fn a_retired_member_closes_jedis_connections_at_their_next_ping() {
     let mut pair = Pair::new();
     let mut clients = ["jedis", "jedis", "redis-py"].map(|library| {
         let mut client = pair.first.connect();
@@ -489,18 +489,18 @@ fn the_pools_of_jedis_exchange_their_connections_to_a_retired_member() {
     pair.first.publish(|state| state.phase = Phase::Retired);
     let [forwarded, idle, other] = &mut clients;
     assert_eq!(forwarded.ask("INCR a"), "2", "it is still good");
-    forwarded.send("PING").expect_end();
-    idle.send("PING").expect_end();
+    forwarded.send("PING").expect_eof();
+    idle.send("PING").expect_eof();
     assert_eq!(other.ask("PING"), "PONG", "this library sees the end of a connection");
 }
 
 #[test]
-fn what_a_primary_that_is_gone_has_not_answered_is_not_known() {
+fn when_the_primary_dies_only_clients_with_unanswered_requests_are_closed() {
     let mut pair = Pair::new();
     let (mut idle, mut waiting) = (pair.second.connect(), pair.second.connect());
     assert_eq!(idle.ask("SET a 1"), "OK");
     waiting.send("BLPOP b 0");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     pair.first.handle.take().unwrap().shutdown();
     waiting.expect_closed();
     // Wait until the idle client's upstream connection has also noticed the shutdown. A request sent before that would
@@ -512,7 +512,7 @@ fn what_a_primary_that_is_gone_has_not_answered_is_not_known() {
 }
 
 #[test]
-fn a_subscriber_is_served_where_it_is() {
+fn a_subscriber_is_served_locally() {
     let pair = Pair::new();
     let mut subscriber = pair.second.connect();
     assert_eq!(subscriber.ask("SUBSCRIBE news"), "[subscribe news 1]");
@@ -523,7 +523,7 @@ fn a_subscriber_is_served_where_it_is() {
 }
 
 #[test]
-fn subscriptions_and_tracking_go_along() {
+fn subscriptions_and_tracking_carry_over_when_forwarding_starts() {
     let mut pair = Pair::new();
     let mut client = pair.second.connect();
     assert!(client.ask("HELLO 3").contains("proto 3"));
@@ -543,7 +543,7 @@ fn subscriptions_and_tracking_go_along() {
 }
 
 #[test]
-fn replies_that_are_not_wanted_do_not_come() {
+fn client_reply_off_suppresses_forwarded_replies() {
     let pair = Pair::new();
     let mut client = pair.second.connect();
     client.send("CLIENT REPLY OFF").send("INCR a").send("INCR a").expect_silence();
@@ -555,11 +555,11 @@ fn replies_that_are_not_wanted_do_not_come() {
 }
 
 #[test]
-fn requests_without_replies_are_taken_no_faster_than_the_primary_executes_them() {
+fn requests_without_replies_are_read_no_faster_than_the_primary_executes_them() {
     let pair = Pair::new();
     let mut client = pair.second.connect();
     client.send("CLIENT REPLY OFF").send("BLPOP none 0");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     // The primary has stopped reading, so after a while this member must stop reading too.
     client.stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
     let (value, mut written) = (vec![b'v'; 1 << 20], 0);
@@ -570,27 +570,27 @@ fn requests_without_replies_are_taken_no_faster_than_the_primary_executes_them()
 }
 
 #[test]
-fn a_client_that_says_nothing_more_is_given_its_replies() {
+fn a_half_closed_client_gets_its_forwarded_replies() {
     let pair = Pair::new();
     let mut client = pair.second.connect();
     let mut requests = client.send("SET a 1");
     for _ in 0..5_000 {
         requests = requests.send("INCR a");
     }
-    requests.say_nothing_more();
+    requests.half_close();
     assert_eq!(client.reply(), "OK");
     for count in 2..=5_001 {
         assert_eq!(client.reply(), count.to_string());
     }
     client.expect_closed();
     let mut silent = pair.second.connect();
-    silent.send("CLIENT REPLY OFF").send("INCR a").send("INCR a").say_nothing_more();
+    silent.send("CLIENT REPLY OFF").send("INCR a").send("INCR a").half_close();
     silent.expect_closed();
     assert_eq!(pair.first.connect().ask("GET a"), "5003");
     // A blocked client that disconnects must not pop an element.
     let mut waiting = pair.second.connect();
     waiting.send("BLPOP list 0");
-    waits_for_data(&pair.first);
+    until_blocked(&pair.first);
     drop(waiting);
     until("nobody waits", || pair.first.engine.waiter_count() == 0);
     assert_eq!(pair.first.connect().ask("RPUSH list x"), "1");
@@ -598,7 +598,7 @@ fn a_client_that_says_nothing_more_is_given_its_replies() {
 }
 
 #[test]
-fn who_asks_for_copies_or_listens_to_keys_is_sent_to_the_primary() {
+fn wait_and_keyspace_subscriptions_are_forwarded_to_the_primary() {
     let pair = Pair::new();
     let mut client = pair.second.connect();
     assert_eq!(client.ask("WAIT 0 100"), "0");
@@ -624,11 +624,11 @@ fn with_cluster_mode_on_nothing_is_forwarded() {
 }
 
 #[test]
-fn who_waits_for_copies_is_answered_by_the_successor() {
+fn a_pending_wait_command_is_answered_by_the_successor() {
     let mut pair = Pair::new();
-    let copy_holds = Arc::new(AtomicU64::new(0));
-    let acknowledged = Arc::clone(&copy_holds);
-    pair.second.shared.attach(Replicas(move || Replication {
+    let replica_seq = Arc::new(AtomicU64::new(0));
+    let acknowledged = Arc::clone(&replica_seq);
+    pair.second.shared.attach(FakeReplicas(move || Replication {
         copies: vec![ReplicaStatus {
             copy: ME,
             acknowledged: Position { seq: Seq(acknowledged.load(Ordering::Relaxed)), ..Position::default() },
@@ -645,6 +645,6 @@ fn who_waits_for_copies_is_answered_by_the_successor() {
     pair.hand_over();
     // The successor's replica is connected, but does not have the client's write yet.
     client.expect_silence();
-    copy_holds.store(1, Ordering::Relaxed);
+    replica_seq.store(1, Ordering::Relaxed);
     assert_eq!(client.reply(), "1");
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use ringmaster_ring::FeatureLevel;
 
-use super::harness::{Client, Node, PATIENCE};
+use super::harness::{Client, Node, TIMEOUT};
 
 fn node() -> Node {
     let node = Node::primary();
@@ -39,7 +39,7 @@ fn functions_are_called_by_name_alone_and_in_transactions() {
 }
 
 #[test]
-fn a_function_that_does_not_end_is_shown_and_killed() {
+fn an_endless_function_appears_in_function_stats_and_can_be_killed() {
     let node = node();
     let (mut looping, mut other) = (node.connect(), node.connect());
     let code = "#!lua name=endless\nredis.register_function('loop', function() while true do end end)";
@@ -47,7 +47,7 @@ fn a_function_that_does_not_end_is_shown_and_killed() {
     looping.send("FCALL loop 1 b").expect_silence();
     let began = Instant::now();
     while !other.ask("FUNCTION STATS").contains("[running_script [name loop command [FCALL loop 1 b] duration_ms ") {
-        assert!(began.elapsed() < PATIENCE, "{}", other.ask("FUNCTION STATS"));
+        assert!(began.elapsed() < TIMEOUT, "{}", other.ask("FUNCTION STATS"));
     }
     assert_eq!(other.ask("FUNCTION KILL"), "OK");
     assert!(looping.reply().contains("Script killed by user"));
@@ -55,7 +55,7 @@ fn a_function_that_does_not_end_is_shown_and_killed() {
 }
 
 #[test]
-fn a_scan_of_the_cluster_goes_from_shard_to_shard() {
+fn clusterscan_continues_from_shard_to_shard() {
     let node = node();
     let mut client = node.connect();
     for key in ["b", "{b}2", "2"] {

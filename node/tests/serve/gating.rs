@@ -19,7 +19,7 @@ fn moved() -> String {
 }
 
 #[test]
-fn a_reply_waits_until_what_it_shows_is_committed() {
+fn a_reply_waits_until_the_data_in_it_is_committed() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
     let (mut writer, mut reader) = (node.connect(), node.connect());
@@ -43,7 +43,7 @@ fn replies_behind_a_held_one_wait_for_it() {
 }
 
 #[test]
-fn with_acks_at_the_primary_nothing_waits_for_copies() {
+fn with_acks_primary_no_reply_waits_for_replicas() {
     let mut node = Node::primary();
     node.publish(|state| {
         state.committed = Seq(0);
@@ -70,7 +70,7 @@ fn a_request_at_a_frozen_primary_is_not_executed_and_is_redirected_once_its_succ
 }
 
 #[test]
-fn a_request_at_a_frozen_primary_that_goes_on_is_executed_once() {
+fn a_request_at_a_frozen_primary_that_resumes_is_executed_once() {
     let mut node = Node::primary();
     node.publish(|state| state.phase = Phase::Frozen);
     let mut client = node.connect();
@@ -95,7 +95,7 @@ fn a_successor_parks_requests_until_it_serves() {
 }
 
 #[test]
-fn a_write_that_was_executed_is_answered_by_the_successors_mark() {
+fn an_executed_write_is_answered_once_the_successor_has_committed_it() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
     let mut client = node.connect();
@@ -114,7 +114,7 @@ fn a_write_that_was_executed_is_answered_by_the_successors_mark() {
 }
 
 #[test]
-fn reads_and_writes_that_a_handover_caught_are_answered_as_they_were_executed() {
+fn reads_and_writes_executed_before_a_handover_keep_their_original_replies() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
     let mut client = node.connect();
@@ -158,7 +158,7 @@ fn reads_of_an_aborted_handover_are_answered_by_the_same_member() {
 }
 
 #[test]
-fn a_write_whose_data_was_discarded_ends_its_connection_and_a_read_goes_on() {
+fn when_data_is_discarded_a_pending_write_is_disconnected_and_a_read_is_retried() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
     let (mut writer, mut reader) = (node.connect(), node.connect());
@@ -178,7 +178,7 @@ fn a_write_whose_data_was_discarded_ends_its_connection_and_a_read_goes_on() {
 }
 
 #[test]
-fn a_script_that_read_what_was_discarded_reads_again() {
+fn a_script_that_read_discarded_data_runs_again() {
     let mut node = Node::primary();
     let (mut writer, mut reader) = (node.connect(), node.connect());
     let script: [&[u8]; 4] = [b"EVAL", b"return redis.call('GET', KEYS[1])", b"1", b"b"];
@@ -200,7 +200,7 @@ fn a_script_that_read_what_was_discarded_reads_again() {
 }
 
 #[test]
-fn a_reply_whose_lease_ran_out_before_it_could_leave_waits_for_the_next_lease() {
+fn a_reply_whose_lease_expired_before_it_was_sent_waits_for_the_next_lease() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
     node.lease_for(Duration::from_millis(100));
@@ -224,7 +224,7 @@ fn without_a_lease_nothing_is_executed() {
 }
 
 #[test]
-fn writes_below_the_wanted_copies_are_refused_and_reads_are_not() {
+fn with_too_few_copies_writes_are_refused_and_reads_are_not() {
     let mut node = Node::primary();
     node.publish(|state| state.writes_refused = true);
     let mut client = node.connect();
@@ -233,7 +233,7 @@ fn writes_below_the_wanted_copies_are_refused_and_reads_are_not() {
 }
 
 #[test]
-fn a_copy_answers_reads_only_to_those_who_asked_for_it_and_only_what_is_committed() {
+fn a_replica_serves_only_readonly_clients_and_only_committed_data() {
     let mut node = Node::primary();
     let mut writer = node.connect();
     assert_eq!(writer.ask("SET b 1"), "OK");
@@ -253,7 +253,7 @@ fn a_copy_answers_reads_only_to_those_who_asked_for_it_and_only_what_is_committe
 }
 
 #[test]
-fn a_ring_that_is_ahead_of_the_gate_parks_instead_of_sending_clients_in_circles() {
+fn when_the_ring_is_ahead_of_the_gate_requests_wait_instead_of_being_redirected_in_a_loop() {
     let mut node = Node::primary();
     node.publish(|state| state.phase = Phase::Idle);
     let mut client = node.connect();
@@ -327,11 +327,11 @@ fn increments_count_once_through_many_changes_of_role() {
 }
 
 #[test]
-fn a_client_that_says_nothing_more_gets_the_replies_that_are_due() {
+fn a_half_closed_client_gets_its_pending_replies() {
     let mut node = Node::with(|config| config.threads = 1);
     node.publish(|state| state.committed = Seq(0));
     let (mut client, mut other) = (node.connect(), node.connect());
-    client.send("SET b 1").send("GET b").say_nothing_more().expect_silence();
+    client.send("SET b 1").send("GET b").half_close().expect_silence();
     assert_eq!(other.ask("PING"), "PONG");
     node.publish(|state| state.committed = Seq(1));
     assert_eq!((client.reply(), client.reply()), ("OK".to_owned(), "1".to_owned()));
@@ -341,7 +341,7 @@ fn a_client_that_says_nothing_more_gets_the_replies_that_are_due() {
 }
 
 #[test]
-fn a_client_that_goes_away_while_parked_leaves_nothing_behind() {
+fn a_parked_request_is_not_executed_after_its_client_disconnects() {
     let mut node = Node::primary();
     node.publish(|state| state.phase = Phase::Frozen);
     let mut client = node.connect();
@@ -354,7 +354,7 @@ fn a_client_that_goes_away_while_parked_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_wait_that_a_handover_caught_counts_the_former_primary_as_a_replica() {
+fn a_wait_command_during_a_handover_counts_the_former_primary_as_a_replica() {
     let mut node = Node::primary();
     let (mut writer, mut reader) = (node.connect(), node.connect());
     assert_eq!(writer.ask("SET b 1"), "OK");
@@ -370,7 +370,7 @@ fn a_wait_that_a_handover_caught_counts_the_former_primary_as_a_replica() {
 }
 
 #[test]
-fn a_former_primary_claims_no_replica_before_it_knows_of_one() {
+fn wait_at_a_former_primary_counts_no_replica_until_one_is_confirmed() {
     let mut node = Node::primary();
     let mut writer = node.connect();
     assert_eq!(writer.ask("SET b 1"), "OK");

@@ -19,7 +19,7 @@ use ringmaster_ring::{
 use tokio::sync::watch;
 
 /// How long to wait for an expected reply or event.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait before concluding that no reply is coming.
 pub const SILENCE: Duration = Duration::from_millis(150);
 /// The member under test, which is the first of two in shard 0. Shard 1 has only member 3.
@@ -56,11 +56,11 @@ impl Node {
 
     /// Starts a node whose first ring is modified by `change`.
     pub fn with_first_ring(configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
-        Self::of(ME, configure, change)
+        Self::as_member(ME, configure, change)
     }
 
     /// Starts a node as the member `me`.
-    pub fn of(me: Holder, configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
+    pub fn as_member(me: Holder, configure: impl FnOnce(&mut ServeConfig), change: impl FnOnce(&mut Ring)) -> Self {
         let mut config = ServeConfig { client_port: 0, threads: 2, ..ServeConfig::default() };
         configure(&mut config);
         let engine =
@@ -125,21 +125,21 @@ impl Node {
 
     /// Serves the slots that the ring assigns to this shard, but parks requests for the slots in `parked`, as the
     /// control plane does during a migration.
-    pub fn share_slots(&self, parked: &[SlotRange]) {
+    pub fn park_slots(&self, parked: &[SlotRange]) {
         let served = SlotRange::difference(&self.ring.shards[&ShardId(0)].slots, parked);
         self.engine.slots().set(self.ring.epoch, &served, parked);
         self.shared.wake();
     }
 
     /// Publishes a ring in which `slots` belong to the other shard, and unparks all requests.
-    pub fn give_away(&mut self, slots: SlotRange) {
+    pub fn move_slots(&mut self, slots: SlotRange) {
         self.publish_ring(|ring| {
             let source = ring.shards.get_mut(&ShardId(0)).unwrap();
             source.slots = SlotRange::difference(&source.slots, &[slots]);
             let target = ring.shards.get_mut(&ShardId(1)).unwrap();
             target.slots = SlotRange::union(&target.slots, &[slots]);
         });
-        self.share_slots(&[]);
+        self.park_slots(&[]);
     }
 
     pub fn retire_me(&mut self) {
@@ -160,7 +160,7 @@ impl Node {
     pub fn wait_for_clients(&self, count: u64) {
         let began = Instant::now();
         while self.shared.clients() != count {
-            assert!(began.elapsed() < PATIENCE, "{} clients instead of {count}", self.shared.clients());
+            assert!(began.elapsed() < TIMEOUT, "{} clients instead of {count}", self.shared.clients());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -254,20 +254,20 @@ impl Client {
     }
 
     /// Closes the sending half of the connection.
-    pub fn say_nothing_more(&mut self) -> &mut Self {
+    pub fn half_close(&mut self) -> &mut Self {
         self.stream.shutdown(std::net::Shutdown::Write).unwrap();
         self
     }
 
     /// Reads one reply as text: arrays in brackets, `nil` for nulls, and errors with their leading `-`.
     pub fn reply(&mut self) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         self.reply_until(deadline).expect("a reply in time")
     }
 
     /// Returns the next reply, or `None` if there is none within `timeout`.
-    pub fn reply_within(&mut self, limit: Duration) -> Option<String> {
-        self.reply_until(Instant::now() + limit)
+    pub fn reply_within(&mut self, timeout: Duration) -> Option<String> {
+        self.reply_until(Instant::now() + timeout)
     }
 
     pub fn ask(&mut self, words: &str) -> String {
@@ -281,7 +281,7 @@ impl Client {
 
     /// Asserts that the node closes or resets the connection. Replies before that are ignored.
     pub fn expect_closed(&mut self) {
-        self.stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        self.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut rest = Vec::new();
         match self.stream.read_to_end(&mut rest) {
             Ok(_) => {}
@@ -290,9 +290,9 @@ impl Client {
     }
 
     /// Asserts that the node closes the connection without sending anything more.
-    pub fn expect_end(&mut self) {
+    pub fn expect_eof(&mut self) {
         let mut rest = std::mem::take(&mut self.read);
-        self.stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        self.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         self.stream.read_to_end(&mut rest).unwrap();
         assert_eq!(String::from_utf8_lossy(&rest), "");
     }
@@ -305,10 +305,10 @@ impl Client {
             }
             let left = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())?;
             self.stream.set_read_timeout(Some(left)).unwrap();
-            let mut room = [0; 64 << 10];
-            match self.stream.read(&mut room) {
+            let mut buffer = [0; 64 << 10];
+            match self.stream.read(&mut buffer) {
                 Ok(0) => panic!("the connection was closed"),
-                Ok(count) => self.read.extend_from_slice(&room[..count]),
+                Ok(count) => self.read.extend_from_slice(&buffer[..count]),
                 Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
                 }
                 Err(error) => panic!("{error}"),

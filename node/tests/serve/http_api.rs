@@ -12,10 +12,10 @@ use ringmaster_ring::Bucket;
 use super::harness::{Client, Node};
 use super::memcached::{node, node_with};
 use crate::support::buckets::bucket;
-use crate::support::cluster::{Cluster, PATIENCE, SHAPE};
+use crate::support::cluster::{Cluster, SHAPE, TIMEOUT};
 
 /// An HTTP client that uses one connection for all requests.
-pub struct Http(BufReader<TcpStream>);
+pub struct HttpClient(BufReader<TcpStream>);
 
 #[derive(Debug)]
 pub struct Response {
@@ -30,10 +30,10 @@ impl Response {
     }
 }
 
-impl Http {
+impl HttpClient {
     pub fn connect(port: u16) -> Self {
         let stream = Client::connect(port).stream;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
@@ -70,18 +70,18 @@ impl Http {
 #[test]
 fn every_member_serves_single_keys_and_batches_of_all_shards() {
     let cluster = Cluster::new("http-every", SHAPE);
-    let mut resp = Client::connect(cluster.members[0].outside_port());
+    let mut resp = Client::connect(cluster.members[0].proxy_port());
     for member in &cluster.members {
-        let mut client = Http::connect(member.serving().http_api_port().unwrap());
+        let mut client = HttpClient::connect(member.serving().http_api_port().unwrap());
         assert_eq!(client.ask("PUT /keys/a/b%20%C3%A4?ttl=500", "one"), "204");
         assert_eq!(resp.send_args(&[b"GET", "a/b ä".as_bytes()]).reply(), "one");
         assert!(resp.send_args(&[b"TTL", "a/b ä".as_bytes()]).reply().parse::<u32>().unwrap() > 400);
         let items: Vec<String> = (0..1_000).map(|n| format!(r#"{{"key":"k{}","value":"\"{n}"}}"#, n % 500)).collect();
         assert_eq!(client.ask("POST /put", &format!(r#"{{"items":[{}]}}"#, items.join(","))), "204");
         let keys: Vec<String> = (0..1_000).map(|n| format!("k{n}")).collect();
-        let due: Vec<_> = (0..1_000).map(|n| (n < 500).then(|| format!("\"{}", n + 500))).collect();
+        let values: Vec<_> = (0..1_000).map(|n| (n < 500).then(|| format!("\"{}", n + 500))).collect();
         let got = client.send("POST /get", &serde_json::json!({ "keys": keys }).to_string());
-        let expected = serde_json::json!({ "values": due }).to_string();
+        let expected = serde_json::json!({ "values": values }).to_string();
         assert!(got.body.trim_end() == expected, "the last item of a key counts");
         assert_eq!(client.ask("PUT /keys/tagged?tag=row%3A7", "x"), "204");
         assert_eq!([client.ask("DELETE /tags/row:7", ""), client.ask("GET /keys/tagged", "")], ["204", "404"]);
@@ -92,9 +92,9 @@ fn every_member_serves_single_keys_and_batches_of_all_shards() {
 }
 
 #[test]
-fn a_wrong_request_is_refused_as_a_whole_and_the_connection_stays() {
+fn an_invalid_request_is_refused_as_a_whole_and_the_connection_stays_open() {
     let node = node_with(|config| config.limits.argument_bytes_max = 1 << 20);
-    let (mut client, mut resp) = (Http::of(&node), node.connect());
+    let (mut client, mut resp) = (HttpClient::of(&node), node.connect());
     assert_eq!([resp.send_args(&[b"SET", b"k", b"\xff"]).reply(), resp.ask("HSET {k}h f v")], ["OK", "1"]);
     let (large, many) = ("x".repeat((1 << 20) + 1), serde_json::json!({ "keys": vec!["k"; 1_001] }).to_string());
     for (request, body, status) in [
@@ -132,7 +132,7 @@ fn a_wrong_request_is_refused_as_a_whole_and_the_connection_stays() {
 #[test]
 fn each_request_has_its_own_user() {
     let node = node();
-    let (mut client, mut resp) = (Http::of(&node), node.connect());
+    let (mut client, mut resp) = (HttpClient::of(&node), node.connect());
     assert_eq!(resp.ask("ACL SETUSER reader on >secret ~* +@read"), "OK");
     node.shared.acl().set_passwords(["other"]);
     let [reader, wrong, default] =
@@ -157,7 +157,7 @@ fn each_request_has_its_own_user() {
 #[test]
 fn a_refill_is_stored_once_and_not_after_a_deletion() {
     let node = node();
-    let (mut client, mut other) = (Http::of(&node), Http::of(&node));
+    let (mut client, mut other) = (HttpClient::of(&node), HttpClient::of(&node));
     let mut refill = || {
         let missed = client.send("GET /keys/k?fill=90", "");
         assert_eq!(missed.status, 404);
@@ -173,9 +173,9 @@ fn a_refill_is_stored_once_and_not_after_a_deletion() {
 }
 
 #[test]
-fn without_a_primary_clients_are_told_to_try_again_and_a_retired_member_sends_them_away() {
+fn without_a_primary_clients_get_retry_after_and_a_retired_member_closes_connections() {
     let mut node = node_with(|config| config.http_timeout_ms = 50);
-    let mut client = Http::of(&node);
+    let mut client = HttpClient::of(&node);
     node.publish(|state| state.phase = Phase::Pending);
     for key in ["k", "a"] {
         let response = client.send(&format!("PUT /keys/{key}"), "x");
@@ -194,7 +194,7 @@ fn a_body_that_is_too_large_is_refused_before_it_is_sent() {
     node.publish_ring(|ring| drop(Arc::make_mut(&mut ring.buckets).buckets.insert("shop".into(), shop)));
     super::forwarding::until("the bucket is known", || node.connect().ask("AUTH shop open-sesame") == "OK");
     let begin = |headers: &str, len: usize| {
-        let mut client = Http::of(&node);
+        let mut client = HttpClient::of(&node);
         let head = format!("PUT /keys/k HTTP/1.1|{headers}content-length: {len}||").replace('|', "\r\n");
         client.0.get_mut().write_all(head.as_bytes()).unwrap();
         assert_eq!(client.response().status, 413, "{headers}");

@@ -6,10 +6,10 @@ use std::time::Duration;
 use ringmaster_node::serve::ClientLimits;
 
 use super::forwarding::Pair;
-use super::harness::{Client, Node, PATIENCE, SILENCE};
+use super::harness::{Client, Node, SILENCE, TIMEOUT};
 
 #[test]
-fn connections_beyond_the_limit_are_told_so_and_there_is_room_again_when_one_ends() {
+fn connections_above_the_limit_are_refused_until_one_closes() {
     let node = Node::with(|config| config.limits.connections_max = 2);
     let (mut one, mut two) = (node.connect(), node.connect());
     // Each connection may be accepted by a different thread, so make sure that both have been accepted.
@@ -25,7 +25,7 @@ fn connections_beyond_the_limit_are_told_so_and_there_is_room_again_when_one_end
 }
 
 #[test]
-fn a_client_that_does_not_read_holds_little_and_loses_nothing_when_it_reads_again() {
+fn a_client_that_stops_reading_uses_little_memory_and_loses_no_reply() {
     let node = Node::with(|config| config.reply_backlog_bytes_max = 256 << 10);
     let mut client = node.connect();
     let value = vec![b'v'; 100 << 10];
@@ -59,7 +59,7 @@ fn a_reply_beyond_the_output_limit_ends_the_connection() {
 }
 
 #[test]
-fn what_a_transaction_is_answered_is_limited_as_a_whole() {
+fn the_output_limit_applies_to_the_whole_reply_of_a_transaction() {
     let node = Node::with(|config| config.limits.replies.hard_bytes = 1 << 20);
     let mut client = node.connect();
     assert_eq!(client.ask("MULTI"), "OK");
@@ -71,7 +71,7 @@ fn what_a_transaction_is_answered_is_limited_as_a_whole() {
 }
 
 #[test]
-fn a_client_that_takes_nothing_for_too_long_is_closed() {
+fn a_client_that_reads_nothing_for_too_long_is_closed() {
     let node = Node::with(|config| config.write_stall_ms_max = 500);
     let mut client = node.connect();
     assert_eq!(client.send_args(&[b"SET", b"b", &vec![b'v'; 8 << 20]]).reply(), "OK");
@@ -80,7 +80,7 @@ fn a_client_that_takes_nothing_for_too_long_is_closed() {
     }
     let began = std::time::Instant::now();
     while node.shared.stats().slow_readers == 0 {
-        assert!(began.elapsed() < PATIENCE, "it is still there");
+        assert!(began.elapsed() < TIMEOUT, "it is still there");
         std::thread::sleep(Duration::from_millis(50));
     }
     client.expect_closed();
@@ -116,8 +116,8 @@ fn send_all_then_read(client: &mut Client, requests: &[Vec<&[u8]>], reply_bytes:
         }
     }
     // Use timeouts, because both sides would deadlock if the node waited for the client to read.
-    client.stream.set_write_timeout(Some(PATIENCE)).unwrap();
-    client.stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+    client.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.stream.write_all(&wire).unwrap();
     let mut replies = vec![0; reply_bytes];
     client.stream.read_exact(&mut replies).unwrap();
@@ -205,7 +205,7 @@ fn a_request_may_have_more_than_a_million_arguments() {
 }
 
 #[test]
-fn strangers_may_only_send_small_requests() {
+fn unauthenticated_clients_may_only_send_small_requests() {
     let node = Node::primary();
     node.shared.acl().set_passwords(["secret"]);
     let mut client = node.connect();
@@ -215,7 +215,7 @@ fn strangers_may_only_send_small_requests() {
 }
 
 #[test]
-fn connections_that_are_idle_for_longer_than_timeout_are_closed_and_use_is_noted() {
+fn idle_connections_time_out_and_only_data_commands_count_as_use() {
     let node = Node::primary();
     let mut idle = node.connect();
     assert_eq!(idle.ask("PING"), "PONG");

@@ -12,14 +12,14 @@ use ringmaster_ring::{FeatureLevel, Seq, ShardId, SlotRange};
 
 use super::forwarding::until;
 use super::harness::{Client, Node};
-use crate::support::cluster::{Cluster, Member, PATIENCE, SHAPE, Shape};
+use crate::support::cluster::{Cluster, Member, SHAPE, Shape, TIMEOUT};
 
 pub struct Memcached(BufReader<TcpStream>);
 
 impl Memcached {
     pub fn connect(port: u16) -> Self {
         let stream = Client::connect(port).stream;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
@@ -49,7 +49,7 @@ impl Memcached {
         std::iter::repeat_with(|| self.line()).take_while(|line| line != "MN").collect::<Vec<_>>().join("|")
     }
 
-    pub fn expect_end(&mut self) {
+    pub fn expect_eof(&mut self) {
         assert_eq!(self.0.read(&mut [0]).unwrap(), 0);
     }
 
@@ -97,7 +97,7 @@ fn items_are_the_strings_that_clients_of_resp_see() {
 }
 
 #[test]
-fn every_change_of_either_protocol_ends_a_cas_value() {
+fn every_write_in_either_protocol_invalidates_the_cas_value() {
     let node = node();
     let (mut client, mut resp) = (Memcached::of(&node), node.connect());
     for is_by_resp in [false, true] {
@@ -115,7 +115,7 @@ fn every_change_of_either_protocol_ends_a_cas_value() {
 }
 
 #[test]
-fn a_cas_value_does_not_go_to_another_key() {
+fn rename_and_copy_do_not_carry_the_cas_value_over() {
     let node = node();
     let (mut client, mut resp) = (Memcached::of(&node), node.connect());
     for change in ["RENAME {k}2 k", "COPY {k}2 k REPLACE"] {
@@ -126,7 +126,7 @@ fn a_cas_value_does_not_go_to_another_key() {
 }
 
 #[test]
-fn a_cas_value_ends_with_its_item() {
+fn a_cas_value_is_invalid_once_its_item_is_flushed() {
     let cluster = Cluster::new("memcached-ends", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
     let (mut client, mut resp) = (Memcached::at(&cluster.members[0]), Client::connect(cluster.members[0].port()));
     assert_eq!(resp.ask("SET k old EX 500 TAGS 1 row"), "OK");
@@ -162,7 +162,7 @@ fn requests_that_had_to_wait_hold_no_more_memory_than_others() {
     client.send(&many);
     until("the client waits", || node.connect().ask("INFO clients").contains("blocked_clients:1"));
     node.publish(|state| state.phase = Phase::Primary);
-    client.expect_end();
+    client.expect_eof();
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn a_stale_item_is_read_while_one_client_refills_it() {
 }
 
 #[test]
-fn a_request_that_waits_in_vain_gets_an_error_and_the_connection_stays() {
+fn a_request_that_times_out_gets_an_error_and_the_connection_stays_open() {
     let mut node = node_with(|config| config.memcached_timeout_ms = 50);
     let mut client = Memcached::of(&node);
     assert_eq!(client.ask("set k 0 0 1|1"), "STORED");
@@ -231,7 +231,7 @@ fn a_reply_waits_for_the_replicas() {
 }
 
 #[test]
-fn clients_are_users_with_their_rights() {
+fn memcached_clients_log_in_as_acl_users_and_get_their_permissions() {
     let node = node();
     let mut resp = node.connect();
     assert_eq!(resp.ask("ACL SETUSER reader on >secret ~k* +@read"), "OK");
@@ -257,7 +257,7 @@ fn clients_are_users_with_their_rights() {
 }
 
 #[test]
-fn what_is_too_large_or_malformed_is_refused_and_its_data_is_no_command() {
+fn an_oversized_or_malformed_request_is_refused_and_its_data_is_not_executed() {
     let node = node_with(|config| config.limits.argument_bytes_max = 1 << 20);
     let mut client = Memcached::of(&node);
     let most = "x".repeat(1 << 20);
@@ -270,7 +270,7 @@ fn what_is_too_large_or_malformed_is_refused_and_its_data_is_no_command() {
 }
 
 #[test]
-fn mg_leaves_out_a_known_value_and_takes_a_chosen_cas_value() {
+fn mg_omits_an_unchanged_value_and_accepts_a_client_chosen_cas_value() {
     let node = node();
     let mut client = Memcached::of(&node);
     assert_eq!(client.ask("ms k 2 E5|hi|mg k C5 v c|mg k C6 v c"), "HD|HD c5|VA 2 c5|hi");
@@ -280,7 +280,7 @@ fn mg_leaves_out_a_known_value_and_takes_a_chosen_cas_value() {
 }
 
 #[test]
-fn a_set_without_room_leaves_no_old_value() {
+fn a_set_that_runs_out_of_memory_deletes_the_old_value() {
     let node = node();
     let mut client = Memcached::of(&node);
     assert_eq!(client.ask("set k 0 0 3|old|set b 0 0 3|old"), "STORED|STORED");
@@ -290,7 +290,7 @@ fn a_set_without_room_leaves_no_old_value() {
 }
 
 #[test]
-fn the_port_serves_no_data_before_all_members_know_it() {
+fn the_memcached_port_serves_no_data_below_its_feature_level() {
     let mut node = node();
     node.publish_ring(|ring| ring.feature_level = FeatureLevel(7));
     assert!(Memcached::of(&node).ask("get k").starts_with("SERVER_ERROR this port serves data once"));
@@ -298,7 +298,7 @@ fn the_port_serves_no_data_before_all_members_know_it() {
 
 #[test]
 fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover() {
-    let cluster = Cluster::new("memcached-every", Shape { is_patient: true, ..SHAPE });
+    let cluster = Cluster::new("memcached-every", Shape { long_timeouts: true, ..SHAPE });
     let keys: Vec<String> = (0..1_500).map(|number| format!("key-{number}")).collect();
     let mut first = Memcached::at(&cluster.members[0]);
     let sets: Vec<String> = keys.iter().map(|key| format!("set {key} 5 0 {} noreply|{key}", key.len())).collect();
@@ -317,7 +317,7 @@ fn every_member_serves_the_keys_of_all_shards_and_cas_values_outlast_a_handover(
 
 #[test]
 fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_move() {
-    let cluster = Cluster::new("memcached-moves", Shape { is_patient: true, ..SHAPE });
+    let cluster = Cluster::new("memcached-moves", Shape { long_timeouts: true, ..SHAPE });
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (number, member) in cluster.members.iter().enumerate() {
@@ -327,8 +327,8 @@ fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_mov
                 keys.iter().for_each(|key| assert_eq!(client.ask(&format!("set {key} 0 0 1|0")), "STORED"));
                 let requests: Vec<String> = keys.iter().cycle().take(12).map(|key| format!("incr {key} 1")).collect();
                 for round in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                    let due: Vec<String> = (0..12).map(|at| (round * 4 + at / 3 + 1).to_string()).collect();
-                    assert_eq!(client.ask(&requests.join("|")), due.join("|"));
+                    let expected: Vec<String> = (0..12).map(|at| (round * 4 + at / 3 + 1).to_string()).collect();
+                    assert_eq!(client.ask(&requests.join("|")), expected.join("|"));
                 }
             });
         }
@@ -359,6 +359,6 @@ fn a_connection_outlasts_the_death_of_another_member() {
 #[test]
 fn the_body_of_an_http_request_is_not_executed() {
     let node = node();
-    Memcached::of(&node).send("POST / HTTP/1.1|Host: cache||set b 0 0 1|x").expect_end();
+    Memcached::of(&node).send("POST / HTTP/1.1|Host: cache||set b 0 0 1|x").expect_eof();
     assert_eq!(Memcached::of(&node).ask("get b"), "END");
 }

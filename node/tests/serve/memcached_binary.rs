@@ -13,7 +13,7 @@ use super::forwarding::until;
 use super::harness::{Client, Node};
 use super::memcached::{Memcached, node, node_with};
 use crate::support::buckets::{PASSWORD, bucket};
-use crate::support::cluster::{Cluster, PATIENCE, SHAPE, Shape};
+use crate::support::cluster::{Cluster, SHAPE, Shape, TIMEOUT};
 use crate::support::ports::free_port;
 
 const GET: u8 = 0x00;
@@ -29,7 +29,7 @@ const TOUCH: u8 = 0x1c;
 const SASL_LIST: u8 = 0x20;
 const SASL_AUTH: u8 = 0x21;
 
-struct Binary(TcpStream);
+struct BinaryClient(TcpStream);
 
 struct Response {
     status: u8,
@@ -37,10 +37,10 @@ struct Response {
     value: String,
 }
 
-impl Binary {
+impl BinaryClient {
     fn connect(port: u16) -> Self {
         let stream = Client::connect(port).stream;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(stream)
     }
 
@@ -98,7 +98,7 @@ fn port_of(node: &Node) -> u16 {
 #[test]
 fn a_session_is_locked_written_read_and_unlocked() {
     let node = node();
-    let (mut client, mut text) = (Binary::connect(port_of(&node)), Memcached::connect(port_of(&node)));
+    let (mut client, mut text) = (BinaryClient::connect(port_of(&node)), Memcached::connect(port_of(&node)));
     let lock = "{k} any\r\nbytes";
     assert_eq!([0, 1].map(|_| client.ask(ADD, &[0; 8], lock, "1")), ["", "0x02"]);
     assert_eq!(client.ask(SET, &[0, 0, 1, 0, 0, 0, 9, 0], "k", "cart"), "");
@@ -111,7 +111,7 @@ fn a_session_is_locked_written_read_and_unlocked() {
 #[test]
 fn errors_have_their_status_and_only_a_bad_header_ends_the_connection() {
     let node = node_with(|config| config.limits.argument_bytes_max = 1 << 20);
-    let mut client = Binary::connect(port_of(&node));
+    let mut client = BinaryClient::connect(port_of(&node));
     assert_eq!([client.set("k", "old"), client.set("k", &"x".repeat(2 << 20)), client.get("k")], ["", "0x03", "0x01"]);
     assert_eq!([client.set("k", "old"), client.ask(INCREMENT, &[0; 20], "k", "")], ["", "0x06"]);
     assert_eq!([client.ask(0x7f, &[1], "k", "body"), client.ask(FLUSH, &[0, 0, 0, 9], "", "")], ["0x81", "0x83"]);
@@ -130,7 +130,7 @@ fn sasl_gives_a_client_the_rights_of_its_user() {
     let mut resp = node.connect();
     assert_eq!([resp.ask("ACL SETUSER reader on >secret ~k +@read"), resp.ask("SET k v")], ["OK", "OK"]);
     node.shared.acl().set_passwords(["other"]);
-    let mut client = Binary::connect(port_of(&node));
+    let mut client = BinaryClient::connect(port_of(&node));
     assert_eq!(client.ask(SASL_LIST, &[], "", ""), "PLAIN");
     assert_eq!(client.ask(SASL_AUTH, &[], "CRAM-MD5", "\0reader\0secret"), "0x20");
     assert_eq!([client.log_in("reader", "wrong"), client.get("k"), client.set("k", &"x".repeat(1 << 16))], ["0x20"; 3]);
@@ -150,7 +150,7 @@ fn the_port_of_an_open_bucket_admits_no_other_user() {
     let buckets = [("shop".to_owned(), Bucket { is_open: true, ..bucket(16) }), ("blog".to_owned(), bucket(17))];
     node.publish_ring(|ring| Arc::make_mut(&mut ring.buckets).buckets = buckets.into());
     until("the port is open", || TcpStream::connect(("127.0.0.1", open)).is_ok());
-    let mut client = Binary::connect(open);
+    let mut client = BinaryClient::connect(open);
     assert_eq!(client.set("k", "shop"), "");
     let logins = ["shop", "blog", "default"].map(|user| client.log_in(user, PASSWORD));
     assert_eq!(logins, ["Authenticated", "0x20", "0x20"]);
@@ -159,12 +159,12 @@ fn the_port_of_an_open_bucket_admits_no_other_user() {
 
 #[test]
 fn stats_count_each_command_once_over_all_shards_and_for_its_own_bucket() {
-    let cluster = Cluster::new("memcached-stats", Shape { members: 1, copies: 1, is_patient: true, ..SHAPE });
+    let cluster = Cluster::new("memcached-stats", Shape { members: 1, copies: 1, long_timeouts: true, ..SHAPE });
     let buckets = [
         ("shop".to_owned(), bucket(16)),
         ("blog".to_owned(), Bucket { placement: BucketPlacement::OneShard, ..bucket(17) }),
     ];
-    cluster.insist(
+    cluster.propose_until(
         "the ring has the bucket",
         |ring| !ring.buckets.is_empty(),
         |ring| Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets: buckets.clone().into() }),
@@ -173,7 +173,7 @@ fn stats_count_each_command_once_over_all_shards_and_for_its_own_bucket() {
         until("the member knows it", || Client::connect(member.port()).ask(&format!("AUTH shop {PASSWORD}")) == "OK");
     }
     let ports = [0, 1].map(|index| cluster.members[index].serving().memcached_port().unwrap());
-    let (mut text, mut shop) = (Memcached::connect(ports[0]), Binary::connect(ports[1]));
+    let (mut text, mut shop) = (Memcached::connect(ports[0]), BinaryClient::connect(ports[1]));
     assert_eq!(shop.log_in("shop", PASSWORD), "Authenticated");
     // Each shard has one of these keys.
     for key in ["a", "b"] {
@@ -187,14 +187,14 @@ fn stats_count_each_command_once_over_all_shards_and_for_its_own_bucket() {
     assert_eq!(text.ask("flush_all"), "OK");
     assert!(text.ask("stats").contains("|STAT cmd_set 8|"));
     for port in ports {
-        Binary::connect(port).expect_stats(
+        BinaryClient::connect(port).expect_stats(
             "cmd_get=6 get_hits=2 get_misses=4 cmd_set=8 total_items=4 cas_hits=2 cas_misses=2 cas_badval=2 \
              incr_hits=2 incr_misses=2 decr_hits=2 decr_misses=2 cmd_touch=6 touch_hits=4 touch_misses=2 \
              delete_hits=2 delete_misses=2 cmd_flush=1 curr_items=0",
         );
         shop.expect_stats("cmd_get=4 get_hits=2 cmd_set=2 cas_hits=0 cmd_flush=0 curr_items=2 evictions=0");
     }
-    let mut blog = ports.map(Binary::connect);
+    let mut blog = ports.map(BinaryClient::connect);
     for (client, key) in blog.iter_mut().zip(["a", "b"]) {
         assert_eq!([client.log_in("blog", PASSWORD), client.set(key, "v")], ["Authenticated", ""]);
     }

@@ -58,7 +58,7 @@ fn every_member_calls_itself_the_master_and_describes_the_primary() {
 }
 
 #[test]
-fn an_error_of_hello_is_given_where_the_client_is() {
+fn a_failing_hello_is_answered_without_forwarding() {
     let pair = pair();
     for node in [&pair.first, &pair.second] {
         node.shared.acl().set_passwords(["secret"]);
@@ -98,7 +98,7 @@ fn clients_are_listed_and_closed_through_any_member() {
 }
 
 #[test]
-fn subscribers_hear_and_are_counted_wherever_they_are() {
+fn subscribers_at_any_member_get_messages_and_are_counted() {
     let pair = pair();
     let mut listeners = [pair.first.connect(), pair.second.connect(), resp3(&pair.second)];
     for listener in &mut listeners {
@@ -123,7 +123,7 @@ fn subscribers_hear_and_are_counted_wherever_they_are() {
 }
 
 #[test]
-fn a_subscriber_hears_every_message_once_while_the_primary_changes() {
+fn a_subscriber_gets_every_message_once_while_the_primary_changes() {
     let mut pair = pair();
     let mut listeners = [pair.first.connect(), pair.second.connect(), resp3(&pair.first), resp3(&pair.second)];
     for listener in &mut listeners {
@@ -158,7 +158,7 @@ fn a_subscriber_hears_every_message_once_while_the_primary_changes() {
 }
 
 #[test]
-fn caches_of_clients_are_told_wherever_they_are() {
+fn tracking_clients_at_any_member_get_invalidations() {
     let mut pair = pair();
     let (mut cache, mut old, mut listener) = (resp3(&pair.second), pair.second.connect(), pair.second.connect());
     assert_eq!(cache.ask("CLIENT TRACKING ON BCAST PREFIX a"), "OK");
@@ -176,17 +176,17 @@ fn caches_of_clients_are_told_wherever_they_are() {
         listed.contains("tracking_clients:1")
     });
     assert_eq!(pair.first.connect().ask("SET a 2"), "OK");
-    let mut told = cache.reply();
-    while told == "[invalidate nil]" {
-        told = cache.reply();
+    let mut push = cache.reply();
+    while push == "[invalidate nil]" {
+        push = cache.reply();
     }
-    assert_eq!(told, "[invalidate [a]]");
+    assert_eq!(push, "[invalidate [a]]");
     // The target of its REDIRECT has a different client ID at the new primary, so this client has to reconnect.
     old.expect_closed();
 }
 
 #[test]
-fn what_happens_to_keys_is_heard_through_any_member() {
+fn keyspace_notifications_arrive_through_any_member() {
     let mut pair = pair();
     assert_eq!(pair.second.connect().ask("CONFIG SET notify-keyspace-events KEA"), "OK");
     let mut listeners = [pair.first.connect(), pair.second.connect()];
@@ -204,7 +204,7 @@ fn what_happens_to_keys_is_heard_through_any_member() {
 }
 
 #[test]
-fn what_a_client_set_for_its_connection_holds_at_the_next_primary() {
+fn connection_state_carries_over_to_the_next_primary() {
     let mut pair = pair();
     let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
     for client in [&mut here, &mut there] {
@@ -223,7 +223,7 @@ fn what_a_client_set_for_its_connection_holds_at_the_next_primary() {
 }
 
 #[test]
-fn a_changed_password_ends_no_connection_at_a_handover() {
+fn logged_in_clients_survive_a_handover_after_a_password_change() {
     let mut pair = pair();
     let passwords = |pair: &Pair, password: &str| {
         for node in [&pair.first, &pair.second] {
@@ -231,19 +231,19 @@ fn a_changed_password_ends_no_connection_at_a_handover() {
         }
     };
     passwords(&pair, "old");
-    let (mut here, mut there, mut nobody) = (pair.first.connect(), pair.second.connect(), pair.second.connect());
+    let (mut here, mut there, mut logged_out) = (pair.first.connect(), pair.second.connect(), pair.second.connect());
     for client in [&mut here, &mut there] {
         assert_eq!(client.ask("AUTH old"), "OK");
         assert_eq!(client.ask("GET a"), "nil");
     }
-    assert_eq!((nobody.ask("AUTH old"), nobody.ask("GET a")), ("OK".into(), "nil".into()));
-    assert_eq!(nobody.ask("RESET"), "RESET");
+    assert_eq!((logged_out.ask("AUTH old"), logged_out.ask("GET a")), ("OK".into(), "nil".into()));
+    assert_eq!(logged_out.ask("RESET"), "RESET");
     passwords(&pair, "new");
     pair.hand_over();
     for client in [&mut here, &mut there] {
         assert_eq!(client.ask("GET a"), "nil");
     }
-    assert!(nobody.ask("GET a").starts_with("-NOAUTH"), "it had logged out");
+    assert!(logged_out.ask("GET a").starts_with("-NOAUTH"), "it had logged out");
     // A client that is not a member cannot use CLIENT FORWARDED to act as a user.
     let mut stranger = pair.second.connect();
     for words in ["CLIENT FORWARDED", "CLIENT FORWARDED MARKED", "CLIENT FORWARDED MARKED default 127.0.0.1:1 00"] {
@@ -255,7 +255,7 @@ fn a_changed_password_ends_no_connection_at_a_handover() {
 const LARGE_BYTES: usize = 24 << 20;
 
 #[test]
-fn messages_do_not_come_within_a_reply_while_the_primary_changes() {
+fn messages_are_not_interleaved_with_a_reply_while_the_primary_changes() {
     let mut pair = pair();
     let mut client = resp3(&pair.first);
     assert_eq!(client.ask("SUBSCRIBE news"), "[subscribe news 1]");
@@ -273,11 +273,11 @@ fn messages_do_not_come_within_a_reply_while_the_primary_changes() {
     std::thread::sleep(Duration::from_millis(50));
     assert!(client.reply() == value, "the value is whole");
     deliver(&pair.second, "behind");
-    let mut heard = client.reply();
-    if heard == "[message news amid]" {
-        heard = client.reply();
+    let mut message = client.reply();
+    if message == "[message news amid]" {
+        message = client.reply();
     }
-    assert_eq!(heard, "[message news behind]");
+    assert_eq!(message, "[message news behind]");
 }
 
 #[test]

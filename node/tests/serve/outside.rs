@@ -26,7 +26,7 @@ pub fn cluster(test: &'static str) -> Cluster {
 }
 
 pub fn clients(cluster: &Cluster) -> Vec<Client> {
-    cluster.members.iter().map(|member| Client::connect(member.outside_port())).collect()
+    cluster.members.iter().map(|member| Client::connect(member.proxy_port())).collect()
 }
 
 #[test]
@@ -55,9 +55,9 @@ fn every_member_serves_the_keys_of_all_shards() {
 }
 
 #[test]
-fn requests_about_keys_of_several_shards_are_divided() {
+fn requests_for_keys_of_several_shards_are_split() {
     let cluster = cluster("divided");
-    let mut client = Client::connect(cluster.members[0].outside_port());
+    let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("MSET b 1 c 2 a 3 {b}x 4 b 5"), "OK");
     assert_eq!(client.ask("MGET a none b {b}x c a"), "[3 nil 5 4 2 3]");
     assert_eq!(client.ask("EXISTS a b c a none"), "4");
@@ -95,12 +95,12 @@ fn requests_about_keys_of_several_shards_are_divided() {
 #[test]
 fn a_scan_finds_every_key_once_although_slots_move() {
     let cluster = cluster("scanned");
-    let mut client = Client::connect(cluster.members[3].outside_port());
-    let mut due: Vec<String> = (0..500).map(|number| format!("key-{number}")).collect();
-    for key in &due {
+    let mut client = Client::connect(cluster.members[3].proxy_port());
+    let mut expected: Vec<String> = (0..500).map(|number| format!("key-{number}")).collect();
+    for key in &expected {
         client.send(&format!("SET {key} 1"));
     }
-    assert!(due.iter().all(|_| client.reply() == "OK"));
+    assert!(expected.iter().all(|_| client.reply() == "OK"));
     let (mut cursor, mut found, mut calls) = ("0".to_owned(), Vec::new(), 0);
     loop {
         let reply = client.ask(&format!("SCAN {cursor} COUNT 20"));
@@ -118,37 +118,37 @@ fn a_scan_finds_every_key_once_although_slots_move() {
     }
     assert!(calls > 20, "{calls}");
     found.sort();
-    due.sort();
-    assert_eq!(found, due);
+    expected.sort();
+    assert_eq!(found, expected);
     assert_eq!(client.ask("SCAN x"), "-ERR invalid cursor");
 }
 
 #[test]
 fn replies_of_all_shards_come_in_the_order_of_the_requests() {
     let cluster = cluster("ordered");
-    let mut client = Client::connect(cluster.members[1].outside_port());
-    let mut due = Vec::new();
+    let mut client = Client::connect(cluster.members[1].proxy_port());
+    let mut expected = Vec::new();
     for round in 1..=200 {
         for key in KEYS {
             client.send(&format!("INCR {key}"));
-            due.push(round.to_string());
+            expected.push(round.to_string());
         }
         client.send("PING").send("MGET a b c").send("CLIENT REPLY SKIP").send("GET a");
-        due.extend(["PONG".to_owned(), format!("[{round} {round} {round}]")]);
+        expected.extend(["PONG".to_owned(), format!("[{round} {round} {round}]")]);
         if round % 50 == 0 {
             client.send("MULTI").send("GET a").send("EXEC").send("BLPOP none 0.01");
-            due.extend(["OK".into(), "QUEUED".into(), format!("[{round}]"), "nil".into()]);
+            expected.extend(["OK".into(), "QUEUED".into(), format!("[{round}]"), "nil".into()]);
         }
     }
-    let replies: Vec<String> = due.iter().map(|_| client.reply()).collect();
-    assert_eq!(replies, due);
+    let replies: Vec<String> = expected.iter().map(|_| client.reply()).collect();
+    assert_eq!(replies, expected);
 }
 
 #[test]
-fn transactions_are_those_of_one_slot() {
+fn transactions_are_limited_to_one_slot() {
     let cluster = cluster("transactions");
     let (mut client, mut other) =
-        (Client::connect(cluster.members[0].outside_port()), Client::connect(cluster.members[5].outside_port()));
+        (Client::connect(cluster.members[0].proxy_port()), Client::connect(cluster.members[5].proxy_port()));
     for key in KEYS {
         assert_eq!(client.ask("MULTI"), "OK");
         assert_eq!(client.ask(&format!("SET {key} 1")), "QUEUED");
@@ -191,18 +191,18 @@ fn transactions_are_those_of_one_slot() {
 }
 
 #[test]
-fn who_waits_or_listens_holds_nobody_up() {
+fn blocked_clients_and_subscribers_do_not_delay_others() {
     let cluster = cluster("waiting");
-    let port = cluster.members[2].outside_port();
-    let (mut waits, mut listens, mut client) = (Client::connect(port), Client::connect(port), Client::connect(port));
-    assert_eq!(listens.ask("SUBSCRIBE news"), "[subscribe news 1]");
+    let port = cluster.members[2].proxy_port();
+    let (mut blocked, mut listener, mut client) = (Client::connect(port), Client::connect(port), Client::connect(port));
+    assert_eq!(listener.ask("SUBSCRIBE news"), "[subscribe news 1]");
     for key in KEYS {
-        waits.send(&format!("BLPOP {{{key}}}list 0"));
-        waits.expect_silence();
+        blocked.send(&format!("BLPOP {{{key}}}list 0"));
+        blocked.expect_silence();
         assert_eq!(client.ask(&format!("RPUSH {{{key}}}list x")), "1");
-        assert_eq!(waits.reply(), format!("[{{{key}}}list x]"));
+        assert_eq!(blocked.reply(), format!("[{{{key}}}list x]"));
         assert_eq!(client.ask("PUBLISH news hi"), "1");
-        assert_eq!(listens.reply(), "[message news hi]");
+        assert_eq!(listener.reply(), "[message news hi]");
         assert_eq!(client.ask(&format!("SET {key} 1")), "OK");
         assert_eq!(client.ask("WAIT 1 0"), "1");
     }
@@ -218,9 +218,9 @@ fn loop_at_b(port: u16) -> (Client, String) {
 }
 
 #[test]
-fn a_long_script_holds_up_nobody_else_and_can_be_killed() {
+fn a_long_script_does_not_block_other_clients_and_can_be_killed() {
     let cluster = cluster("looping");
-    let port = cluster.members[2].outside_port();
+    let port = cluster.members[2].proxy_port();
     let (mut looping, other) = loop_at_b(port);
     // Use enough connections that some share a thread with the script's client.
     for count in 1..=12 {
@@ -233,9 +233,9 @@ fn a_long_script_holds_up_nobody_else_and_can_be_killed() {
 }
 
 #[test]
-fn no_request_overtakes_those_that_were_sent_on_other_terms() {
+fn no_request_overtakes_one_that_was_sent_with_other_connection_settings() {
     let cluster = cluster("terms");
-    let port = cluster.members[2].outside_port();
+    let port = cluster.members[2].proxy_port();
     let (_looping, other) = loop_at_b(port);
     let (mut client, mut direct) = (Client::connect(port), Client::connect(cluster.primary_of(ShardId(0)).port()));
     client.send("SET b 1").send("CLIENT NO-TOUCH ON").send(&format!("INCR {other}"));
@@ -251,7 +251,7 @@ fn plain_clients_notice_no_handover() {
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..12)
         .map(|number| {
-            let (stop, port) = (Arc::clone(&stop), cluster.members[number % 6].outside_port());
+            let (stop, port) = (Arc::clone(&stop), cluster.members[number % 6].proxy_port());
             std::thread::spawn(move || {
                 let (mut client, mut rounds) = (Client::connect(port), 0_u64);
                 while !stop.load(Ordering::Relaxed) {
@@ -287,7 +287,7 @@ fn plain_clients_notice_no_handover() {
 }
 
 #[test]
-fn a_port_that_nobody_asked_for_may_be_taken() {
+fn a_member_starts_without_the_default_proxy_port_if_it_is_in_use() {
     let port_of = |node: &Node| node.handle.as_ref().unwrap().proxy_port();
     let first = Node::with(|config| config.proxy_port = ProxyPort::At(0));
     let taken = port_of(&first).unwrap();
@@ -296,9 +296,9 @@ fn a_port_that_nobody_asked_for_may_be_taken() {
 }
 
 #[test]
-fn members_that_do_not_know_the_port_are_asked_for_nothing() {
+fn the_proxy_port_serves_no_data_below_its_feature_level() {
     let cluster = Cluster::new("old", Shape { level: FeatureLevel(5), ..SHAPE });
-    let mut client = Client::connect(cluster.members[0].outside_port());
+    let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("PING"), "PONG");
     assert!(client.ask("GET a").starts_with("-ERR this port serves data once"));
 }
@@ -306,17 +306,17 @@ fn members_that_do_not_know_the_port_are_asked_for_nothing() {
 #[test]
 fn users_keep_their_rights_and_connections_outlive_passwords() {
     let cluster = Cluster::new("users", Shape { shards: 3, is_attached: false, ..SHAPE });
-    let tell_all = |request: &str| {
+    let run_at_all = |request: &str| {
         for member in &cluster.members {
             assert_eq!(Client::connect(member.port()).ask(request), "OK", "{request}");
         }
     };
-    tell_all("ACL SETUSER ann on >pw ~* +@all -del");
-    let mut client = Client::connect(cluster.members[4].outside_port());
+    run_at_all("ACL SETUSER ann on >pw ~* +@all -del");
+    let mut client = Client::connect(cluster.members[4].proxy_port());
     assert_eq!(client.ask("AUTH ann wrong"), "-WRONGPASS invalid username-password pair or user is disabled.");
     assert_eq!(client.ask("AUTH ann pw"), "OK");
     assert_eq!(client.ask("SET a 1"), "OK");
-    tell_all("ACL SETUSER ann resetpass >other");
+    run_at_all("ACL SETUSER ann resetpass >other");
     for key in KEYS {
         assert_eq!(client.ask(&format!("SET {key} 2")), "OK", "over a way that is new, too");
         let denial = "-NOPERM User ann has no permissions to run the 'del' command";
@@ -331,24 +331,24 @@ fn users_keep_their_rights_and_connections_outlive_passwords() {
 }
 
 #[test]
-fn requests_wait_while_the_ring_names_a_former_process_of_the_primary() {
+fn requests_wait_while_the_ring_has_an_earlier_boot_of_the_primary() {
     let mut pair = Pair::with(|config| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0)));
     for node in [&pair.first, &pair.second] {
         node.shared.set_secrets(Secrets::parse("ring").unwrap());
         node.shared.acl().set_passwords(["pw"]);
     }
-    let name = |pair: &mut Pair, boot| {
+    let set_boot = |pair: &mut Pair, boot| {
         pair.publish_ring(|ring| {
             ring.feature_level = FeatureLevel::SUPPORTED;
             ring.shards.get_mut(&ShardId(0)).unwrap().primary.boot = boot;
             ring.members.get_mut(&ME.member).unwrap().present.as_mut().unwrap().boot = boot;
         });
     };
-    name(&mut pair, BootId(7));
+    set_boot(&mut pair, BootId(7));
     let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!(client.ask("AUTH pw"), "OK");
     // Wait for longer than a member keeps retrying a primary that refuses it.
     assert_eq!(client.send("SET b 1").reply_within(Duration::from_secs(4)), None);
-    name(&mut pair, ME.boot);
+    set_boot(&mut pair, ME.boot);
     assert_eq!(client.reply(), "OK");
 }

@@ -10,11 +10,11 @@ use crate::support::ports::free_port;
 
 /// A node with stable addresses: the first shard has two copies and the second has one, and each has one unassigned
 /// address.
-pub fn with_places() -> Node {
-    with_places_and(|_| {})
+pub fn with_stable_addresses() -> Node {
+    with_stable_addresses_and(|_| {})
 }
 
-fn with_places_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
+fn with_stable_addresses_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
     let mut node = Node::with(configure);
     node.publish_ring(|ring| {
         for (member, place) in [(1, 0), (2, 1), (3, 0)] {
@@ -32,8 +32,8 @@ fn with_places_and(configure: impl FnOnce(&mut ServeConfig)) -> Node {
 }
 
 #[test]
-fn every_reply_names_places_and_none_the_members_own_addresses() {
-    let node = with_places();
+fn replies_contain_stable_addresses_instead_of_pod_addresses() {
+    let node = with_stable_addresses();
     let id = |serial: u32| format!("{serial:08x}{:032x}", 0xabc);
     let (one, two, three) = (id(1), id(2), id(3));
     let mut client = node.connect();
@@ -44,15 +44,15 @@ fn every_reply_names_places_and_none_the_members_own_addresses() {
             "[[0 8191 [10.96.0.0 6379 {one} []] [10.96.0.1 6379 {two} []]] [8192 16383 [10.96.1.0 6379 {three} []]]]"
         )
     );
-    let asked = ["CLUSTER NODES", "CLUSTER SHARDS", "INFO replication", "ROLE"];
-    for reply in asked.map(|words| client.ask(words)) {
+    let requests = ["CLUSTER NODES", "CLUSTER SHARDS", "INFO replication", "ROLE"];
+    for reply in requests.map(|words| client.ask(words)) {
         assert!(!reply.contains("127.0.0.1"), "{reply}");
     }
 }
 
 #[test]
-fn a_free_place_is_a_replica_that_has_failed() {
-    let node = with_places();
+fn an_unassigned_address_is_listed_as_a_failed_replica() {
+    let node = with_stable_addresses();
     let mut client = node.connect();
     let nodes = client.ask("CLUSTER NODES");
     let free: Vec<&str> = nodes.lines().filter(|line| line.contains("fail")).collect();
@@ -65,15 +65,15 @@ fn a_free_place_is_a_replica_that_has_failed() {
 }
 
 /// A node with a guest port, which is the target of unassigned addresses.
-fn with_guests() -> (Node, u16) {
+fn with_guest_port() -> (Node, u16) {
     let port = free_port();
-    let node = with_places_and(|config| config.guest_port = Some(port));
+    let node = with_stable_addresses_and(|config| config.guest_port = Some(port));
     (node, port)
 }
 
 /// Hands over to the other member, and assigns it the stable address `index`.
-fn hand_over(node: &mut Node, place: u16) {
-    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(place)));
+fn hand_over(node: &mut Node, index: u16) {
+    node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(index)));
     node.hand_over();
 }
 
@@ -85,33 +85,33 @@ fn begin_request(mut client: Client) -> Client {
 }
 
 #[test]
-fn a_guest_that_would_be_led_back_to_this_member_connects_again() {
-    let (mut node, port) = with_guests();
+fn a_guest_port_client_is_closed_if_a_redirect_could_return_it_to_the_same_connection() {
+    let (mut node, port) = with_guest_port();
     let (busy, mut idle) = (begin_request(Client::connect(port)), Client::connect(port));
     let mut others = node.connect();
     assert_eq!((idle.ask("GET b"), others.ask("GET b")), ("1".to_owned(), "1".to_owned()));
     hand_over(&mut node, 2);
-    idle.expect_end();
+    idle.expect_eof();
     let (mut busy, moved) = (busy, "-MOVED 3300 10.96.0.2:6379");
     assert_eq!(busy.send_bytes(b"$1\r\nb\r\n").reply(), moved);
-    busy.expect_end();
+    busy.expect_eof();
     for _ in 0..3 {
         assert_eq!(others.ask("GET b"), moved, "that is another way");
     }
 }
 
 #[test]
-fn a_client_of_a_retired_member_connects_again_once_the_primary_is_where_that_one_was() {
-    for (place, leads_back) in [(0, true), (2, false)] {
-        let mut node = with_places();
+fn a_retired_member_closes_a_client_that_it_redirects_to_its_own_former_address() {
+    for (place, is_own_address) in [(0, true), (2, false)] {
+        let mut node = with_stable_addresses();
         let mut client = begin_request(node.connect());
         hand_over(&mut node, 1);
         node.retire_me();
         node.publish_ring(|ring| ring.members.get_mut(&MemberId(2)).unwrap().place = Some(StableAddress(place)));
         let moved = format!("-MOVED 3300 10.96.0.{place}:6379");
         assert_eq!(client.send_bytes(b"$1\r\nb\r\n").reply(), moved);
-        match leads_back {
-            true => client.expect_end(),
+        match is_own_address {
+            true => client.expect_eof(),
             false => assert_eq!(client.ask("GET b"), moved),
         }
     }

@@ -16,7 +16,7 @@ fn assert_refused(reply: &str) {
 #[test]
 fn a_script_that_needs_other_shards_is_refused_and_changes_nothing() {
     let cluster = Cluster::new("partial-scripts", Shape { shards: 2, ..SHAPE });
-    let mut client = Client::connect(cluster.members[0].outside_port());
+    let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("MSET a old b old"), "OK");
     assert_eq!(eval(&mut client, "return {redis.call('ECHO', 'x'), #redis.call('TIME')}", &[]), "[x 2]");
     for command in ON_ALL_KEYS.into_iter().chain(["'GET', 'a'", "'DEL', 'b'"]) {
@@ -48,7 +48,7 @@ fn a_script_that_needs_other_shards_is_refused_and_changes_nothing() {
 #[test]
 fn with_one_shard_a_script_without_keys_sees_all_of_them() {
     let cluster = Cluster::new("whole-scripts", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
-    let mut client = Client::connect(cluster.members[0].outside_port());
+    let mut client = Client::connect(cluster.members[0].proxy_port());
     assert_eq!(client.ask("MSET a old b old"), "OK");
     let body = "for _, key in ipairs(redis.call('KEYS', '*')) do redis.call('DEL', key) end";
     assert_eq!([eval(&mut client, body, &[]), client.ask("DBSIZE")], ["nil", "0"]);

@@ -23,9 +23,9 @@ fn proxy_client(node: &Node) -> Client {
 }
 
 #[test]
-fn requests_that_reach_beyond_a_shard_wait_for_the_write_before_them() {
+fn cross_shard_requests_wait_for_the_write_before_them() {
     let cluster = cluster("overtaken");
-    let connect = || Client::connect(cluster.primary_of(ShardId(1)).outside_port());
+    let connect = || Client::connect(cluster.primary_of(ShardId(1)).proxy_port());
     let mut primary = Client::connect(cluster.primary_of(ShardId(0)).port());
     let mut listener = connect();
     listener.ask("SUBSCRIBE a");
@@ -48,7 +48,7 @@ fn requests_that_reach_beyond_a_shard_wait_for_the_write_before_them() {
 #[test]
 fn a_subscription_covers_the_writes_after_it_and_none_before_it() {
     let cluster = cluster("subscribed");
-    let mut client = Client::connect(cluster.primary_of(ShardId(1)).outside_port());
+    let mut client = Client::connect(cluster.primary_of(ShardId(1)).proxy_port());
     let mut primary = Client::connect(cluster.primary_of(ShardId(0)).port());
     assert_eq!(primary.ask("CONFIG SET notify-keyspace-events KA"), "OK");
     client.ask("HELLO 3");
@@ -68,7 +68,7 @@ fn a_lost_read_is_not_repeated_after_the_write_that_followed_it() {
     client.send("GET b").send("SET b 2");
     node.until_executed(2);
     node.publish(|state| (state.lineage, state.committed) = (1, Seq(2)));
-    client.expect_end();
+    client.expect_eof();
 }
 
 #[test]
@@ -98,17 +98,17 @@ fn a_pipeline_is_served_to_its_end_after_the_client_stops_sending() {
         ("EVAL return(7) 1 b", "7"),
         ("WATCH b\nMULTI\nINCR b\nEXEC", "OK OK QUEUED [2]"),
     ] {
-        let mut client = Client::connect(cluster.members[0].outside_port());
-        client.send_bytes(format!("SET b 1\n{requests}\nSET a 1\n").as_bytes()).say_nothing_more();
+        let mut client = Client::connect(cluster.members[0].proxy_port());
+        client.send_bytes(format!("SET b 1\n{requests}\nSET a 1\n").as_bytes()).half_close();
         for reply in format!("OK {expected} OK").split(' ') {
             assert_eq!(client.reply(), reply, "{requests}");
         }
-        client.expect_end();
+        client.expect_eof();
     }
 }
 
 #[test]
-fn a_write_that_meets_a_stopped_disk_does_not_block_other_clients() {
+fn a_write_that_is_stuck_on_a_stopped_disk_does_not_block_other_clients() {
     let mut node = proxying_node();
     node.publish(|state| state.committed = Seq(0));
     let (mut writer, mut reader) = (proxy_client(&node), proxy_client(&node));
@@ -116,7 +116,7 @@ fn a_write_that_meets_a_stopped_disk_does_not_block_other_clients() {
     node.until_executed(1);
     reader.send("STRLEN b").expect_silence();
     node.publish(|state| (state.disk_is_stopped, state.writes_refused, state.reads_uncommitted) = (true, true, true));
-    writer.expect_end();
+    writer.expect_eof();
     assert_eq!(reader.reply(), "1");
     assert!(reader.ask("SET b 2").starts_with("-MISCONF"));
 }

@@ -35,7 +35,7 @@ fn clients_of_all_members_are_listed_and_killed_by_their_own_ids() {
 }
 
 #[test]
-fn figures_logs_and_pauses_cover_all_shards() {
+fn info_commandlog_and_client_pause_cover_all_shards() {
     let cluster = cluster("rules-figures");
     let mut all = clients(&cluster);
     assert_eq!(all[0].ask("MSET a 1 b 2 c 3"), "OK");
@@ -58,7 +58,7 @@ fn figures_logs_and_pauses_cover_all_shards() {
 }
 
 #[test]
-fn wait_speaks_for_every_shard_that_was_written_to() {
+fn wait_covers_every_shard_that_was_written_to() {
     let mut cluster = cluster("rules-wait");
     let mut client = clients(&cluster).remove(0);
     cluster.until("three members vote", |ring| ring.voters.len() >= 3);
@@ -66,7 +66,7 @@ fn wait_speaks_for_every_shard_that_was_written_to() {
     cluster.until("one copy is left", |ring| ring.shards[&ShardId(2)].in_sync.len() == 1);
     assert_eq!(["SET b 1", "WAIT 1 0"].map(|request| client.ask(request)), ["OK", "1"]);
     assert_eq!(["SET a 1", "SET b 1", "WAIT 1 50"].map(|request| client.ask(request)), ["OK", "OK", "0"]);
-    cluster.insist(
+    cluster.propose_until(
         "primaries acknowledge alone",
         |ring| ring.settings.acks == Acks::Primary,
         |ring| Command::Configure {
@@ -84,7 +84,7 @@ fn wait_speaks_for_every_shard_that_was_written_to() {
 #[test]
 fn clients_that_share_connections_keep_their_own_databases() {
     let cluster = cluster("rules-databases");
-    let [mut jobs, mut cache] = [0, 0].map(|member| Client::connect(cluster.members[member].outside_port()));
+    let [mut jobs, mut cache] = [0, 0].map(|member| Client::connect(cluster.members[member].proxy_port()));
     assert_eq!(jobs.ask("MSET a job b job"), "OK");
     cache.send("SELECT 1").send("MSET a 1 b 2 c 3").send("DBSIZE").send("FLUSHDB").send("DBSIZE");
     assert_eq!([(); 5].map(|()| cache.reply()), ["OK", "OK", "3", "OK", "0"]);
@@ -96,7 +96,7 @@ fn clients_that_share_connections_keep_their_own_databases() {
 }
 
 #[test]
-fn a_batch_of_writes_is_split_only_where_that_is_switched_on() {
+fn a_cross_shard_transaction_is_split_only_with_proxy_split_transactions() {
     let cluster = cluster("rules-split");
     let mut client = clients(&cluster).remove(0);
     let batch = ["MSET a 1 b 2 c 3", "EXPIRE a 300", "INCR b", "LPUSH b x", "DEL c none b"];
@@ -114,23 +114,23 @@ fn a_batch_of_writes_is_split_only_where_that_is_switched_on() {
     std::thread::scope(|scope| {
         let handovers = scope.spawn(|| (0..6).for_each(|round| cluster.hand_over(ShardId(round % 3))));
         for round in (1..).take_while(|_| !handovers.is_finished()) {
-            let due = format!("[{} {round} {}]", 2 * round - 1, 2 * round);
-            assert_eq!(exec(&mut client, &["INCR b", "INCR c", "INCR b"]), due);
+            let expected = format!("[{} {round} {}]", 2 * round - 1, 2 * round);
+            assert_eq!(exec(&mut client, &["INCR b", "INCR c", "INCR b"]), expected);
         }
     });
 }
 
 #[test]
-fn a_subscriber_keeps_its_messages_while_it_waits_for_data() {
+fn a_subscriber_loses_no_message_while_it_is_blocked() {
     let cluster = cluster("rules-listener");
-    let [mut listener, mut other] = [0, 0].map(|member| Client::connect(cluster.members[member].outside_port()));
+    let [mut listener, mut other] = [0, 0].map(|member| Client::connect(cluster.members[member].proxy_port()));
     listener.ask("HELLO 3");
     assert_eq!(listener.ask("SUBSCRIBE news"), "[subscribe news 1]");
     listener.send("BLPOP a 0").expect_silence();
     assert_eq!([other.ask("PUBLISH news hi"), other.ask("RPUSH a x")], ["1", "1"]);
-    let mut heard = [listener.reply(), listener.reply()];
-    heard.sort();
-    assert_eq!(heard, ["[a x]", "[message news hi]"]);
+    let mut received = [listener.reply(), listener.reply()];
+    received.sort();
+    assert_eq!(received, ["[a x]", "[message news hi]"]);
 }
 
 #[test]

@@ -12,15 +12,15 @@ use super::harness::Node;
 #[test]
 fn a_message_reaches_channels_and_patterns_in_either_protocol() {
     let node = Node::primary();
-    let (mut two, mut three, mut publisher) = (node.connect(), node.connect(), node.connect());
-    assert_eq!(two.ask("SUBSCRIBE news other"), "[subscribe news 1]");
-    assert_eq!(two.reply(), "[subscribe other 2]");
-    assert!(three.ask("HELLO 3").contains("proto 3"));
-    assert_eq!(three.ask("PSUBSCRIBE n?ws N*"), "[psubscribe n?ws 1]");
-    assert_eq!(three.reply(), "[psubscribe N* 2]");
+    let (mut resp2, mut resp3, mut publisher) = (node.connect(), node.connect(), node.connect());
+    assert_eq!(resp2.ask("SUBSCRIBE news other"), "[subscribe news 1]");
+    assert_eq!(resp2.reply(), "[subscribe other 2]");
+    assert!(resp3.ask("HELLO 3").contains("proto 3"));
+    assert_eq!(resp3.ask("PSUBSCRIBE n?ws N*"), "[psubscribe n?ws 1]");
+    assert_eq!(resp3.reply(), "[psubscribe N* 2]");
     assert_eq!(publisher.ask("PUBLISH news hello"), "2", "case counts in patterns");
-    assert_eq!(two.reply(), "[message news hello]");
-    assert_eq!(three.reply(), "[pmessage n?ws news hello]");
+    assert_eq!(resp2.reply(), "[message news hello]");
+    assert_eq!(resp3.reply(), "[pmessage n?ws news hello]");
     assert_eq!(publisher.ask("PUBLISH nobody hello"), "0");
     assert_eq!(publisher.ask("PUBSUB CHANNELS"), "[news other]");
     assert_eq!(publisher.ask("PUBSUB CHANNELS o*"), "[other]");
@@ -31,26 +31,26 @@ fn a_message_reaches_channels_and_patterns_in_either_protocol() {
 }
 
 #[test]
-fn a_subscriber_of_the_old_protocol_may_do_little_else_and_one_of_the_new_everything() {
+fn a_resp2_subscriber_is_limited_to_pubsub_commands_and_a_resp3_subscriber_is_not() {
     let node = Node::primary();
-    let (mut two, mut three) = (node.connect(), node.connect());
-    assert_eq!(two.ask("SUBSCRIBE a"), "[subscribe a 1]");
+    let (mut resp2, mut resp3) = (node.connect(), node.connect());
+    assert_eq!(resp2.ask("SUBSCRIBE a"), "[subscribe a 1]");
     assert_eq!(
-        two.ask("GET b"),
+        resp2.ask("GET b"),
         "-ERR Can't execute 'get': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
     );
-    assert_eq!(two.ask("PING"), "[pong ]");
-    assert_eq!(two.ask("PING x"), "[pong x]");
-    assert_eq!(two.ask("UNSUBSCRIBE"), "[unsubscribe a 0]");
-    assert_eq!(two.ask("UNSUBSCRIBE"), "[unsubscribe nil 0]");
-    assert_eq!(two.ask("PING"), "PONG");
-    three.ask("HELLO 3");
-    assert_eq!(three.ask("SUBSCRIBE a"), "[subscribe a 1]");
-    assert_eq!(three.ask("SET b 1"), "OK");
-    assert_eq!(three.ask("PUBLISH a x"), "1");
-    assert_eq!(three.reply(), "[message a x]", "its own message follows the reply");
-    assert_eq!(three.ask("RESET"), "RESET");
-    assert_eq!(two.ask("PUBLISH a x"), "0");
+    assert_eq!(resp2.ask("PING"), "[pong ]");
+    assert_eq!(resp2.ask("PING x"), "[pong x]");
+    assert_eq!(resp2.ask("UNSUBSCRIBE"), "[unsubscribe a 0]");
+    assert_eq!(resp2.ask("UNSUBSCRIBE"), "[unsubscribe nil 0]");
+    assert_eq!(resp2.ask("PING"), "PONG");
+    resp3.ask("HELLO 3");
+    assert_eq!(resp3.ask("SUBSCRIBE a"), "[subscribe a 1]");
+    assert_eq!(resp3.ask("SET b 1"), "OK");
+    assert_eq!(resp3.ask("PUBLISH a x"), "1");
+    assert_eq!(resp3.reply(), "[message a x]", "its own message follows the reply");
+    assert_eq!(resp3.ask("RESET"), "RESET");
+    assert_eq!(resp2.ask("PUBLISH a x"), "0");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_transaction_publishes_when_it_is_executed() {
 }
 
 #[test]
-fn channels_of_a_shard_are_where_their_slot_is() {
+fn shard_channels_are_served_by_the_owner_of_their_slot() {
     let mut node = Node::primary();
     let (mut subscriber, mut publisher) = (node.connect(), node.connect());
     assert_eq!(subscriber.ask("SSUBSCRIBE b {b}2"), "[ssubscribe b 1]");
@@ -114,7 +114,7 @@ fn channels_of_a_shard_are_where_their_slot_is() {
 }
 
 #[test]
-fn subscribers_of_a_retired_member_hear_everything_until_it_ends() {
+fn subscribers_of_a_retired_member_get_all_messages_until_it_exits() {
     let mut node = Node::primary();
     let (mut subscriber, mut late) = (node.connect(), node.connect());
     subscriber.ask("SUBSCRIBE a");
@@ -135,12 +135,12 @@ fn subscribers_of_a_retired_member_hear_everything_until_it_ends() {
     node.handle.take().unwrap().shutdown();
     // The member closes without sending `unsubscribe`: clients would treat that as their own request, and would not
     // resubscribe elsewhere.
-    subscriber.expect_end();
-    late.expect_end();
+    subscriber.expect_eof();
+    late.expect_eof();
 }
 
 #[test]
-fn a_retired_member_tells_its_subscribers_of_another_one_before_it_ends() {
+fn a_retired_member_redirects_its_subscribers_before_it_exits() {
     let mut node = Node::primary();
     let (mut subscriber, mut other) = (node.connect(), node.connect());
     subscriber.ask("SUBSCRIBE foo");
@@ -150,11 +150,11 @@ fn a_retired_member_tells_its_subscribers_of_another_one_before_it_ends() {
     node.publish(|state| state.phase = Phase::Frozen);
     node.retire_me();
     assert!(!node.shared.redirect_subscribers().is_zero());
-    subscriber.expect_end();
+    subscriber.expect_eof();
     for request in ["SUBSCRIBE foo", "PSUBSCRIBE foo"] {
         let mut again = node.connect();
         assert!(again.ask(request).starts_with("-MOVED 12182 "), "{request}");
-        again.expect_end();
+        again.expect_eof();
     }
     assert!(node.connect().ask("CLUSTER NODES").contains("master"));
     assert_eq!(other.ask("SUBSCRIBE bar"), "[subscribe bar 2]", "it finds its way by itself");
@@ -169,7 +169,7 @@ fn a_member_without_subscribers_waits_for_none() {
 }
 
 #[test]
-fn who_works_while_subscribed_is_sent_away_in_a_pause() {
+fn a_subscriber_that_also_sends_requests_is_closed_only_in_a_pause() {
     // This is retried, because a busy machine may stall this thread, which counts as a pause.
     let works_without_a_pause = || {
         let mut node = Node::with(|config| config.cluster_mode = false);
@@ -178,7 +178,7 @@ fn who_works_while_subscribed_is_sent_away_in_a_pause() {
         let mut last_sent = Instant::now();
         client.ask("SUBSCRIBE __keyevent@0__:set");
         node.hand_over();
-        client.stream.set_read_timeout(Some(super::harness::PATIENCE)).unwrap();
+        client.stream.set_read_timeout(Some(super::harness::TIMEOUT)).unwrap();
         for _ in 0..100 {
             let (sent, mut reply) = (Instant::now(), [0; 7]);
             if client.stream.write_all(b"ECHO x\r\n").and_then(|()| client.stream.read_exact(&mut reply)).is_err() {
@@ -189,14 +189,14 @@ fn who_works_while_subscribed_is_sent_away_in_a_pause() {
             last_sent = sent;
             std::thread::sleep(Duration::from_millis(2));
         }
-        client.expect_end();
+        client.expect_eof();
         true
     };
     assert!((0..20).any(|_| works_without_a_pause()));
 }
 
 #[test]
-fn clients_that_look_for_it_hear_of_new_roles() {
+fn subscribers_of_the_booksleeve_channel_are_notified_of_role_changes() {
     let mut node = Node::primary();
     let (mut listener, mut other) = (node.connect(), node.connect());
     listener.ask("SUBSCRIBE __Booksleeve_MasterChanged");
@@ -204,14 +204,14 @@ fn clients_that_look_for_it_hear_of_new_roles() {
     node.publish_ring(|_| {});
     listener.expect_silence();
     node.hand_over();
-    let news = "[message __Booksleeve_MasterChanged *]";
-    assert_eq!(listener.reply(), news);
-    assert_eq!(listener.reply(), news, "once more, for who was reading the roles already");
+    let message = "[message __Booksleeve_MasterChanged *]";
+    assert_eq!(listener.reply(), message);
+    assert_eq!(listener.reply(), message, "once more, for who was reading the roles already");
     other.expect_silence();
 }
 
 #[test]
-fn who_only_publishes_uses_the_member() {
+fn publishing_counts_as_use_of_the_member() {
     for request in ["PUBLISH b x", "SPUBLISH b x"] {
         let node = Node::primary();
         let mut publisher = node.connect();
@@ -223,13 +223,13 @@ fn who_only_publishes_uses_the_member() {
 }
 
 #[test]
-fn who_listens_to_keys_is_sent_away_when_another_member_changes_them() {
+fn keyspace_subscribers_are_disconnected_after_a_handover() {
     let mut node = Node::primary();
     let (mut listener, mut subscriber) = (node.connect(), node.connect());
     listener.ask("PSUBSCRIBE __keyevent@0__:*");
     subscriber.ask("SUBSCRIBE a");
     node.hand_over();
-    listener.expect_end();
+    listener.expect_eof();
     subscriber.expect_silence();
     // A client that subscribes at a replica is assumed to do so on purpose, and stays connected.
     let mut listener = node.connect();
@@ -238,7 +238,7 @@ fn who_listens_to_keys_is_sent_away_when_another_member_changes_them() {
 }
 
 #[test]
-fn messages_do_not_go_with_the_replies_that_are_not_wanted() {
+fn client_reply_skip_does_not_drop_push_messages() {
     let node = Node::primary();
     let mut client = node.connect();
     client.ask("HELLO 3");
@@ -252,7 +252,7 @@ fn messages_do_not_go_with_the_replies_that_are_not_wanted() {
 }
 
 #[test]
-fn what_other_members_publish_is_delivered() {
+fn messages_from_other_members_are_delivered() {
     let node = Node::primary();
     let mut subscriber = node.connect();
     subscriber.ask("SUBSCRIBE a");

@@ -8,7 +8,7 @@ use super::harness::{Client, Node};
 use crate::support::cluster::{Cluster, SHAPE, Shape};
 
 /// Requests a refill token for `b`, a key of the first shard.
-const ASK: &str = "GETEX b FILL 600 WAIT 600";
+const GET_TOKEN: &str = "GETEX b FILL 600 WAIT 600";
 const FIRST: ShardId = ShardId(0);
 
 fn token_in(reply: &str) -> String {
@@ -21,13 +21,13 @@ fn refill(client: &mut Client, token: &str) -> String {
 }
 
 #[test]
-fn a_wait_ends_with_its_time_with_the_next_token_or_with_the_value() {
+fn a_refill_wait_ends_with_a_timeout_the_next_token_or_the_value() {
     let node = Node::primary();
     let [mut first, mut second, mut third] = [(); 3].map(|()| node.connect());
-    let old = token_in(&first.ask(ASK));
+    let old = token_in(&first.ask(GET_TOKEN));
     assert_eq!(second.ask("GETEX b FILL 600 WAIT 0.01"), "[nil nil]");
     for (client, count) in [(&mut second, 1), (&mut third, 2)] {
-        client.send(ASK);
+        client.send(GET_TOKEN);
         until("it waits", || node.engine.waiter_count() == count);
     }
     assert_eq!(first.ask("DEL b"), "0");
@@ -46,7 +46,7 @@ fn transactions_and_scripts_use_tokens_and_never_wait() {
     let token = token_in(&client.ask(&format!("EVAL return({call}) 1 b")));
     assert_eq!(client.ask(&format!("EVAL return({call}) 1 b")), "[nil nil]");
     let set = format!("SET b row IFTOKEN {token}");
-    for request in ["MULTI", ASK, &set, "DEL b", &set] {
+    for request in ["MULTI", GET_TOKEN, &set, "DEL b", &set] {
         client.ask(request);
     }
     assert_eq!(client.ask("EXEC"), "[[nil nil] OK 1 nil]");
@@ -60,23 +60,23 @@ fn a_user_who_may_not_write_a_key_neither_holds_nor_stores_its_refill() {
     let (mut admin, mut reader) = (node.connect(), node.connect());
     assert_eq!(admin.ask("ACL SETUSER reader on nopass +@all %R~*"), "OK");
     assert_eq!(reader.ask("AUTH reader any"), "OK");
-    assert!(reader.ask(ASK).starts_with("-NOPERM"));
-    let token = token_in(&admin.ask(ASK));
+    assert!(reader.ask(GET_TOKEN).starts_with("-NOPERM"));
+    let token = token_in(&admin.ask(GET_TOKEN));
     assert!(refill(&mut reader, &token).starts_with("-NOPERM"));
     assert_eq!(refill(&mut admin, &token), "OK");
 }
 
 #[test]
-fn with_cluster_mode_off_a_forwarded_wait_goes_on_at_the_next_primary() {
+fn with_cluster_mode_off_a_forwarded_wait_continues_at_the_next_primary() {
     let mut pair = Pair::with(|_| {});
     let (mut holder, mut waiter) = (pair.first.connect(), pair.second.connect());
     assert_eq!([holder.ask("SELECT 3"), waiter.ask("SELECT 3")], ["OK"; 2]);
-    token_in(&holder.ask(ASK));
-    waiter.send(ASK);
+    token_in(&holder.ask(GET_TOKEN));
+    waiter.send(GET_TOKEN);
     until("it waits", || pair.first.engine.waiter_count() == 1);
     pair.hand_over();
     let token = token_in(&waiter.reply());
-    holder.send(ASK);
+    holder.send(GET_TOKEN);
     until("it waits", || pair.second.engine.waiter_count() == 1);
     assert_eq!(refill(&mut pair.first.connect(), &token), "nil", "in another database");
     assert_eq!(refill(&mut waiter, &token), "OK");
@@ -85,10 +85,10 @@ fn with_cluster_mode_off_a_forwarded_wait_goes_on_at_the_next_primary() {
 
 /// Moves the key to another member and back, and checks that older tokens are refused. The key is deleted while the
 /// other member serves it, which leaves no record for the first member. Both clients connect to `port`.
-fn there_and_back(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn()) {
+fn check_round_trip(cluster: &Cluster, port: u16, there: impl Fn(), back: impl Fn()) {
     let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
-    let before = token_in(&holder.ask(ASK));
-    waiter.send(ASK);
+    let before = token_in(&holder.ask(GET_TOKEN));
+    waiter.send(GET_TOKEN);
     until("it waits", || home.engine.waiter_count() == 1);
     assert_eq!(holder.ask("GET b"), "nil", "the wait holds nobody else up");
     there();
@@ -106,7 +106,7 @@ fn a_primary_that_comes_back_accepts_no_old_token() {
     let cluster = Cluster::new("tokens-handover", Shape { shards: 2, members: 2, ..SHAPE });
     let hand_over = || cluster.hand_over(FIRST);
     // The former primary forwards the requests of these clients.
-    there_and_back(&cluster, cluster.primary_of(FIRST).port(), hand_over, hand_over);
+    check_round_trip(&cluster, cluster.primary_of(FIRST).port(), hand_over, hand_over);
 }
 
 #[test]
@@ -115,5 +115,5 @@ fn a_slot_that_comes_back_accepts_no_old_token() {
     let slots = SlotRange { first: Slot::new(3_200).unwrap(), last: Slot::of_key(b"b") };
     let there = || cluster.move_slots(slots, FIRST, ShardId(1));
     let back = || cluster.move_slots(slots, ShardId(1), FIRST);
-    there_and_back(&cluster, cluster.members[0].outside_port(), there, back);
+    check_round_trip(&cluster, cluster.members[0].proxy_port(), there, back);
 }

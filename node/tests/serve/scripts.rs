@@ -7,7 +7,7 @@ use ringmaster_replica::Phase;
 use ringmaster_ring::{FeatureLevel, Seq};
 
 use super::forwarding::until;
-use super::harness::{Client, Node, PATIENCE};
+use super::harness::{Client, Node, TIMEOUT};
 
 const BUSY: &str = "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
 
@@ -40,7 +40,7 @@ fn a_rate_limiter_counts_in_one_record() {
 }
 
 #[test]
-fn errors_and_refusals_are_those_of_redis() {
+fn script_errors_match_redis() {
     let node = Node::primary();
     let mut client = node.connect();
     client.ask("SET b text");
@@ -76,7 +76,7 @@ fn errors_and_refusals_are_those_of_redis() {
 }
 
 #[test]
-fn a_script_without_declared_keys_gets_what_it_asks_for() {
+fn a_script_may_access_undeclared_keys() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(eval(&mut client, "redis.call('SET', 'b', ARGV[1]) return redis.call('GET', 'b')", &["0", "x"]), "x");
@@ -113,7 +113,7 @@ fn a_script_may_use_every_key_that_its_member_serves() {
 }
 
 #[test]
-fn a_script_has_one_time_to_the_microsecond() {
+fn time_is_constant_within_a_script_and_has_microsecond_resolution() {
     let node = Node::primary();
     let mut client = node.connect();
     let body = "local a = redis.call('TIME') for i = 1, 1e5 do end local b = redis.call('TIME') return {a[1] == b[1] and a[2] == b[2], a[2]}";
@@ -163,7 +163,7 @@ fn scripts_publish_to_the_channels_of_their_shard() {
 }
 
 #[test]
-fn scripts_ask_about_the_member() {
+fn scripts_can_call_info() {
     let node = Node::primary();
     let mut client = node.connect();
     client.ask("SET b 1");
@@ -181,7 +181,7 @@ fn scripts_ask_about_the_member() {
 }
 
 #[test]
-fn a_script_serves_who_waits_and_never_waits() {
+fn a_script_unblocks_blocked_clients_and_never_blocks_itself() {
     let node = Node::primary();
     let (mut waiting, mut client) = (node.connect(), node.connect());
     waiting.send("BLPOP b 0");
@@ -196,7 +196,7 @@ fn a_script_serves_who_waits_and_never_waits() {
 }
 
 #[test]
-fn replies_are_gated_and_reads_run_again() {
+fn a_script_waits_for_its_commit_and_is_redirected_after_a_handover() {
     let mut node = Node::primary();
     let mut client = node.connect();
     let body = "return redis.call('SET', KEYS[1], 1)";
@@ -213,14 +213,14 @@ fn replies_are_gated_and_reads_run_again() {
 }
 
 #[test]
-fn a_reply_that_takes_for_ever_to_write_is_ended_as_its_script_would_be() {
+fn a_script_whose_reply_takes_forever_to_encode_causes_busy_and_can_be_killed() {
     let node = one_thread(50);
     let (mut client, mut other) = (node.connect(), node.connect());
     let body = "local t = {} for i = 1, 60 do t = {t, t} end return t";
     client.send_args(&[b"EVAL", body.as_bytes(), b"1", b"b"]);
     let began = Instant::now();
     while other.ask("GET b") != format!("-{BUSY}") {
-        assert!(began.elapsed() < PATIENCE, "nobody is told that it takes long");
+        assert!(began.elapsed() < TIMEOUT, "nobody is told that it takes long");
     }
     assert_eq!(other.ask("PING"), "PONG");
     assert_eq!(other.ask("SCRIPT KILL"), "OK");
@@ -237,7 +237,7 @@ fn one_thread(busy_reply_threshold_ms: u64) -> Node {
 }
 
 #[test]
-fn a_script_that_does_not_end_stops_only_those_who_need_its_keys_until_it_is_killed() {
+fn an_endless_script_blocks_only_clients_that_need_its_keys_until_it_is_killed() {
     let node = one_thread(0);
     let (mut looping, mut other, mut waiting) = (node.connect(), node.connect(), node.connect());
     assert_eq!(other.ask("SET 2 1"), "OK");
@@ -260,7 +260,7 @@ fn a_script_that_does_not_end_stops_only_those_who_need_its_keys_until_it_is_kil
 /// A thread must never block on the lanes of a script that it has suspended itself, because no other thread would
 /// resume the script.
 #[test]
-fn no_request_waits_for_a_script_that_its_own_thread_has_left_half_way() {
+fn no_request_deadlocks_on_a_script_that_its_own_thread_has_suspended() {
     for (cluster_mode, keys) in [(true, "1"), (false, "0")] {
         let node = Node::with(|config| {
             config.threads = 1;
@@ -310,12 +310,12 @@ fn no_request_waits_for_a_script_that_its_own_thread_has_left_half_way() {
         assert!(looping.reply().contains("Script killed"));
         // The waiting requests are served now, in any order.
         assert!(queueing.reply().starts_with('['));
-        assert!(clients[0].reply_within(PATIENCE).is_some(), "GET b");
+        assert!(clients[0].reply_within(TIMEOUT).is_some(), "GET b");
     }
 }
 
 #[test]
-fn as_many_scripts_as_a_thread_runs_at_once_share_it_and_the_next_is_told() {
+fn a_thread_runs_four_scripts_at_once_and_a_fifth_gets_busy() {
     let node = one_thread(0);
     let mut looping: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     for client in &mut looping {
@@ -349,7 +349,7 @@ fn a_script_that_has_written_is_not_killed_and_its_effects_are_one_record() {
 }
 
 #[test]
-fn a_script_that_has_not_written_does_not_hold_up_a_handover() {
+fn a_script_that_has_not_written_does_not_delay_a_handover() {
     let mut node = one_thread(5_000);
     let (mut looping, mut transaction) = (node.connect(), node.connect());
     looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
@@ -367,7 +367,7 @@ fn a_script_that_has_not_written_does_not_hold_up_a_handover() {
 }
 
 #[test]
-fn the_client_of_a_running_script_may_go_and_so_may_its_thread() {
+fn a_running_script_survives_its_clients_disconnect_and_does_not_block_shutdown() {
     let mut node = one_thread(5_000);
     let mut looping = node.connect();
     looping.send_args(&[b"EVAL", b"while true do pcall(function() while true do end end) end", b"1", b"b"]);
@@ -379,7 +379,7 @@ fn the_client_of_a_running_script_may_go_and_so_may_its_thread() {
 }
 
 #[test]
-fn a_script_that_promised_to_write_nothing_is_held_to_it_by_evalsha_too() {
+fn the_no_writes_flag_is_enforced_by_evalsha_too() {
     let node = Node::primary();
     let mut client = node.connect();
     let body: &[u8] = b"#!lua flags=no-writes\nreturn redis.call('SET', KEYS[1], 'x')";
@@ -393,7 +393,7 @@ fn a_script_that_promised_to_write_nothing_is_held_to_it_by_evalsha_too() {
 }
 
 #[test]
-fn what_transactions_refuse_scripts_are_refused_too() {
+fn scripts_get_the_same_arity_checks_as_transactions() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("MULTI"), "OK");
@@ -409,7 +409,7 @@ fn what_transactions_refuse_scripts_are_refused_too() {
 }
 
 #[test]
-fn a_script_may_ask_about_its_member_where_that_needs_no_lane() {
+fn a_script_may_call_server_commands_that_need_no_lane() {
     let node = Node::primary();
     let mut client = node.connect();
     for request in ["CLUSTER KEYSLOT b", "CLUSTER MYID", "SLOWLOG GET 0", "COMMANDLOG LEN large-reply", "LASTSAVE"] {
@@ -425,7 +425,7 @@ fn a_script_may_ask_about_its_member_where_that_needs_no_lane() {
 }
 
 #[test]
-fn a_script_is_shown_by_its_id() {
+fn script_show_returns_a_script_by_its_id() {
     let node = Node::primary();
     let mut client = node.connect();
     let id = client.send_args(&[b"SCRIPT", b"LOAD", b"return 1"]).reply();
@@ -448,7 +448,7 @@ fn loaded_scripts_take_a_quarter_of_the_memory_at_most() {
 }
 
 #[test]
-fn a_pause_of_writes_holds_back_only_scripts_that_may_write() {
+fn client_pause_write_delays_only_scripts_that_may_write() {
     let node = Node::primary();
     let (mut admin, mut client) = (node.connect(), node.connect());
     assert_eq!(admin.ask("CLIENT PAUSE 600000 WRITE"), "OK");

@@ -4,7 +4,7 @@ use redis::Commands;
 use ringmaster_node::serve::Replication;
 use ringmaster_ring::{Position, ReplicaStatus, Seq};
 
-use super::control_plane::Replicas;
+use super::control_plane::FakeReplicas;
 use super::harness::{Node, OTHER};
 
 #[test]
@@ -23,7 +23,7 @@ fn an_ordinary_client_reads_and_writes() {
 }
 
 #[test]
-fn nothing_is_served_without_the_password_and_either_of_two_is_right() {
+fn nothing_is_served_without_a_password_and_either_of_two_is_accepted() {
     let node = Node::primary();
     node.shared.acl().set_passwords(["old", "new"]);
     let mut client = node.connect();
@@ -41,7 +41,7 @@ fn nothing_is_served_without_the_password_and_either_of_two_is_right() {
 }
 
 #[test]
-fn where_no_password_is_set_giving_one_is_a_mistake() {
+fn auth_fails_if_no_password_is_set() {
     let node = Node::primary();
     assert!(node.connect().ask("AUTH x").starts_with("-ERR AUTH <password> called without any password configured"));
 }
@@ -61,10 +61,10 @@ fn connections_can_be_named_listed_and_killed() {
     let list = two.ask("CLIENT LIST");
     assert_eq!(list.lines().count(), 2, "{list}");
     let line = list.lines().find(|line| line.starts_with(&format!("id={id} "))).unwrap();
-    for shown in
+    for field in
         ["name=worker", "cmd=client|id", "resp=2", "lib-name=redis-py", "lib-ver=8.1", "user=default", "flags=N"]
     {
-        assert!(line.split(' ').any(|part| part == shown), "{shown} in {line}");
+        assert!(line.split(' ').any(|part| part == field), "{field} in {line}");
     }
     assert!(two.ask("CLIENT INFO").contains("cmd=client|info"));
     assert_eq!(two.ask(&format!("CLIENT KILL ID {id}")), "1");
@@ -85,7 +85,7 @@ fn replies_can_be_turned_off() {
 }
 
 #[test]
-fn commands_are_described() {
+fn command_subcommands_describe_commands_and_their_keys() {
     let node = Node::primary();
     let mut client = node.connect();
     let count: usize = client.ask("COMMAND COUNT").parse().unwrap();
@@ -121,7 +121,7 @@ fn info_has_the_fields_that_clients_and_exporters_read() {
         "keyspace_misses:1",
         "total_connections_received:1",
     ] {
-        assert!(info.lines().any(|shown| shown == line), "{line} in {info}");
+        assert!(info.lines().any(|field| field == line), "{line} in {info}");
     }
     let stats = client.ask("INFO commandstats");
     assert!(stats.contains("cmdstat_get:calls=2,") && !stats.contains("redis_version"), "{stats}");
@@ -133,11 +133,11 @@ fn info_has_the_fields_that_clients_and_exporters_read() {
 }
 
 #[test]
-fn the_copies_are_shown_and_waited_for() {
+fn replicas_are_counted_by_wait_and_listed_by_info_and_role() {
     let node = Node::primary();
     let copies = std::sync::Arc::new(std::sync::Mutex::new(Seq(0)));
     let acknowledged = std::sync::Arc::clone(&copies);
-    node.shared.attach(Replicas(move || Replication {
+    node.shared.attach(FakeReplicas(move || Replication {
         copies: vec![ReplicaStatus {
             copy: OTHER,
             acknowledged: Position { seq: *acknowledged.lock().unwrap(), ..Position::default() },
@@ -161,9 +161,9 @@ fn the_copies_are_shown_and_waited_for() {
 }
 
 #[test]
-fn a_copy_that_is_not_in_sync_is_neither_named_nor_counted() {
+fn a_replica_that_is_not_in_sync_is_neither_listed_nor_counted() {
     let node = Node::primary();
-    node.shared.attach(Replicas(|| Replication {
+    node.shared.attach(FakeReplicas(|| Replication {
         copies: vec![ReplicaStatus {
             copy: OTHER,
             acknowledged: Position::default(),

@@ -6,22 +6,22 @@ use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::OnProposed;
 use ringmaster_ring::{Author, Command, ConfigChange, FeatureLevel, Rejection, Ring};
 
-use super::control_plane::Proposals;
+use super::control_plane::FakeProposals;
 use super::forwarding::{Pair, until};
-use super::harness::{Client, Node, PATIENCE, SILENCE};
+use super::harness::{Client, Node, SILENCE, TIMEOUT};
 
 const EVENTS: &str = "CONFIG GET notify-keyspace-events";
 
 /// Repeats `request` until it gets the `expected` reply. One thread of a member applies settings, and the client may be
 /// served by another.
-pub fn until_it_is(client: &mut Client, question: &str, answer: &str) {
+pub fn until_reply(client: &mut Client, request: &str, expected: &str) {
     let began = std::time::Instant::now();
     loop {
-        let given = client.ask(question);
-        if given == answer {
+        let reply = client.ask(request);
+        if reply == expected {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{question} is {given}, not {answer}");
+        assert!(began.elapsed() < TIMEOUT, "{request} is {reply}, not {expected}");
     }
 }
 
@@ -38,7 +38,7 @@ impl Cluster {
         let (propose, proposals) = channel();
         for node in [&pair.first, &pair.second] {
             let propose = propose.clone();
-            node.shared.attach(Proposals(propose));
+            node.shared.attach(FakeProposals(propose));
         }
         Self { pair, proposals }
     }
@@ -48,8 +48,8 @@ impl Cluster {
     }
 
     /// Waits for the next proposal, and commits or rejects it.
-    pub fn lead(&mut self) {
-        let proposal = self.proposals.recv_timeout(PATIENCE).unwrap();
+    pub fn decide_next(&mut self) {
+        let proposal = self.proposals.recv_timeout(TIMEOUT).unwrap();
         self.decide(proposal);
     }
 
@@ -74,7 +74,7 @@ impl Cluster {
     /// Sends CONFIG SET, commits the resulting proposal, and returns the reply.
     fn set(&mut self, client: &mut Client, words: &str) -> String {
         client.send(&format!("CONFIG SET {words}"));
-        self.lead();
+        self.decide_next();
         client.reply()
     }
 
@@ -84,14 +84,14 @@ impl Cluster {
 }
 
 #[test]
-fn what_is_set_at_one_member_holds_at_all() {
+fn config_set_at_one_member_applies_to_all() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.second.connect();
     assert_eq!(cluster.set(&mut client, "notify-keyspace-events Ex slowlog-max-len 7"), "OK");
     assert_eq!(client.ask(EVENTS), "[notify-keyspace-events xE]", "at the primary");
     cluster.pair.hand_over();
-    until_it_is(&mut client, EVENTS, "[notify-keyspace-events xE]");
-    until_it_is(&mut client, "CONFIG GET slowlog-max-len", "[slowlog-max-len 7]");
+    until_reply(&mut client, EVENTS, "[notify-keyspace-events xE]");
+    until_reply(&mut client, "CONFIG GET slowlog-max-len", "[slowlog-max-len 7]");
     // Applications repeat their CONFIG SET at each start, which must not cause a proposal.
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), "OK");
     // Setting a fixed option to its current value is allowed, and causes no proposal either.
@@ -100,7 +100,7 @@ fn what_is_set_at_one_member_holds_at_all() {
 }
 
 #[test]
-fn a_new_member_has_it_before_it_serves_its_first_client() {
+fn a_new_member_has_the_settings_before_it_serves_its_first_client() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     cluster.set(&mut client, "notify-keyspace-events Ex");
@@ -110,22 +110,22 @@ fn a_new_member_has_it_before_it_serves_its_first_client() {
 }
 
 #[test]
-fn two_clients_who_set_something_at_once_both_succeed() {
+fn two_concurrent_config_sets_both_succeed() {
     let mut cluster = Cluster::new();
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     one.send("CONFIG SET notify-keyspace-events Ex");
     other.send("CONFIG SET timeout 100");
     // Both proposals are based on the same ring, so one of them is rejected and proposed again.
-    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
+    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(TIMEOUT).unwrap());
     both.into_iter().for_each(|proposal| cluster.decide(proposal));
-    cluster.lead();
+    cluster.decide_next();
     assert_eq!((one.reply(), other.reply()), ("OK".into(), "OK".into()));
     assert_eq!(cluster.ring().config.settings.len(), 2);
     cluster.expect_no_proposal();
 }
 
 #[test]
-fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
+fn clients_cannot_change_a_setting_of_the_resource_and_removing_it_restores_the_default() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     let configure = |cluster: &mut Cluster, settings: &[(&str, &str)]| {
@@ -137,7 +137,7 @@ fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
     };
     let before = client.ask("CONFIG GET timeout");
     configure(&mut cluster, &[("notify-keyspace-events", "KEA"), ("timeout", "77"), ("of-a-later-version", "1")]);
-    until_it_is(&mut client, "CONFIG GET timeout", "[timeout 77]");
+    until_reply(&mut client, "CONFIG GET timeout", "[timeout 77]");
     let refused = "-ERR CONFIG SET failed - the CacheCluster sets notify-keyspace-events: change it there";
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events Ex"), refused);
     for (line, reply) in [("MULTI", "OK"), ("CONFIG SET timeout 1", "QUEUED")] {
@@ -149,15 +149,15 @@ fn what_the_resource_sets_is_not_for_clients_and_has_its_default_afterwards() {
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events AKE timeout 77"), "OK");
     cluster.expect_no_proposal();
     configure(&mut cluster, &[("notify-keyspace-events", "KEA")]);
-    until_it_is(&mut client, "CONFIG GET timeout", &before);
+    until_reply(&mut client, "CONFIG GET timeout", &before);
 }
 
 #[test]
-fn without_a_leader_the_client_is_told() {
+fn config_set_fails_without_a_leader() {
     let cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     client.send("CONFIG SET timeout 5").expect_silence();
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Unknown);
+    cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
     assert_eq!(client.reply(), "-ERR CONFIG SET failed - the ring has no leader at present: try again");
     assert_eq!(client.ask("PING"), "PONG");
 }
@@ -170,7 +170,7 @@ fn a_transaction_does_not_wait_for_the_ring() {
         assert_eq!(client.ask(line), reply);
     }
     assert_eq!(client.ask("CONFIG GET timeout"), "[timeout 9]");
-    cluster.lead();
+    cluster.decide_next();
     assert_eq!(cluster.ring().config.settings["timeout"].value, "9");
 }
 
@@ -182,48 +182,48 @@ fn set_in_transaction(client: &mut Client, settings: &[&str]) -> String {
 }
 
 impl Cluster {
-    fn lead_until(&mut self, name: &str, value: &str) {
+    fn decide_until(&mut self, name: &str, value: &str) {
         while self.ring().config.settings.get(name).is_none_or(|set| set.value != value) {
-            self.lead();
+            self.decide_next();
         }
     }
 }
 
 #[test]
-fn all_that_a_transaction_sets_reaches_the_ring_also_without_a_leader_at_first() {
+fn all_settings_of_a_transaction_reach_the_ring_even_if_it_has_no_leader_at_first() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     assert_eq!(set_in_transaction(&mut client, &["timeout 900", "notify-keyspace-events Ex"]), "[OK OK]");
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Unknown);
-    let stale = cluster.proposals.recv_timeout(PATIENCE).unwrap();
+    cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
+    let stale = cluster.proposals.recv_timeout(TIMEOUT).unwrap();
     let (if_version, settings) = (cluster.ring().config.version, [("hz".to_owned(), "10".to_owned())].into());
     cluster.decide((Command::Config(ConfigChange { if_version, author: Author::Client, settings }), Box::new(drop)));
     cluster.decide(stale);
-    cluster.lead_until("timeout", "900");
-    cluster.lead_until("notify-keyspace-events", "xE");
+    cluster.decide_until("timeout", "900");
+    cluster.decide_until("notify-keyspace-events", "xE");
 }
 
 #[test]
-fn the_last_value_holds_although_the_ring_had_it_before_the_transaction() {
+fn the_last_value_wins_even_if_the_ring_had_it_before_the_transaction() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     assert_eq!(cluster.set(&mut client, "timeout 500"), "OK");
     assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
-    let of_transaction = cluster.proposals.recv_timeout(PATIENCE).unwrap();
+    let delayed = cluster.proposals.recv_timeout(TIMEOUT).unwrap();
     assert_eq!(client.ask("CONFIG SET timeout 500"), "OK");
-    cluster.decide(of_transaction);
-    cluster.lead_until("timeout", "500");
+    cluster.decide(delayed);
+    cluster.decide_until("timeout", "500");
     assert_eq!(client.ask("CONFIG GET timeout"), "[timeout 500]");
 }
 
 #[test]
-fn what_the_ring_refuses_of_a_transaction_is_taken_back() {
+fn a_transactions_setting_is_rolled_back_if_the_ring_rejects_it() {
     let cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     let before = client.ask("CONFIG GET timeout");
     assert_eq!(set_in_transaction(&mut client, &["timeout 900"]), "[OK]");
     let too_many = Rejection::BadSettings { why: "too many".to_owned() };
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Rejected(too_many));
+    cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Rejected(too_many));
     let client = std::cell::RefCell::new(client);
     until("it has its default", || client.borrow_mut().ask("CONFIG GET timeout") == before);
 }

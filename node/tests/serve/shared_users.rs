@@ -5,20 +5,20 @@ use ringmaster_node::peer::ProposalOutcome;
 use ringmaster_node::serve::UserFiles;
 use ringmaster_ring::{Author, Command, Feature, FeatureLevel, UserRules, UsersChange};
 
-use super::harness::{Client, Node, PATIENCE};
-use super::shared_settings::{Cluster, until_it_is};
+use super::harness::{Client, Node, TIMEOUT};
+use super::shared_settings::{Cluster, until_reply};
 
-const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
+const WRONGPASS: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 
 /// Sends an ACL command, commits the resulting proposal, and returns the reply.
 fn change(cluster: &mut Cluster, client: &mut Client, words: &str) -> String {
     client.send(&format!("ACL {words}"));
-    cluster.lead();
+    cluster.decide_next();
     client.reply()
 }
 
 /// Sets the users that the `CacheCluster` defines.
-fn name_in_resource(cluster: &mut Cluster, users: &[(&str, &str)]) {
+fn set_resource_users(cluster: &mut Cluster, users: &[(&str, &str)]) {
     let users = users.iter().map(|(name, rules)| ((*name).to_owned(), UserRules((*rules).to_owned())));
     let (if_version, author) = (cluster.ring().users.version, Author::Resource);
     let change = UsersChange { if_version, author, users: users.collect(), deleted: Default::default() };
@@ -27,21 +27,21 @@ fn name_in_resource(cluster: &mut Cluster, users: &[(&str, &str)]) {
 }
 
 #[test]
-fn who_is_made_at_one_member_is_let_in_at_all() {
+fn a_user_created_at_one_member_can_log_in_at_all() {
     let mut cluster = Cluster::new();
     let (mut here, mut there) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     assert_eq!(change(&mut cluster, &mut here, "SETUSER ann on >old ~k* &* +@all"), "OK");
-    until_it_is(&mut there, "AUTH ann old", "OK");
+    until_reply(&mut there, "AUTH ann old", "OK");
     assert_eq!((there.ask("ACL WHOAMI"), there.ask("SET k v")), ("ann".into(), "OK".into()));
     assert_eq!(here.ask("ACL LIST"), there.ask("ACL LIST"));
     assert_eq!(here.ask("ACL GETUSER ann"), there.ask("ACL GETUSER ann"));
     // Rotate the password: both are valid for a while.
     let mut second = cluster.pair.second.connect();
     assert_eq!(change(&mut cluster, &mut second, "SETUSER ann >new"), "OK");
-    until_it_is(&mut here, "AUTH ann new", "OK");
+    until_reply(&mut here, "AUTH ann new", "OK");
     assert_eq!(cluster.pair.first.connect().ask("AUTH ann old"), "OK");
     assert_eq!(change(&mut cluster, &mut second, "SETUSER ann <old"), "OK");
-    until_it_is(&mut cluster.pair.first.connect(), "AUTH ann old", WRONG);
+    until_reply(&mut cluster.pair.first.connect(), "AUTH ann old", WRONGPASS);
     assert_eq!(there.ask("GET k"), "v", "a connection outlives its password");
     // Applications repeat their ACL SETUSER at each start, which must not cause a proposal.
     assert_eq!(second.ask("ACL SETUSER ann on >new ~k* &* +@all"), "OK");
@@ -49,14 +49,14 @@ fn who_is_made_at_one_member_is_let_in_at_all() {
 }
 
 #[test]
-fn who_is_deleted_at_one_member_is_gone_at_all() {
+fn a_user_deleted_at_one_member_is_deleted_at_all() {
     let mut cluster = Cluster::new();
     let mut admin = cluster.pair.first.connect();
     assert_eq!(change(&mut cluster, &mut admin, "SETUSER ann on nopass ~* +@all"), "OK");
     assert_eq!(change(&mut cluster, &mut admin, "SETUSER bob on nopass ~* +@all"), "OK");
     let (mut ann, mut bob) = (cluster.pair.second.connect(), cluster.pair.first.connect());
-    until_it_is(&mut ann, "AUTH ann x", "OK");
-    until_it_is(&mut bob, "AUTH bob x", "OK");
+    until_reply(&mut ann, "AUTH ann x", "OK");
+    until_reply(&mut bob, "AUTH bob x", "OK");
     assert_eq!(change(&mut cluster, &mut admin, "DELUSER nobody ann"), "1");
     ann.expect_closed();
     assert_eq!(admin.ask("ACL DELUSER nobody"), "0");
@@ -68,7 +68,7 @@ fn who_is_deleted_at_one_member_is_gone_at_all() {
 }
 
 #[test]
-fn a_new_member_knows_them_before_it_serves_its_first_client() {
+fn a_new_member_has_the_users_before_it_serves_its_first_client() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     change(&mut cluster, &mut client, "SETUSER ann on >pw ~* &* +@all");
@@ -81,11 +81,11 @@ fn a_new_member_knows_them_before_it_serves_its_first_client() {
 }
 
 #[test]
-fn clients_cannot_change_whom_the_resource_names() {
+fn clients_cannot_change_users_that_the_resource_defines() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
-    name_in_resource(&mut cluster, &[("shop", "on nopass ~shop:* +@read")]);
-    until_it_is(&mut client, "ACL USERS", "[default shop]");
+    set_resource_users(&mut cluster, &[("shop", "on nopass ~shop:* +@read")]);
+    until_reply(&mut client, "ACL USERS", "[default shop]");
     for words in ["SETUSER shop +@all", "DELUSER shop"] {
         let refused = "-ERR the CacheCluster sets the user shop: change it there";
         assert_eq!(client.ask(&format!("ACL {words}")), refused);
@@ -99,12 +99,12 @@ fn clients_cannot_change_whom_the_resource_names() {
 }
 
 #[test]
-fn a_denied_command_of_a_later_version_takes_no_other_right() {
+fn denying_a_command_of_a_newer_version_leaves_other_permissions_intact() {
     let mut cluster = Cluster::new();
     let rules = "on nopass ~k &* +@all -later -flushall (~a +get -later) (~b +get -@later)";
-    name_in_resource(&mut cluster, &[("shop", rules), ("job", "on nopass ~* +@all -@later")]);
+    set_resource_users(&mut cluster, &[("shop", rules), ("job", "on nopass ~* +@all -@later")]);
     let mut client = cluster.pair.first.connect();
-    until_it_is(&mut client, "AUTH shop x", "OK");
+    until_reply(&mut client, "AUTH shop x", "OK");
     assert_eq!(
         (client.ask("SET k v"), client.ask("GET k"), client.ask("GET a")),
         ("OK".into(), "v".into(), "nil".into())
@@ -113,44 +113,44 @@ fn a_denied_command_of_a_later_version_takes_no_other_right() {
         let refused = client.ask(line);
         assert!(refused.starts_with("-NOPERM"), "{line}: {refused}");
     }
-    until_it_is(&mut client, "AUTH job x", WRONG);
+    until_reply(&mut client, "AUTH job x", WRONGPASS);
 }
 
 #[test]
-fn who_is_in_without_a_password_has_to_give_one_once_the_resource_asks_for_it() {
+fn anonymous_clients_are_disconnected_when_the_resource_disables_the_default_user() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
-    name_in_resource(&mut cluster, &[("shop", "on nopass ~* +@all")]);
-    until_it_is(&mut client, "ACL USERS", "[default shop]");
+    set_resource_users(&mut cluster, &[("shop", "on nopass ~* +@all")]);
+    until_reply(&mut client, "ACL USERS", "[default shop]");
     let mut shop = cluster.pair.first.connect();
     assert_eq!(shop.ask("AUTH shop x"), "OK");
     let mut there = cluster.pair.second.connect();
-    until_it_is(&mut there, "AUTH shop x", "OK");
-    name_in_resource(&mut cluster, &[("shop", "on nopass ~* +@all"), ("default", "off")]);
+    until_reply(&mut there, "AUTH shop x", "OK");
+    set_resource_users(&mut cluster, &[("shop", "on nopass ~* +@all"), ("default", "off")]);
     client.expect_closed();
     assert_eq!(shop.ask("PING"), "PONG");
-    until_it_is(&mut there, "ACL LIST", &shop.ask("ACL LIST"));
+    until_reply(&mut there, "ACL LIST", &shop.ask("ACL LIST"));
     assert_eq!(cluster.pair.second.connect().ask("PING"), "-NOAUTH Authentication required.");
 }
 
 #[test]
-fn two_clients_who_change_users_at_once_both_succeed() {
+fn two_concurrent_user_changes_both_succeed() {
     let mut cluster = Cluster::new();
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     one.send("ACL SETUSER ann on >a");
     other.send("ACL SETUSER ann >b");
-    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
+    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(TIMEOUT).unwrap());
     both.into_iter().for_each(|proposal| cluster.decide(proposal));
-    cluster.lead();
+    cluster.decide_next();
     assert_eq!((one.reply(), other.reply()), ("OK".into(), "OK".into()));
     for password in ["a", "b"] {
         // Neither password was lost.
-        until_it_is(&mut other, &format!("AUTH ann {password}"), "OK");
+        until_reply(&mut other, &format!("AUTH ann {password}"), "OK");
     }
 }
 
 #[test]
-fn the_password_of_a_file_is_changed_there() {
+fn a_password_from_a_file_can_only_be_changed_in_the_file() {
     let folder = std::env::temp_dir().join(format!("ringmaster-shared-users-{}", std::process::id()));
     std::fs::create_dir_all(&folder).unwrap();
     std::fs::write(folder.join("password"), "of-file\n").unwrap();
@@ -164,22 +164,22 @@ fn the_password_of_a_file_is_changed_there() {
     let refused = client.ask("ACL SETUSER default >mine");
     assert!(refused.starts_with("-ERR the passwords of 'default' stand in a file"), "{refused}");
     assert_eq!(change(&mut cluster, &mut client, "SETUSER default -flushall"), "OK");
-    until_it_is(&mut other, "FLUSHALL", "-NOPERM User default has no permissions to run the 'flushall' command");
+    until_reply(&mut other, "FLUSHALL", "-NOPERM User default has no permissions to run the 'flushall' command");
     let mut next = cluster.pair.second.connect();
     assert_eq!((next.ask("PING"), next.ask("AUTH of-file")), ("-NOAUTH Authentication required.".into(), "OK".into()));
     assert!(!format!("{:?}", cluster.ring().users).contains('#'), "each member adds the file's");
 }
 
 #[test]
-fn below_the_level_and_with_an_acl_file_each_member_has_its_own() {
+fn users_are_local_below_the_feature_level_and_with_an_acl_file() {
     let mut cluster = Cluster::new();
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
     let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
     assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK");
     assert_eq!((client.ask("ACL USERS"), other.ask("ACL USERS")), ("[ann default]".into(), "[default]".into()));
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
-    cluster.lead();
-    until_it_is(&mut other, "ACL USERS", "[ann default]");
+    cluster.decide_next();
+    until_reply(&mut other, "ACL USERS", "[ann default]");
     cluster.expect_no_proposal();
     assert_eq!(client.ask("ACL SETUSER ann on nopass"), "OK", "the ring took her over as she is");
     assert_eq!(client.ask("ACL SETUSER default on nopass ~* &* +@all"), "OK", "that is what everybody has");
@@ -195,7 +195,7 @@ fn below_the_level_and_with_an_acl_file_each_member_has_its_own() {
 }
 
 #[test]
-fn users_of_before_reach_all_members_once_the_ring_has_a_place_for_them() {
+fn existing_local_users_reach_all_members_once_the_feature_level_rises() {
     let mut cluster = Cluster::new();
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel(Feature::SharedUsers.level().0 - 1));
     let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
@@ -207,23 +207,23 @@ fn users_of_before_reach_all_members_once_the_ring_has_a_place_for_them() {
     cluster.pair.publish_ring(|ring| ring.feature_level = FeatureLevel::SUPPORTED);
     // Both members propose their users at once. One proposal is rejected as stale, and its member then proposes the
     // users that the ring still lacks.
-    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(PATIENCE).unwrap());
+    let both = [(); 2].map(|()| cluster.proposals.recv_timeout(TIMEOUT).unwrap());
     both.into_iter().for_each(|proposal| cluster.decide(proposal));
-    cluster.lead();
+    cluster.decide_next();
     for client in [&mut one, &mut other] {
-        until_it_is(client, "ACL USERS", "[ann bob cy default]");
+        until_reply(client, "ACL USERS", "[ann bob cy default]");
     }
     assert_eq!(one.ask("ACL LIST"), other.ask("ACL LIST"));
     cluster.expect_no_proposal();
     assert_eq!(change(&mut cluster, &mut other, "DELUSER ann"), "1");
     // Wait for the deletion first: a client that logged in as `ann` before it arrived would be disconnected.
-    until_it_is(&mut one, "ACL USERS", "[bob cy default]");
-    assert_eq!(one.ask("AUTH ann pw"), WRONG);
+    until_reply(&mut one, "ACL USERS", "[bob cy default]");
+    assert_eq!(one.ask("AUTH ann pw"), WRONGPASS);
     cluster.expect_no_proposal();
 }
 
 #[test]
-fn nobody_makes_a_user_before_the_ring_is_known() {
+fn acl_setuser_is_refused_until_the_member_has_a_ring() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     cluster.pair.first.forget_ring();
@@ -237,7 +237,7 @@ fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
     let cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     client.send("ACL SETUSER ann on").expect_silence();
-    cluster.proposals.recv_timeout(PATIENCE).unwrap().1(ProposalOutcome::Unknown);
+    cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
     assert_eq!(client.reply(), "-ERR the ring has no leader at present: try again");
     for (line, reply) in [
         ("MULTI", "OK"),
@@ -250,16 +250,16 @@ fn changes_of_users_are_refused_without_a_leader_and_in_transactions() {
 }
 
 #[test]
-fn a_user_who_gives_up_the_right_to_change_users_is_told_that_it_worked() {
+fn a_user_who_revokes_its_own_acl_permission_still_gets_ok() {
     let mut cluster = Cluster::new();
     let mut client = cluster.pair.first.connect();
     client.send("ACL SETUSER default -@dangerous");
     // Apply the change before the client gets the proposal's outcome.
-    let (command, answer) = cluster.proposals.recv_timeout(PATIENCE).unwrap();
+    let (command, answer) = cluster.proposals.recv_timeout(TIMEOUT).unwrap();
     let next = cluster.ring().apply(&command).unwrap();
     cluster.publish(&next);
     let refused = "-NOPERM User default has no permissions to run the 'acl|users' command";
-    until_it_is(&mut cluster.pair.first.connect(), "ACL USERS", refused);
+    until_reply(&mut cluster.pair.first.connect(), "ACL USERS", refused);
     answer(ProposalOutcome::Applied(next.epoch));
     assert_eq!(client.reply(), "OK");
     assert!(client.ask("ACL SETUSER default +@all").starts_with("-NOPERM"));

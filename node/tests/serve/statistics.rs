@@ -133,7 +133,7 @@ fn a_request_through_a_replica_counts_only_at_the_primary() {
 #[test]
 fn a_request_at_the_proxy_port_counts_once_in_the_cluster() {
     let cluster = Cluster::new("counted", Shape { shards: 2, ..SHAPE });
-    run(&mut Client::connect(cluster.members[0].outside_port()), "GET a; GET b; MULTI; GET a; EXEC; MGET a b c");
+    run(&mut Client::connect(cluster.members[0].proxy_port()), "GET a; GET b; MULTI; GET a; EXEC; MGET a b c");
     let infos: Vec<String> =
         cluster.members.iter().map(|member| Client::connect(member.port()).ask("INFO all")).collect();
     let sum = |field: &str| -> u64 {
@@ -184,7 +184,7 @@ fn client_info_shows_distinct_watched_keys_and_the_running_command() {
 }
 
 #[test]
-fn a_pause_of_all_commands_holds_another_pause_back() {
+fn client_pause_all_also_delays_another_client_pause() {
     let node = node();
     let mut client = node.connect();
     expect_info(&mut client, "paused_reason:none paused_actions:none paused_timeout_milliseconds:0");

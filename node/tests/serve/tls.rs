@@ -15,18 +15,18 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::forwarding::{Pair, until};
-use super::harness::{Client, Node, PATIENCE, parse};
-use super::places::with_places;
+use super::harness::{Client, Node, TIMEOUT, parse};
+use super::places::with_stable_addresses;
 
 const HOST: &str = "cache-{member}.members.test";
 
 /// A member's certificate and key files, which are deleted when the test ends.
-struct Files {
+struct TestCertificate {
     folder: PathBuf,
     files: CertificateFiles,
 }
 
-impl Files {
+impl TestCertificate {
     /// Creates a self-signed certificate for `names`.
     fn with(test: &str, names: &[&str]) -> Self {
         let folder = std::env::temp_dir().join(format!("ringmaster-tls-{test}-{}", std::process::id()));
@@ -39,11 +39,11 @@ impl Files {
 
     fn renew(&self, names: &[&str], last_year: i32) {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let mut wanted = CertificateParams::new(names).unwrap();
-        wanted.not_before = date_time_ymd(2001, 1, 1);
-        wanted.not_after = date_time_ymd(last_year, 1, 1);
+        let mut params = CertificateParams::new(names).unwrap();
+        params.not_before = date_time_ymd(2001, 1, 1);
+        params.not_after = date_time_ymd(last_year, 1, 1);
         let key = KeyPair::generate().unwrap();
-        std::fs::write(&self.files.certificate, wanted.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(&self.files.certificate, params.self_signed(&key).unwrap().pem()).unwrap();
         std::fs::write(&self.files.key, key.serialize_pem()).unwrap();
     }
 
@@ -52,7 +52,7 @@ impl Files {
         std::fs::write(&self.files.key, key).unwrap();
     }
 
-    fn serve(&self, node: &Node) -> Arc<Tls> {
+    fn install(&self, node: &Node) -> Arc<Tls> {
         let secrets = Secrets::parse("secret").unwrap();
         let tls = Arc::new(Tls::new(self.files.clone(), None, HOST, MemberId(1), &secrets).unwrap());
         node.shared.set_secrets(secrets);
@@ -72,12 +72,12 @@ impl Files {
             .with_no_client_auth();
         let session = ClientConnection::new(Arc::new(config), ServerName::try_from(host.to_owned()).unwrap()).unwrap();
         let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         TlsClient { stream: StreamOwned::new(session, socket), read: Vec::new() }
     }
 }
 
-impl Drop for Files {
+impl Drop for TestCertificate {
     fn drop(&mut self) {
         std::fs::remove_dir_all(&self.folder).unwrap();
     }
@@ -104,10 +104,10 @@ impl TlsClient {
                 self.read.drain(..used);
                 return text;
             }
-            let mut room = vec![0; 64 << 10];
-            let count = self.stream.read(&mut room).unwrap();
+            let mut buffer = vec![0; 64 << 10];
+            let count = self.stream.read(&mut buffer).unwrap();
             assert!(count > 0, "the connection was closed");
-            self.read.extend_from_slice(&room[..count]);
+            self.read.extend_from_slice(&buffer[..count]);
         }
     }
 
@@ -118,9 +118,9 @@ impl TlsClient {
 }
 
 #[test]
-fn clients_with_and_without_tls_share_a_port_and_are_told_what_they_can_use() {
-    let (node, files) = (Node::primary(), Files::with("both", &["*.members.test"]));
-    files.serve(&node);
+fn tls_and_plain_clients_share_a_port_and_each_get_addresses_that_they_can_use() {
+    let (node, files) = (Node::primary(), TestCertificate::with("both", &["*.members.test"]));
+    files.install(&node);
     let mut over_tls = files.connect(node.port(), "cache-1.members.test");
     let mut plain = node.connect();
     assert_eq!((over_tls.ask("SET k v"), plain.ask("GET k")), ("OK".into(), "v".into()));
@@ -136,9 +136,9 @@ fn clients_with_and_without_tls_share_a_port_and_are_told_what_they_can_use() {
 }
 
 #[test]
-fn a_client_that_connects_for_each_request_counts_between_two_of_them() {
-    let (node, files) = (Node::primary(), Files::with("lately", &["*.members.test"]));
-    files.serve(&node);
+fn a_tls_client_that_connects_for_each_request_is_counted_between_requests() {
+    let (node, files) = (Node::primary(), TestCertificate::with("lately", &["*.members.test"]));
+    files.install(&node);
     let hour_ms = 3_600_000;
     assert_eq!(node.connect().ask("PING"), "PONG");
     until("it has left", || node.shared.clients() == 0);
@@ -149,23 +149,23 @@ fn a_client_that_connects_for_each_request_counts_between_two_of_them() {
 }
 
 #[test]
-fn clients_over_tls_are_told_of_places_whose_names_are_in_the_certificate() {
-    for (names, told, free) in [
+fn tls_clients_get_stable_addresses_only_if_the_certificate_covers_their_names() {
+    for (names, advertised, free) in [
         (&["*.members.test"][..], "cache-3.members.test:7003", 0),
         (&["*.members.test", "*.places.test"], "1-0.places.test:6379", 2),
     ] {
-        let (node, files) = (with_places(), Files::with(&format!("places-{free}"), names));
-        files.serve(&node);
+        let (node, files) = (with_stable_addresses(), TestCertificate::with(&format!("places-{free}"), names));
+        files.install(&node);
         let mut client = files.connect(node.port(), "cache-1.members.test");
-        assert_eq!(client.ask("GET foo"), format!("-MOVED 12182 {told}"));
+        assert_eq!(client.ask("GET foo"), format!("-MOVED 12182 {advertised}"));
         assert_eq!(client.ask("CLUSTER NODES").matches("fail").count(), free);
     }
 }
 
 #[test]
 fn long_values_and_pipelines_arrive_whole() {
-    let (node, files) = (Node::primary(), Files::with("long", &["*.members.test"]));
-    files.serve(&node);
+    let (node, files) = (Node::primary(), TestCertificate::with("long", &["*.members.test"]));
+    files.install(&node);
     let mut client = files.connect(node.port(), "cache-1.members.test");
     let value: Vec<u8> = (0..5_000_000_u32).map(|at| b'a' + (at / 7 % 26) as u8).collect();
     assert_eq!(client.send(&[b"SET", b"k", &value]).reply(), "OK");
@@ -183,9 +183,9 @@ fn long_values_and_pipelines_arrive_whole() {
 }
 
 #[test]
-fn where_tls_is_required_newcomers_without_it_are_told_so() {
-    let (mut node, files) = (Node::primary(), Files::with("required", &["*.members.test"]));
-    files.serve(&node);
+fn when_tls_is_required_new_plain_connections_get_an_error() {
+    let (mut node, files) = (Node::primary(), TestCertificate::with("required", &["*.members.test"]));
+    files.install(&node);
     let mut before = node.connect();
     assert_eq!(before.ask("PING"), "PONG");
     node.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
@@ -201,8 +201,8 @@ fn where_tls_is_required_newcomers_without_it_are_told_so() {
 
 #[test]
 fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
-    let (mut node, files) = (super::memcached::node(), Files::with("protocols", &["*.members.test"]));
-    files.serve(&node);
+    let (mut node, files) = (super::memcached::node(), TestCertificate::with("protocols", &["*.members.test"]));
+    files.install(&node);
     node.publish_ring(|ring| ring.settings.tls = TlsUse::Required);
     let handle = node.handle.as_ref().unwrap();
     let value: String = (0..3_000_000_u32).map(|at| char::from(b'a' + (at / 7 % 26) as u8)).collect();
@@ -231,9 +231,9 @@ fn clients_of_memcached_and_of_http_use_tls_as_others_do() {
 }
 
 #[test]
-fn a_renewed_certificate_is_for_newcomers_and_a_wrong_one_for_nobody() {
-    let (node, files) = (Node::primary(), Files::with("renewed", &["*.members.test"]));
-    let tls = files.serve(&node);
+fn a_renewed_certificate_is_used_for_new_connections_and_an_invalid_one_is_ignored() {
+    let (node, files) = (Node::primary(), TestCertificate::with("renewed", &["*.members.test"]));
+    let tls = files.install(&node);
     let mut before = files.connect(node.port(), "cache-1.members.test");
     assert_eq!(before.ask("PING"), "PONG");
     files.renew(&["cache-1.members.test"], 2998);
@@ -270,11 +270,11 @@ fn a_renewed_certificate_is_for_newcomers_and_a_wrong_one_for_nobody() {
 
 /// A member may restart while its Secret is invalid, and the cluster still needs its data and its vote.
 #[test]
-fn a_member_without_a_usable_certificate_serves_those_who_need_none_and_takes_a_good_one_later() {
-    let (node, files) = (Node::primary(), Files::with("mended", &["*.members.test"]));
+fn a_member_without_a_valid_certificate_serves_plain_clients_and_loads_a_valid_one_later() {
+    let (node, files) = (Node::primary(), TestCertificate::with("mended", &["*.members.test"]));
     let good = std::fs::read(&files.files.key).unwrap();
     std::fs::write(&files.files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    let tls = files.serve(&node);
+    let tls = files.install(&node);
     assert_eq!(node.connect().ask("PING"), "PONG");
     assert_eq!(tls.reload(), Err(CertificateProblem::Mismatched));
     std::fs::write(&files.files.key, good).unwrap();
@@ -283,9 +283,9 @@ fn a_member_without_a_usable_certificate_serves_those_who_need_none_and_takes_a_
 }
 
 #[test]
-fn a_handshake_that_comes_to_nothing_is_counted_and_harms_nobody() {
-    let (node, files) = (Node::primary(), Files::with("broken", &["*.members.test"]));
-    files.serve(&node);
+fn a_failed_handshake_is_counted_and_does_not_affect_other_clients() {
+    let (node, files) = (Node::primary(), TestCertificate::with("broken", &["*.members.test"]));
+    files.install(&node);
     let failures = || {
         let samples = node.shared.samples();
         let found = samples.iter().find(|sample| sample.name == "tls_handshake_failures").unwrap();
@@ -300,9 +300,9 @@ fn a_handshake_that_comes_to_nothing_is_counted_and_harms_nobody() {
 
 #[test]
 fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
-    let (mut pair, files) = (Pair::new(), Files::with("forwarded", &["*.members.test"]));
-    files.serve(&pair.first);
-    files.serve(&pair.second);
+    let (mut pair, files) = (Pair::new(), TestCertificate::with("forwarded", &["*.members.test"]));
+    files.install(&pair.first);
+    files.install(&pair.second);
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
@@ -320,11 +320,11 @@ fn with_cluster_mode_off_requests_are_forwarded_over_tls_too() {
 }
 
 #[test]
-fn clients_of_the_outside_port_use_tls_as_well() {
+fn clients_of_the_proxy_port_use_tls_as_well() {
     let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
-    let (mut pair, files) = (Pair::with(configure), Files::with("outside", &["*.members.test"]));
-    files.serve(&pair.first);
-    files.serve(&pair.second);
+    let (mut pair, files) = (Pair::with(configure), TestCertificate::with("outside", &["*.members.test"]));
+    files.install(&pair.first);
+    files.install(&pair.second);
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Required;
@@ -339,24 +339,24 @@ fn clients_of_the_outside_port_use_tls_as_well() {
 }
 
 #[test]
-fn a_shared_way_is_opened_anew_once_tls_is_required() {
+fn a_shared_upstream_connection_is_reopened_once_tls_is_required() {
     let configure = |config: &mut ServeConfig| (config.cluster_mode, config.proxy_port) = (true, ProxyPort::At(0));
-    let (mut pair, files) = (Pair::with(configure), Files::with("shared-way", &["*.members.test"]));
+    let (mut pair, files) = (Pair::with(configure), TestCertificate::with("shared-way", &["*.members.test"]));
     offer_tls(&mut pair, &files);
     let mut client = Client::connect(pair.second.handle.as_ref().unwrap().proxy_port().unwrap());
     assert_eq!((client.ask("SET b 0").as_str(), pair.first.shared.clients_over_tls()), ("OK", Some(0)));
-    count_while_tls_is_required(&mut pair, &mut client);
+    require_tls_mid_pipeline(&mut pair, &mut client);
     until("the old way has ended", || pair.first.shared.clients_over_tls() == Some(pair.first.shared.clients()));
 }
 
 #[test]
-fn ways_of_single_clients_are_opened_anew_once_tls_is_required_and_lose_nothing() {
-    let (mut pair, files) = (Pair::new(), Files::with("own-ways", &["*.members.test"]));
+fn per_client_upstream_connections_are_reopened_without_loss_once_tls_is_required() {
+    let (mut pair, files) = (Pair::new(), TestCertificate::with("own-ways", &["*.members.test"]));
     offer_tls(&mut pair, &files);
     let [mut counter, mut watcher, mut listener] = [(); 3].map(|()| pair.second.connect());
     assert_eq!([counter.ask("SET b 0"), watcher.ask("WATCH b")], ["OK", "OK"]);
     assert!(listener.ask("SUBSCRIBE news").contains("subscribe"));
-    count_while_tls_is_required(&mut pair, &mut counter);
+    require_tls_mid_pipeline(&mut pair, &mut counter);
     counter.ask("PUBLISH news first");
     assert_eq!([watcher.ask("MULTI"), watcher.ask("SET b 0")], ["OK", "QUEUED"]);
     watcher.ask("EXEC");
@@ -368,9 +368,9 @@ fn ways_of_single_clients_are_opened_anew_once_tls_is_required_and_lose_nothing(
     assert!(listener.reply().contains("first") && listener.reply().contains("second"));
 }
 
-fn offer_tls(pair: &mut Pair, files: &Files) {
-    files.serve(&pair.first);
-    files.serve(&pair.second);
+fn offer_tls(pair: &mut Pair, files: &TestCertificate) {
+    files.install(&pair.first);
+    files.install(&pair.second);
     pair.publish_ring(|ring| {
         ring.feature_level = ringmaster_ring::FeatureLevel::SUPPORTED;
         ring.settings.tls = TlsUse::Optional;
@@ -378,7 +378,7 @@ fn offer_tls(pair: &mut Pair, files: &Files) {
 }
 
 /// Makes TLS required in the middle of a pipeline of INCRs, and checks every reply.
-fn count_while_tls_is_required(pair: &mut Pair, client: &mut Client) {
+fn require_tls_mid_pipeline(pair: &mut Pair, client: &mut Client) {
     let requests = b"INCR b\r\n".repeat(1_000);
     client.send_bytes(&requests);
     pair.publish_ring(|ring| ring.settings.tls = TlsUse::Required);

@@ -11,7 +11,7 @@ fn resp3(node: &Node) -> Client {
 }
 
 #[test]
-fn who_has_read_a_key_is_told_once_that_it_changed() {
+fn a_client_that_read_a_key_gets_one_invalidation_when_it_changes() {
     let node = Node::primary();
     let (mut reader, mut writer) = (resp3(&node), node.connect());
     assert_eq!(reader.ask("CLIENT TRACKING ON"), "OK");
@@ -38,7 +38,7 @@ fn who_has_read_a_key_is_told_once_that_it_changed() {
 }
 
 #[test]
-fn prefixes_options_and_redirections_are_kept() {
+fn tracking_honours_prefixes_options_and_redirects() {
     let node = Node::primary();
     let (mut client, mut writer) = (resp3(&node), node.connect());
     assert_eq!(client.ask("CLIENT TRACKING ON BCAST PREFIX b: PREFIX {b} NOLOOP"), "OK");
@@ -95,7 +95,7 @@ fn prefixes_options_and_redirections_are_kept() {
 }
 
 #[test]
-fn what_a_script_reads_is_read_by_its_client() {
+fn keys_that_a_script_reads_are_tracked_for_its_client() {
     let node = Node::primary();
     let (mut reader, mut writer) = (resp3(&node), node.connect());
     writer.ask("MSET b 1 {b}2 1");
@@ -107,7 +107,7 @@ fn what_a_script_reads_is_read_by_its_client() {
 }
 
 #[test]
-fn a_change_of_role_makes_caches_void() {
+fn a_change_of_role_invalidates_all_client_caches() {
     let mut node = Node::primary();
     let mut reader = resp3(&node);
     reader.ask("CLIENT TRACKING ON");
@@ -117,7 +117,7 @@ fn a_change_of_role_makes_caches_void() {
 }
 
 #[test]
-fn what_happens_to_keys_can_be_listened_to() {
+fn commands_send_their_keyspace_notifications() {
     let node = Node::primary();
     let (mut listener, mut client) = (node.connect(), node.connect());
     assert_eq!(client.ask("CONFIG GET notify-keyspace-events"), "[notify-keyspace-events ]");
@@ -165,16 +165,16 @@ fn what_happens_to_keys_can_be_listened_to() {
         // Wait, so that a key with a TTL of 1 ms has expired before the next command.
         std::thread::sleep(Duration::from_millis(2));
         client.ask(line);
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         for _ in events {
             let message = listener.reply();
             let rest = message.strip_prefix("[pmessage __keyevent@0__:* __keyevent@0__:").unwrap().to_owned();
-            heard.push(rest.strip_suffix(']').unwrap().to_owned());
+            received.push(rest.strip_suffix(']').unwrap().to_owned());
         }
-        heard.sort();
+        received.sort();
         let mut expected = events.to_vec();
         expected.sort_unstable();
-        assert_eq!(heard, expected, "{line}");
+        assert_eq!(received, expected, "{line}");
     }
     listener.expect_silence();
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events q").split(' ').next(), Some("-ERR"));
@@ -237,7 +237,7 @@ fn a_broadcast_names_all_keys_of_a_request_in_one_message() {
 }
 
 #[test]
-fn lowering_the_limit_invalidates_keys() {
+fn lowering_tracking_table_max_keys_invalidates_keys() {
     let node = Node::primary();
     let mut client = resp3(&node);
     client.ask("CLIENT TRACKING ON");

@@ -22,7 +22,7 @@ fn a_transaction_is_one_record_and_one_reply() {
 }
 
 #[test]
-fn a_request_that_cannot_be_kept_spoils_the_transaction() {
+fn a_request_that_cannot_be_queued_aborts_the_transaction() {
     let node = Node::primary();
     let mut client = node.connect();
     const ABORTED: &str = "-EXECABORT Transaction discarded because of previous errors.";
@@ -63,7 +63,7 @@ fn a_transaction_that_is_not_executed_changes_no_user_either() {
 }
 
 #[test]
-fn a_watched_key_that_changes_stops_the_transaction() {
+fn a_change_to_a_watched_key_aborts_the_transaction() {
     let node = Node::primary();
     let (mut client, mut other) = (node.connect(), node.connect());
     assert_eq!(client.ask("WATCH b"), "OK");
@@ -82,7 +82,7 @@ fn a_watched_key_that_changes_stops_the_transaction() {
 
 #[test]
 fn a_transaction_at_a_frozen_primary_waits_and_then_is_executed_once_or_redirected() {
-    for goes_on in [true, false] {
+    for resumes in [true, false] {
         let mut node = Node::primary();
         let mut client = node.connect();
         assert_eq!(client.ask("MULTI"), "OK");
@@ -90,7 +90,7 @@ fn a_transaction_at_a_frozen_primary_waits_and_then_is_executed_once_or_redirect
         node.publish(|state| state.phase = Phase::Frozen);
         client.send("EXEC").expect_silence();
         assert_eq!(node.engine.log().end().seq, Seq(0));
-        if goes_on {
+        if resumes {
             node.publish(|state| state.phase = Phase::Primary);
             assert_eq!(client.reply(), "[1]");
         } else {
@@ -142,7 +142,7 @@ fn a_watch_does_not_survive_a_change_of_role() {
 }
 
 #[test]
-fn commands_of_a_transaction_see_what_those_before_them_did_to_scripts_and_connection() {
+fn commands_in_a_transaction_see_earlier_changes_to_scripts_and_connection_state() {
     let node = Node::primary();
     let mut client = node.connect();
     let id = "930269f31393d0be681588b6ab08dccee7d6bb67";
@@ -180,7 +180,7 @@ fn a_transaction_that_is_not_executed_leaves_its_connection_as_it_was() {
 }
 
 #[test]
-fn a_command_behind_a_script_finds_its_own_keys() {
+fn a_command_after_a_script_in_a_transaction_finds_its_own_keys() {
     let node = Node::primary();
     let mut client = node.connect();
     client.ask("SET b 41");
@@ -193,7 +193,7 @@ fn a_command_behind_a_script_finds_its_own_keys() {
 }
 
 #[test]
-fn whatever_is_asked_in_a_transaction_is_answered() {
+fn server_commands_complete_in_a_transaction_that_holds_all_lanes() {
     let node = Node::with(|config| config.cluster_mode = false);
     let mut client = node.connect();
     for line in [

@@ -29,7 +29,7 @@ fn a_request_may_come_byte_by_byte() {
 }
 
 #[test]
-fn a_breach_of_the_protocol_is_answered_after_what_came_before_and_ends_the_connection() {
+fn a_protocol_error_is_reported_after_earlier_replies_and_closes_the_connection() {
     let node = Node::primary();
     let mut client = node.connect();
     client.send("PING").send_bytes(b"*1\r\n+PING\r\n").send("PING");
@@ -40,7 +40,7 @@ fn a_breach_of_the_protocol_is_answered_after_what_came_before_and_ends_the_conn
 }
 
 #[test]
-fn a_value_that_is_longer_than_its_length_says_is_not_stored() {
+fn a_value_longer_than_its_declared_length_is_not_stored() {
     let node = Node::primary();
     // Short and long arguments use different parsers.
     for len in [2, 2_000] {
@@ -68,7 +68,7 @@ fn the_body_of_an_http_request_is_not_executed() {
 }
 
 #[test]
-fn resp3_is_spoken_once_agreed_and_resp2_before() {
+fn a_connection_uses_resp2_until_hello_3() {
     let node = Node::primary();
     let mut client = node.connect();
     client.send("HSET b f v");
@@ -101,7 +101,7 @@ fn large_values_and_many_arguments_pass() {
 }
 
 #[test]
-fn unknown_names_and_wrong_arities_are_worded_as_redis_words_them() {
+fn errors_for_unknown_commands_and_wrong_arities_match_redis() {
     let node = Node::primary();
     let mut client = node.connect();
     assert_eq!(client.ask("NOSUCH a b"), "-ERR unknown command 'NOSUCH', with args beginning with: 'a' 'b' ");

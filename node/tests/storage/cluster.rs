@@ -9,7 +9,7 @@ use redis::{Connection, FromRedisValue, RedisResult};
 use ringmaster_ring::*;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::nodes::{Node, PATIENCE, folder, formation, spawn, until};
+use crate::support::nodes::{Node, TIMEOUT, folder, formation, spawn, until};
 
 /// The number of concurrent writers. Each pushes 0, 1, 2, … to its own list.
 pub const WRITERS: usize = 4;
@@ -23,11 +23,11 @@ pub struct Cluster {
 impl Cluster {
     /// One shard with two copies.
     pub fn new(test: &str, more: &[&str]) -> Self {
-        Self::of_shards(test, 1, more)
+        Self::with_shards(test, 1, more)
     }
 
     /// With two shards, each shard has one copy.
-    pub fn of_shards(test: &str, shards: u16, more: &[&str]) -> Self {
+    pub fn with_shards(test: &str, shards: u16, more: &[&str]) -> Self {
         let (folder, mut nodes) = (folder(&format!("storage-{test}")), Vec::<Node>::new());
         for (member, shard) in [(1, Some(0)), (2, Some(u32::from(shards) - 1)), (3, None)] {
             let mut arguments = vec!["--outside-port=0".to_owned(), "--storage-lasts=true".to_owned()];
@@ -112,8 +112,8 @@ impl Cluster {
 
     pub fn client(&self, node: usize) -> RedisResult<Connection> {
         let client = redis::Client::open(("127.0.0.1", self.nodes[node].ports[0]))?;
-        let connection = client.get_connection_with_timeout(PATIENCE)?;
-        connection.set_read_timeout(Some(PATIENCE))?;
+        let connection = client.get_connection_with_timeout(TIMEOUT)?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
         Ok(connection)
     }
 
@@ -143,10 +143,10 @@ impl Cluster {
     /// Runs the writers while `meanwhile` runs. The callback that `meanwhile` gets waits until each writer has that
     /// many more acknowledged writes. Returns the acknowledged length of each list.
     pub fn under_writes(&self, meanwhile: impl FnOnce(&dyn Fn(u64))) -> [u64; WRITERS] {
-        let (lengths, ends) = (self.lengths().map(AtomicU64::new), AtomicBool::new(false));
+        let (lengths, stop) = (self.lengths().map(AtomicU64::new), AtomicBool::new(false));
         let write = |writer: usize| -> RedisResult<()> {
             let (mut client, length) = (self.client(self.primary())?, &lengths[writer]);
-            while !ends.load(Ordering::Relaxed) {
+            while !stop.load(Ordering::Relaxed) {
                 let next = length.load(Ordering::Relaxed);
                 length.store(redis::cmd("RPUSH").arg(list(writer)).arg(next).query(&mut client)?, Ordering::Relaxed);
                 std::thread::sleep(Duration::from_micros(200));
@@ -161,7 +161,7 @@ impl Cluster {
         std::thread::scope(|threads| {
             (0..WRITERS).for_each(|writer| drop(threads.spawn(move || write(writer))));
             let ran = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| meanwhile(&await_writes)));
-            ends.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             ran.unwrap();
         });
         now()
@@ -180,7 +180,7 @@ impl Cluster {
     /// Asserts that each list has all acknowledged writes, and at most the one write that was in flight.
     pub fn assert_has(&self, acknowledged: [u64; WRITERS]) {
         let found = self.lengths();
-        let is_kept = found.iter().zip(acknowledged).all(|(found, told)| (told..=told + 1).contains(found));
+        let is_kept = found.iter().zip(acknowledged).all(|(found, acked)| (acked..=acked + 1).contains(found));
         assert!(is_kept, "{acknowledged:?} were acknowledged, and {found:?} are there");
     }
 }

@@ -8,7 +8,7 @@ use ringmaster_ring::*;
 use rustix::process::Signal;
 
 use super::cluster::Cluster;
-use crate::support::nodes::{PATIENCE, until};
+use crate::support::nodes::{TIMEOUT, until};
 
 const MEMORY_BYTES: u64 = 4 << 20;
 const SMALL: [&str; 3] = ["--memory-max=4194304", "--storage-tier-size=16777216", "--policy=noeviction"];
@@ -55,7 +55,7 @@ fn assert_is_tiered(cluster: &Cluster, node: usize) {
 }
 
 /// The numbers of the keys whose values are cold (only on disk) at a member.
-fn cold(cluster: &Cluster, node: usize) -> impl Iterator<Item = usize> {
+fn cold_keys(cluster: &Cluster, node: usize) -> impl Iterator<Item = usize> {
     let mut client = cluster.client(node).unwrap();
     (0..KEYS).filter(move |number| {
         redis::cmd("MEMORY").arg("USAGE").arg(key(*number)).query::<u64>(&mut client).unwrap() < 200
@@ -63,9 +63,9 @@ fn cold(cluster: &Cluster, node: usize) -> impl Iterator<Item = usize> {
 }
 
 /// Sends a request, half-closes the connection, and returns the whole response.
-fn last_words(port: u16, request: &str) -> String {
+fn send_and_close(port: u16, request: &str) -> String {
     let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     stream.read_to_string(&mut reply).unwrap();
@@ -79,11 +79,14 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
     (0..2).for_each(|node| assert_is_tiered(&cluster, node));
     assert_has(&cluster, 0..KEYS);
     let primary = cluster.primary();
-    let (mut client, mut cold) = (cluster.client(primary).unwrap(), cold(&cluster, primary));
+    let (mut client, mut cold) = (cluster.client(primary).unwrap(), cold_keys(&cluster, primary));
     let mut next = || cold.next().map(|number| (key(number), value(number))).unwrap();
 
     let (key, value) = next();
-    assert_eq!(last_words(cluster.nodes[primary].ports[0], &format!("GET {key}\r\n")), format!("$4000\r\n{value}\r\n"));
+    assert_eq!(
+        send_and_close(cluster.nodes[primary].ports[0], &format!("GET {key}\r\n")),
+        format!("$4000\r\n{value}\r\n")
+    );
     let (key, value) = next();
     let replies: (u64, String) = redis::pipe().atomic().append(&key, "!").get(&key).query(&mut client).unwrap();
     assert_eq!(replies, (4_001, value + "!"));
@@ -117,12 +120,13 @@ fn memcached_and_http_get_cold_values() {
     let primary = cluster.settle();
     fill(&cluster, 0..KEYS);
     assert_is_tiered(&cluster, primary);
-    let numbers: Vec<usize> = cold(&cluster, primary).take(41).collect();
+    let numbers: Vec<usize> = cold_keys(&cluster, primary).take(41).collect();
     let keys: Vec<String> = numbers[1..].iter().map(|number| key(*number)).collect();
     let items = numbers[1..].iter().map(|number| format!("VALUE {} 0 4000\r\n{}\r\n", key(*number), value(*number)));
-    assert!(last_words(ports[0], &format!("get {}\r\n", keys.join(" "))) == items.collect::<String>() + "END\r\n");
+    assert!(send_and_close(ports[0], &format!("get {}\r\n", keys.join(" "))) == items.collect::<String>() + "END\r\n");
     let path = key(numbers[0]).replace('{', "%7B").replace('}', "%7D");
-    let reply = last_words(ports[1], &format!("GET /keys/{path} HTTP/1.1\r\nHost: cache\r\nConnection: close\r\n\r\n"));
+    let reply =
+        send_and_close(ports[1], &format!("GET /keys/{path} HTTP/1.1\r\nHost: cache\r\nConnection: close\r\n\r\n"));
     assert!(reply.ends_with(&value(numbers[0])), "{reply}");
 }
 
@@ -155,14 +159,14 @@ fn cold_values_are_in_snapshots_and_full_syncs_and_come_back_after_a_power_cut()
 }
 
 #[test]
-fn a_damaged_segment_is_told_and_the_next_process_has_its_values_again() {
+fn a_damaged_segment_is_reported_and_a_restart_recovers_its_values() {
     let mut cluster = Cluster::new("tier-damage", &SMALL);
     fill(&cluster, 0..KEYS);
     let primary = cluster.primary();
     assert_is_tiered(&cluster, primary);
     // More values may still be moving to disk, so choose the key first, and overwrite the files without truncating
     // them.
-    let lost = key(cold(&cluster, primary).next().unwrap());
+    let lost = key(cold_keys(&cluster, primary).next().unwrap());
     for (path, bytes) in super::files(&cluster.directory(primary).join("tier")) {
         std::fs::File::options().write(true).open(path).unwrap().write_all(&vec![b'7'; bytes.len()]).unwrap();
     }
@@ -180,7 +184,7 @@ fn a_damaged_segment_is_told_and_the_next_process_has_its_values_again() {
 }
 
 #[test]
-fn a_tier_that_cannot_be_written_is_told_and_goes_on_once_it_can() {
+fn an_unwritable_tier_is_reported_and_resumes_once_it_is_writable() {
     let cluster = Cluster::new("tier-blocked", &SMALL);
     let primary = cluster.primary();
     let directory = cluster.directory(primary).join("tier");

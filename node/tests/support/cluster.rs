@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use super::ports::free_port;
 
 /// Generous, because the test machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterUuid = ClusterUuid(9);
 /// The replication backlog is small, so that tests expose streams that fall behind.
 const LOG_BYTES_MAX: usize = 4 << 20;
@@ -37,7 +37,7 @@ pub struct Member {
     runtime: Handle,
     shared: Arc<Shared>,
     serving: Option<ServeHandle>,
-    ends: watch::Sender<bool>,
+    shutdown: watch::Sender<bool>,
     threads: Vec<JoinHandle<()>>,
     failure: Arc<Mutex<Option<String>>>,
 }
@@ -61,7 +61,7 @@ pub struct Shape {
     pub have_secret: bool,
     /// Whether to use long timeouts, so that a member that stalls on a busy machine neither causes a failover nor
     /// leaves the in-sync set.
-    pub is_patient: bool,
+    pub long_timeouts: bool,
     /// Whether each server is attached to its control plane. If not, each has its own users and settings.
     pub is_attached: bool,
 }
@@ -73,7 +73,7 @@ pub const SHAPE: Shape = Shape {
     sync_bytes_per_second: 0,
     level: FeatureLevel::SUPPORTED,
     have_secret: true,
-    is_patient: false,
+    long_timeouts: false,
     is_attached: true,
 };
 
@@ -121,16 +121,16 @@ impl Member {
             })),
             lead: LeaderCore::default(),
             wake: Box::new(move || wake.wake()),
-            hold_writes: Box::new(move |span| hold.hold_writes(span)),
+            hold_writes: Box::new(move |duration| hold.hold_writes(duration)),
             free_data: Box::new(drop),
             fatal: Box::new(move |why| {
                 eprintln!("member {id} ends: {why}");
                 *failed.lock().unwrap() = Some(why.to_owned());
             }),
         };
-        let ends = watch::Sender::new(false);
+        let shutdown = watch::Sender::new(false);
         let (started, start) = std::sync::mpsc::channel();
-        let mut ended = ends.subscribe();
+        let mut ended = shutdown.subscribe();
         let control_thread = std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             let (control, streams) = runtime.block_on(Control::start(parts)).unwrap();
@@ -139,7 +139,7 @@ impl Member {
             runtime.shutdown_background();
         });
         let (control, streams, runtime) = start.recv().unwrap();
-        let (streaming, mut ended) = (Arc::clone(&control), ends.subscribe());
+        let (streaming, mut ended) = (Arc::clone(&control), shutdown.subscribe());
         let (bus, outgoing) = Bus::new();
         shared.set_bus(bus);
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, shared.clone());
@@ -164,18 +164,18 @@ impl Member {
             guest_port: Some(guest_port),
             memcached_port: ProtocolPort::At(0),
             http_api_port: ProtocolPort::At(0),
-            memcached_timeout_ms: PATIENCE.as_millis() as u64,
-            http_timeout_ms: PATIENCE.as_millis() as u64,
+            memcached_timeout_ms: TIMEOUT.as_millis() as u64,
+            http_timeout_ms: TIMEOUT.as_millis() as u64,
             ..ServeConfig::default()
         };
         let serving = Some(serve::start(config, Arc::clone(&shared)).unwrap());
         let threads = vec![control_thread, streams_thread];
-        Self { id, control, engine, port, guest_port, runtime, shared, serving, ends, threads, failure }
+        Self { id, control, engine, port, guest_port, runtime, shared, serving, shutdown, threads, failure }
     }
 
     /// Stops the member as if its process were killed, without notifying the others.
     pub fn kill(&mut self) {
-        self.ends.send_replace(true);
+        self.shutdown.send_replace(true);
         self.threads.drain(..).for_each(|thread| thread.join().unwrap());
         drop(self.serving.take());
     }
@@ -184,7 +184,7 @@ impl Member {
         self.port
     }
 
-    pub fn outside_port(&self) -> u16 {
+    pub fn proxy_port(&self) -> u16 {
         self.serving.as_ref().and_then(ServeHandle::proxy_port).unwrap()
     }
 
@@ -234,11 +234,11 @@ impl Cluster {
             (member.id, founder)
         });
         let slots = SlotRange::split(shards).into_iter().zip(0..);
-        let usual = Settings { copies, ..Settings::default() };
-        let settings = if shape.is_patient {
-            Settings { failover_after_ms: 20_000, copy_lag_ms_max: 20_000, ..usual }
+        let defaults = Settings { copies, ..Settings::default() };
+        let settings = if shape.long_timeouts {
+            Settings { failover_after_ms: 20_000, copy_lag_ms_max: 20_000, ..defaults }
         } else {
-            usual
+            defaults
         };
         let formation = Formation {
             cluster: CLUSTER,
@@ -252,8 +252,8 @@ impl Cluster {
         let formed = members[0].runtime.block_on(members[0].control.form(formation)).unwrap();
         assert!(matches!(formed, ProposalOutcome::Applied(_)), "{formed:?}");
         let cluster = Self { test, members };
-        let knows_ring = |member: &Member| member.control.view().ring().is_some();
-        while !cluster.members.iter().all(knows_ring) {
+        let has_ring = |member: &Member| member.control.view().ring().is_some();
+        while !cluster.members.iter().all(has_ring) {
             std::thread::sleep(Duration::from_millis(2));
         }
         cluster
@@ -268,7 +268,7 @@ impl Cluster {
     pub fn until(&self, what: &str, holds: impl Fn(&Ring) -> bool) {
         let began = Instant::now();
         while !holds(&self.ring()) {
-            assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; {:#?}", self.ring());
+            assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}; {:#?}", self.ring());
             for member in &self.members {
                 assert_eq!(*member.failure.lock().unwrap(), None, "member {} ended", member.id);
             }
@@ -283,11 +283,11 @@ impl Cluster {
 
     /// Builds `command` from the newest ring and proposes it, until `holds` is true. Retries are needed because the
     /// ring may change concurrently, and a response may be lost.
-    pub fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
+    pub fn propose_until(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
         let began = Instant::now();
         while !holds(&self.ring()) {
             let proposed = self.propose(command(&self.ring()));
-            assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}; {proposed:?}");
+            assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}; {proposed:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -297,7 +297,7 @@ impl Cluster {
         let id = self.ring().next_serial;
         let shard = self.ring().members[&replaced].shard.unwrap();
         let is_reserved = |ring: &Ring| ring.members.contains_key(&id);
-        self.insist("a spare is reserved", is_reserved, |_| {
+        self.propose_until("a spare is reserved", is_reserved, |_| {
             Command::ReserveMember(ReserveMember {
                 if_next_serial: id,
                 shard: Some(shard),

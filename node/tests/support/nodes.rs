@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::ports::free_port;
 
 /// Generous, because the test machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterUuid = ClusterUuid(0xff);
 pub const TOKEN: &str = "token-of-the-ring";
 
@@ -68,7 +68,7 @@ impl Node {
     }
 
     /// Restarts the process with debug logging to `file`.
-    pub fn restart_telling_all(&mut self, file: &std::path::Path) {
+    pub fn restart_with_debug_log(&mut self, file: &std::path::Path) {
         self.kill();
         let arguments = self.arguments.iter().map(|argument| argument.replace("--log=warn", "--log=debug"));
         let log = std::fs::File::create(file).unwrap();
@@ -77,7 +77,7 @@ impl Node {
         self.process = command.spawn().unwrap();
     }
 
-    pub fn lose(&mut self) {
+    pub fn kill_and_wipe(&mut self) {
         self.kill();
         std::fs::remove_dir_all(&self.data).unwrap();
     }
@@ -89,7 +89,7 @@ impl Node {
     /// Sends an HTTP request with `token` as the ring's secret. Returns the status and the body.
     pub fn request_as(&self, token: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[2])).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let length = body.len();
         write!(
             stream,
@@ -133,7 +133,7 @@ impl Node {
     }
 
     /// Proposes a command at this member until `holds` is true for its ring.
-    pub fn insist(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
+    pub fn propose_until(&self, what: &str, holds: impl Fn(&Ring) -> bool, command: impl Fn(&Ring) -> Command) {
         self.until(what, |ring| {
             if !holds(ring) {
                 self.post("/v1/propose", &command(ring));
@@ -145,7 +145,7 @@ impl Node {
     pub fn reserve_spare(&self, shard: ShardId, old: MemberId, spare: MemberId) {
         let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
         let wanted = ReserveMember { if_next_serial: spare, shard: Some(shard), template, replaces, reason };
-        self.insist("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
+        self.propose_until("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
     }
 
     /// Replaces the old member with a running spare, as the operator does: hands over, then retires the old member.
@@ -153,13 +153,13 @@ impl Node {
         let ring = self.until("the spare to be in sync", |ring| ring.is_advertised(spare));
         let to = Holder { member: spare, boot: ring.members[&spare].boot().unwrap() };
         let hand_over = |ring: &Ring| Command::on_shard(ring, shard, ShardChange::Handover { to }).unwrap();
-        self.insist("a handover", |ring| !ring.is_primary(old), hand_over);
+        self.propose_until("a handover", |ring| !ring.is_primary(old), hand_over);
         let retire = |ring: &Ring| Command::Retire { member: old, if_version: ring.members[&old].version };
-        self.insist("a retirement", |ring| !ring.members[&old].is_active(), retire);
+        self.propose_until("a retirement", |ring| !ring.members[&old].is_active(), retire);
     }
 
     /// Requests an in-process restart for a generation that has yet to be formed, and waits for the restart.
-    pub fn begin_anew(&self, generation: Generation) -> MemberStatus {
+    pub fn recover(&self, generation: Generation) -> MemberStatus {
         let body = BTreeMap::from([("generation", generation)]);
         assert_eq!(self.post("/v1/recover", &body), (204, String::new()));
         until("the next generation", || {
@@ -183,13 +183,13 @@ pub fn spawn(arguments: &[String]) -> Child {
     command.args(arguments).stdin(Stdio::null()).spawn().unwrap()
 }
 
-pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}");
+        assert!(begin.elapsed() < TIMEOUT, "waited in vain for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

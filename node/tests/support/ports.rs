@@ -13,8 +13,8 @@ pub fn free_port() -> u16 {
     static CALLS: AtomicUsize = AtomicUsize::new(0);
     loop {
         // Concurrent test processes start at different offsets.
-        let place = std::process::id() as usize * 97 + CALLS.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.clone().nth(place % PORTS.len());
+        let offset = std::process::id() as usize * 97 + CALLS.fetch_add(1, Ordering::Relaxed);
+        let port = PORTS.clone().nth(offset % PORTS.len());
         if let Some(port) = port.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
             return port;
         }

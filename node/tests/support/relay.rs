@@ -11,32 +11,32 @@ use parking_lot::Mutex;
 pub const HOST: &str = "127.0.0.2";
 
 /// The bytes sent in one direction of one connection.
-type Carried = Arc<Mutex<Vec<u8>>>;
+type Capture = Arc<Mutex<Vec<u8>>>;
 
 #[derive(Clone, Default)]
-pub struct Relay(Arc<Mutex<Vec<Carried>>>);
+pub struct Relay(Arc<Mutex<Vec<Capture>>>);
 
 impl Relay {
     /// Forwards a port of [`HOST`] to the same port of 127.0.0.1, until the test process exits.
-    pub fn lead_to(&self, port: u16) {
+    pub fn forward_port(&self, port: u16) {
         let (relay, listener) = (self.clone(), TcpListener::bind((HOST, port)).unwrap());
         thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };
-                relay.carry(near.try_clone().unwrap(), far.try_clone().unwrap());
-                relay.carry(far, near);
+                relay.copy_and_record(near.try_clone().unwrap(), far.try_clone().unwrap());
+                relay.copy_and_record(far, near);
             }
         });
     }
 
-    fn carry(&self, mut from: TcpStream, mut to: TcpStream) {
-        let carried = Carried::default();
-        self.0.lock().push(Arc::clone(&carried));
+    fn copy_and_record(&self, mut from: TcpStream, mut to: TcpStream) {
+        let capture = Capture::default();
+        self.0.lock().push(Arc::clone(&capture));
         to.set_nodelay(true).unwrap();
         thread::spawn(move || {
             let mut piece = vec![0; 64 << 10];
             while let Ok(count @ 1..) = from.read(&mut piece) {
-                carried.lock().extend_from_slice(&piece[..count]);
+                capture.lock().extend_from_slice(&piece[..count]);
                 if to.write_all(&piece[..count]).is_err() {
                     break;
                 }
@@ -47,7 +47,7 @@ impl Relay {
 
     /// Returns the bytes that were forwarded since the last call.
     pub fn take(&self) -> String {
-        let all: Vec<_> = self.0.lock().iter().map(|carried| std::mem::take(&mut *carried.lock())).collect();
+        let all: Vec<_> = self.0.lock().iter().map(|capture| std::mem::take(&mut *capture.lock())).collect();
         String::from_utf8_lossy(&all.concat()).into_owned()
     }
 }

@@ -16,7 +16,7 @@ use ringmaster_runtime::env::wall_now_ms;
 const KEYS_PER_STEP: usize = 256;
 /// At least this many keys are searched, however slow the machine is.
 const KEYS_MIN: u64 = 10_000;
-const WORK: Duration = Duration::from_micros(500);
+const WORK_SLICE: Duration = Duration::from_micros(500);
 const PAUSE: Duration = Duration::from_micros(1_500);
 
 pub(super) fn measure(engine: &Engine, count: usize, is_over: impl Fn() -> bool) -> TopReport {
@@ -59,14 +59,14 @@ impl<F: Fn() -> bool> Pacer<F> {
     /// Reads one lane. Returns `None` if a script holds the lane until the deadline.
     fn step<T>(&mut self, mut read: impl FnMut() -> Result<T, LaneBusy>) -> Option<T> {
         loop {
-            if self.working_since.elapsed() >= WORK {
+            if self.working_since.elapsed() >= WORK_SLICE {
                 sleep(PAUSE);
                 self.working_since = Instant::now();
             }
             match read() {
                 Ok(value) => return Some(value),
                 Err(LaneBusy) if (self.is_over)() => return None,
-                Err(LaneBusy) => sleep(WORK),
+                Err(LaneBusy) => sleep(WORK_SLICE),
             }
         }
     }
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_that_runs_out_of_time_finds_the_largest_key_and_says_what_it_missed() {
+    fn a_search_that_times_out_finds_the_largest_key_and_reports_how_many_it_skipped() {
         let engine = Engine::new(EngineConfig::default());
         let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         let small = (0..12_000).map(|number| (format!("{{{}}}{number}", number % 12), 1));
